@@ -19,10 +19,11 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 # What each part of the house may import from the rest of it. A part is a folder or file of raftkv/.
-WORDS = {"errors", "model"}
+WORDS = {"errors", "model", "text_files"}
 PARTS = {
     "errors": set[str](),
     "model": {"errors"},
+    "text_files": set[str](),
     "addresses": set[str](),
     "budget": set[str](),
     "settings": {"addresses", "http.limits", "model"},  # which are values alone

@@ -1,0 +1,73 @@
+"""Text files as people save them: UTF-8, UTF-16 or UTF-32, with or without a byte order mark, and with any
+line endings.
+
+Windows PowerShell redirects output as UTF-16, and Notepad and Excel add a byte order mark. Every file that a
+person writes for raftkv is read through this module, so that it means the same however it was saved. Legacy
+code pages are rejected rather than guessed, because a wrong guess would silently change the text.
+"""
+
+from __future__ import annotations
+
+import codecs
+import re
+from pathlib import Path
+
+# The little-endian mark of UTF-32 begins with that of UTF-16, so it has to come first.
+_BYTE_ORDER_MARKS = (
+    (codecs.BOM_UTF8, "utf-8-sig"),
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_LINE_ENDING = re.compile(r"\r\n?")
+_JSON_STRING_OR_COMMENT = re.compile(r'("(?:[^"\\]++|\\.)*+"?)|(?://|#)[^\n]*|/\*.*?(?:\*/|\Z)', re.DOTALL)
+
+
+class NotText(ValueError):
+    """The bytes are not valid Unicode text. The message names the line, but never quotes the content."""
+
+    def __init__(self, line: int, encoding: str) -> None:
+        name = "-".join(encoding.upper().split("-")[:2])
+        super().__init__(f"line {line} is not valid {name}; save the file as UTF-8")
+
+
+def read_text(path: Path) -> str:
+    """Returns the file's text, with every line ending as `\\n`. Raises OSError or NotText."""
+    return decode_text(path.read_bytes())
+
+
+def decode_text(data: bytes) -> str:
+    """Like `read_text`, for bytes that have been read already. Raises NotText."""
+    encoding = detect_encoding(data)
+    try:
+        return _LINE_ENDING.sub("\n", data.decode(encoding))
+    except UnicodeDecodeError as error:
+        raise NotText(error.object.count(b"\n", 0, error.start) + 1, encoding) from None
+
+
+def detect_encoding(head: bytes) -> str:
+    """Returns the codec for a file that begins with these four bytes. The codec drops the byte order mark.
+
+    UTF-16 without a mark is recognized by the zero bytes of its first two characters (RFC 4627 §3).
+    """
+    for mark, encoding in _BYTE_ORDER_MARKS:
+        if head.startswith(mark):
+            return encoding
+    match [byte == 0 for byte in head[:4]]:
+        case [False, True, False, True]:
+            return "utf-16-le"
+        case [True, False, True, False]:
+            return "utf-16-be"
+    return "utf-8"
+
+
+def content_lines(text: str) -> list[tuple[int, str]]:
+    """Returns the number and the stripped text of each line that is neither blank nor a `#` comment."""
+    stripped = enumerate((line.strip() for line in text.split("\n")), 1)
+    return [(number, line) for number, line in stripped if line and not line.startswith("#")]
+
+
+def strip_json_comments(text: str) -> str:
+    """Replaces `//`, `#` and `/* */` comments with spaces, which keeps the positions in parse errors."""
+    return _JSON_STRING_OR_COMMENT.sub(lambda found: found[1] or re.sub(".", " ", found[0]), text)
