@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from raftkv.tls.credentials import PEER_SUFFIX
+from raftkv.net.tls.credentials import PEER_SUFFIX
 
 LOCAL_HOSTS = ("127.0.0.1", "::1", "localhost")
 DAYS = 365

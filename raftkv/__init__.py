@@ -3,33 +3,34 @@
 Each folder's `__init__.py` is a page about it: its purpose, the problem behind its design, and where to
 start. `tests/stories` teaches consensus by examples.
 
-    http/                 requests and answers
-    console/              the web page that every node serves
-    access/               tokens: who asks, and what they may do
-    service/              what a client can ask, without HTTP
+    server/               starts a node, wires its objects together, and stops them in order
+    config/               every setting and limit, read from flags, the environment and TOML
+    workers/              processes that serve clients for a node
+    http/                 the listeners and connections of the API port
+    rest/                 raftkv's own API; `console/` is the web page that every node serves
+    etcd/                 etcd's v3 API, over gRPC and JSON
+    api/                  what both APIs share: admission, forwarding, telemetry
+    wire/                 the HTTP/1.1 and HTTP/2 formats
+    access/               authentication, authorization and the audit log
+    service/              reads, writes, watches and locks, independent of any protocol
     node/                 one running member: gives the engine time, threads and sockets
     peers/                the connections between members, and who may connect
     raft/                 consensus
     journal/              the log on this node's disk
     snapshot/             all data at one moment, on this node's disk
-    backup/               snapshots and the log in a store outside the cluster, and the way back
-    kv/                   the data, and the commands that change it. No I/O
-    tls/                  certificates, and the port that uses them
-    front/                processes that serve clients for a node
+    backup/               snapshots and the log in a store outside the cluster, and restores from it
+    kv/                   the state machine: the data, and the commands that change it. No I/O
+    net/                  addresses, name resolution and TLS
     client/               the Python client
 
-    server.py             runs a node: starts all objects, and stops them in order
-    worker.py             runs one of its fronts
-    parts.py              makes these objects from a `Config`
-    settings.py           every setting, for flags, environment and TOML; `config.py` reads them
     model.py, errors.py   the values and errors that all layers share
-    budget.py             places and memory, with a share for each caller
-    encryption.py         what backups and data directories are encrypted with
-    watched_files.py      files that are read again when they change
-    addresses.py, clock.py, resolver.py, metrics.py, log_output.py, throttled_log.py, futures.py
+    budget.py             connection slots and memory, with a share for each caller
+    encryption.py         encrypts backups and data directories
+    watched_files.py      files that are reloaded when they change
+    clock.py, metrics.py, futures.py, text_files.py
 
-Imports point one way: http -> service -> raft -> {journal, snapshot} -> kv -> {model, errors}, and node ->
-peers -> raft. `server` sees everything. The command line is in `cluster/`, outside of this package.
+Imports point one way: http -> {rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv, and
+node -> peers -> raft. `server/` sees everything. The command line is in `cluster/`, outside of this package.
 
 One thread runs a node: the asyncio loop. Work that blocks, such as compression, runs on a worker thread and
 returns to the loop as a callback. So no code here needs a lock. Most syncs of the disk need no thread: the
@@ -38,7 +39,7 @@ kernel tells the loop when they are done.
 Life of a PUT
     1. http/ parses the request, checks its limits, and builds an operation (`kv/operations/`).
     2. service/ accepts or refuses it at once. If its idempotency key is known, the answer comes from memory.
-       A follower forwards the write to the leader (`http/forwarding/`).
+       A follower forwards the write to the leader (`api/forwarding/`).
     3. The engine (`raft/engine.py`) puts the command into the next batch. Commands that arrive while the disk
        is busy share one log entry and one fdatasync.
     4. The entry goes to the followers and to the leader's disk at the same time. A follower answers once its

@@ -10,7 +10,7 @@ themselves.
 | connections, watches of etcd's API; probes and metrics have a budget of their own | `--connections-max` |
 | bytes of unfinished requests and unread answers | `--buffered-body-bytes-max` |
 | exports | `--exports-max` |
-| requests and batches that a node passes on to the leader | in `http/forwarding/leader_connections.py` |
+| requests and batches that a node passes on to the leader | in `api/forwarding/pool.py` |
 | secrets of tokens that wait to be verified | in `access/guard.py` |
 """
 

@@ -7,7 +7,7 @@ client:
 - `NOT_APPLIED`: the write did not happen and never will. Repeating it is safe.
 - `UNKNOWN`: it may have happened, or may still happen. Repeating it is safe only under an idempotency key.
 
-`http/errors.py` has the only table from these types to HTTP statuses.
+`wire/problems.py` has the only table from these types to HTTP statuses.
 """
 
 from __future__ import annotations

@@ -24,7 +24,7 @@ from typing import Any
 import installed
 import yaml
 
-from raftkv.settings import SETTINGS, Setting
+from raftkv.config.settings import SETTINGS, Setting
 
 ROOT = installed.ROOT
 CHART = ROOT / "helm" / "raftkv"

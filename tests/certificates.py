@@ -9,7 +9,7 @@ from pathlib import Path
 from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from cluster.certificate_authority import LOCAL_HOSTS, Authority, Pair, write_private
-from raftkv.tls.credentials import PEER_SUFFIX, ApiFiles, Credentials, PeerFiles
+from raftkv.net.tls.credentials import PEER_SUFFIX, ApiFiles, Credentials, PeerFiles
 
 
 class Certificates:

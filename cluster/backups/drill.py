@@ -23,12 +23,12 @@ from cluster.backups.restore import local_members, restore_from
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from raftkv.backup.recovery import Recovered, Target, apply_entry
 from raftkv.client import SyncClient
+from raftkv.config.settings import SETTINGS
 from raftkv.encryption import DiskKeys
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import read_all
 from raftkv.kv.machine import Machine
 from raftkv.node.restore import Restored
-from raftkv.settings import SETTINGS
 
 READY_SECONDS_MAX = 120.0
 CLIENT_SECONDS_MAX = 60.0

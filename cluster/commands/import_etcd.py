@@ -13,8 +13,8 @@ import click
 
 from cluster.commands.connection import EXIT_UNAVAILABLE, client_settings, confirm, exit_on_error
 from cluster.commands.output import print_json
-from cluster.moving.copy import Aligned, Copy
-from cluster.moving.etcd import Etcd, EtcdFailed
+from cluster.migration.copy import Aligned, Copy
+from cluster.migration.etcd import Etcd, EtcdFailed
 from raftkv.client import Client, parse_endpoints, tls_context
 from raftkv.errors import ConfigError
 from raftkv.kv.machine import prefix_end

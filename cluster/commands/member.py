@@ -24,10 +24,10 @@ from cluster.commands.output import print_json, print_table
 from cluster.commands.reconcile import reconcile
 from cluster.diagnosis.health import best_informed, judge
 from cluster.diagnosis.survey import NODE_SECONDS
-from raftkv.addresses import parse_client_url, parse_name, parse_peer
 from raftkv.client import SyncClient
 from raftkv.errors import RaftkvError
 from raftkv.model import Member, Membership
+from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
 from raftkv.raft.membership import Add, changed
 
 _COLUMNS = ("name", "role", "peer", "client_url", "match_index", "lag", "reachable")

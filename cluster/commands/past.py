@@ -48,11 +48,11 @@ from raftkv.backup.moments import NotRestorable, text_of
 from raftkv.backup.recovery import History, Recovered, Say, Target, read_history
 from raftkv.client import BadRequest, Client, ClientError, LineResult, PreconditionFailed
 from raftkv.client.answers import key_bytes, key_text
-from raftkv.http.answers import encode_json, envelope
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView
 from raftkv.model import Item, key_fields
+from raftkv.wire.responses import encode_json, envelope
 
 KEYS_TOLD_MAX: Final = 10  # of those that were left alone
 

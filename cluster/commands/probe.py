@@ -10,7 +10,7 @@ from collections.abc import Mapping
 
 import click
 
-from raftkv.addresses import Address, parse_address
+from raftkv.net.addresses import Address, parse_address
 
 BODY_BYTES_MAX = 4096
 

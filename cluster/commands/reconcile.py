@@ -32,8 +32,8 @@ from cluster.commands.connection import (
 )
 from raftkv.client import ClientError, NotFound, OutcomeUnknown, SyncClient, Unavailable
 from raftkv.client.answers import Problem
+from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.model import Member
-from raftkv.settings import SETTING_BY_NAME
 
 LOOK_SECONDS = 0.5  # between looks while others catch up, or no leader is known
 UNANSWERED_SECONDS_MAX = 20.0  # for a cluster that may be left as it is: an election takes about a second

@@ -17,8 +17,8 @@ from cluster.commands.store import (
 from cluster.local import LocalCluster
 from cluster.local.data_directory import NODES_MAX, claimed, shape_of
 from raftkv.backup.recovery import Target
+from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.model import Member
-from raftkv.settings import SETTING_BY_NAME
 
 
 @click.command(

@@ -1,4 +1,4 @@
-"""`raftkv serve`: one node in this process. The table in `raftkv/settings.py` makes its options."""
+"""`raftkv serve`: one node in this process. The table in `raftkv/config/settings.py` makes its options."""
 
 from __future__ import annotations
 
@@ -10,9 +10,9 @@ from typing import Any, TypeVar
 
 import click
 
-from raftkv.config import load
+from raftkv.config.load import load
+from raftkv.config.settings import SETTINGS, Setting
 from raftkv.errors import ConfigError
-from raftkv.settings import SETTINGS, Setting
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -71,7 +71,7 @@ def serve(config_file: Path | None, check: bool, **flags: object) -> None:
     try:
         config = load(flags, os.environ, config_file=config_file)
         if check:
-            from raftkv.parts import security_of
+            from raftkv.server.wiring import security_of
 
             security_of(config)
             click.echo("the settings are valid")
@@ -79,6 +79,6 @@ def serve(config_file: Path | None, check: bool, **flags: object) -> None:
     except ConfigError as error:
         click.echo(f"raftkv serve: {error}", err=True)
         sys.exit(2)
-    from raftkv.server import run
+    from raftkv.server.main import run
 
     sys.exit(run(config))

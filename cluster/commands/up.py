@@ -26,7 +26,7 @@ import click
 
 from cluster.local import LocalCluster
 from cluster.local.data_directory import NODES_MAX, claimed, refuse_taken_ports, shape_of
-from raftkv.settings import SETTING_BY_NAME
+from raftkv.config.settings import SETTING_BY_NAME
 
 WATCH_SECONDS = 0.5
 RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # for each death in a row; the last one repeats
@@ -170,7 +170,7 @@ def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path |
     from cluster.backups.restore import local_members, restore_from
     from cluster.commands.store import exit_on_refusal
     from raftkv.backup.recovery import Target
-    from raftkv.config import read_backup_keys
+    from raftkv.config.load import read_backup_keys
     from raftkv.encryption import DiskKeys
 
     directories = {name: cluster.node_dir(name) for name in cluster.names}

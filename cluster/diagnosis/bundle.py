@@ -25,7 +25,7 @@ from typing import Any
 
 from cluster.diagnosis.survey import NODE_SECONDS, Node, survey
 from raftkv.client import Client, ClientError
-from raftkv.settings import ENVIRONMENT_PREFIX, SETTING_BY_NAME
+from raftkv.config.settings import ENVIRONMENT_PREFIX, SETTING_BY_NAME
 
 LOG_BYTES_MAX = 4 << 20  # from the end of each log
 STRUCK = "<redacted>"

@@ -34,8 +34,8 @@ from urllib.parse import urlsplit
 
 from cluster.local.ports import PORTS_A_NODE
 from raftkv.access.secret import new_token
-from raftkv.config import cores, workers_for
-from raftkv.tls.contexts import client_context
+from raftkv.config.load import cores, workers_for
+from raftkv.net.tls.contexts import client_context
 
 POLL_SECONDS = 0.05
 STATUS_TIMEOUT_SECONDS = 5.0  # a starved node is slow, and not gone

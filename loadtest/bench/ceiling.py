@@ -28,8 +28,8 @@ from typing import Any, cast
 import httptools
 import uvloop
 
+from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
-from raftkv.http.limits import Limits
 from raftkv.kv import collector, record
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.put import Written

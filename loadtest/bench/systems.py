@@ -28,7 +28,7 @@ from loadtest.bench import load
 from loadtest.bench.load import Load
 from loadtest.bench.processes import Children, cpu_seconds, listens
 from loadtest.bench.requests import Case, Operation, encoded, key, requests, with_header
-from raftkv.tls.contexts import client_context
+from raftkv.net.tls.contexts import client_context
 
 ROOT = Path(__file__).resolve().parents[2]
 TIMEOUT_SECONDS = 10.0

@@ -33,7 +33,7 @@ _PURPOSE: Final = b"raftkv client certificate 1"
 @dataclass(slots=True)
 class Certificate:
     """`names`: its common name first, then its alternative names. `caller`: whose it is, set by
-    `http/admission.py`."""
+    `api/admission.py`."""
 
     names: tuple[str, ...]
     expires_s: float

@@ -12,7 +12,7 @@ refuses and names the moments that it can return.** Nothing here takes an absenc
     store.py         the store's identity, and a catalogue for each cluster in it
     catalogue.py     which snapshots there are, and every decision about them
     snapshots.py     copies snapshots there and removes old ones
-    archived_log.py  the committed log between the snapshots; `ranges.py` has its bytes
+    stored_log.py    the committed log between the snapshots; `ranges.py` has its bytes
     backup.py        what a node does for all this, while it leads
     recovery.py      from the store to the data of one moment
     changes.py       which revisions changed certain keys

@@ -12,12 +12,12 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
-from raftkv.backup.archived_log import OTHER_HISTORY, ArchivedLog
-from raftkv.backup.archiver import ArchivePolicy, Archiver, Situation
-from raftkv.backup.log_archive import LogArchive, Position
+from raftkv.backup.log_shipper import LogArchive, Position
+from raftkv.backup.snapshot_shipper import ArchivePolicy, Archiver, Situation
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import OTHER_HISTORY, ArchivedLog
 from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity
 from raftkv.snapshot.codec import Manifest

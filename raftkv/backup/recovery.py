@@ -20,13 +20,13 @@ from itertools import pairwise
 from typing import Final, TypeVar
 
 from raftkv.backup import ranges
-from raftkv.backup.archived_log import ArchivedLog
 from raftkv.backup.catalogue import Stretch, Upload
 from raftkv.backup.changes import Changes
 from raftkv.backup.moments import Block, Moment, NotRestorable, Span, index_at, spans, text_of
 from raftkv.backup.ranges import Range
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import ArchivedLog
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import decode_entry
 from raftkv.kv.image import Section

@@ -18,7 +18,6 @@ from dataclasses import dataclass
 from msgspec.structs import replace
 
 from raftkv.backup import catalogue as decisions
-from raftkv.backup.archived_log import ArchivedLog
 from raftkv.backup.catalogue import (
     Catalogue,
     Newest,
@@ -30,6 +29,7 @@ from raftkv.backup.catalogue import (
     with_places,
 )
 from raftkv.backup.store import OBJECT_BYTES_MAX, BackupStore, parts_of
+from raftkv.backup.stored_log import ArchivedLog
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.model import Membership
 from raftkv.snapshot import codec

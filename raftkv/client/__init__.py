@@ -59,7 +59,7 @@ from raftkv.client.answers import (
     Written,
 )
 from raftkv.client.environment import DEFAULT_ENDPOINTS, parse_endpoints
-from raftkv.tls.contexts import client_context as tls_context
+from raftkv.net.tls.contexts import client_context as tls_context
 
 if TYPE_CHECKING:
     from raftkv.client.asynchronous import Client

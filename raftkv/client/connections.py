@@ -23,7 +23,7 @@ from yarl import URL
 
 from raftkv.client.answers import Answer
 from raftkv.client.retry import CUT_OFF
-from raftkv.resolver import Resolver
+from raftkv.net.resolver import Resolver
 
 CONNECT_SECONDS: Final = 1.0
 STREAM_OPEN_SECONDS: Final = 10.0  # to the head of a stream's answer, which comes with its first line

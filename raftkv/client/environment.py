@@ -28,7 +28,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from raftkv.client.retry import origin_of
-from raftkv.tls.contexts import client_context
+from raftkv.net.tls.contexts import client_context
 
 DEFAULT_ENDPOINTS: Final = ("http://127.0.0.1:8400", "http://127.0.0.1:8410", "http://127.0.0.1:8420")
 # Without a scheme, which depends on whether there are certificates.

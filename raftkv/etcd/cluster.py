@@ -7,6 +7,7 @@ from contextlib import closing
 from typing import Final
 from zlib import crc32
 
+from raftkv.api.request import Call
 from raftkv.errors import Compacted, Unauthenticated
 from raftkv.etcd.answers import compacted, header, member_id
 from raftkv.etcd.errors import (
@@ -50,7 +51,6 @@ from raftkv.etcd.messages_pb2 import (
     StatusRequest,
     StatusResponse,
 )
-from raftkv.http.calls import Call
 from raftkv.raft.membership import Change, Promote, Remove
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import everything_then

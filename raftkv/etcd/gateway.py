@@ -15,6 +15,8 @@ import msgspec
 from google.protobuf.json_format import MessageToDict, Parse, ParseError
 from google.protobuf.message import DecodeError, Message
 
+from raftkv.api.request import Call, Handler, Streamed
+from raftkv.api.routes import TIMEOUT, WRITE_HEADERS, Route
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.etcd import locks
 from raftkv.etcd import messages_pb2 as messages
@@ -22,13 +24,11 @@ from raftkv.etcd.cluster import VERSION
 from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, status_of
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
 from raftkv.etcd.watching import Watching
-from raftkv.http.answers import JSON, Answer, encode_json, json_answer
-from raftkv.http.calls import Call, Handler, Streamed
-from raftkv.http.errors import PROBLEM
-from raftkv.http.parsing import body_too_large
-from raftkv.http.routes import TIMEOUT, WRITE_HEADERS, Route
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.service.kv_service import LONG_BYTES
+from raftkv.wire.parsing import body_too_large
+from raftkv.wire.problems import PROBLEM
+from raftkv.wire.responses import JSON, Answer, encode_json, json_answer
 
 VERSIONS: Final = ("/v3", "/v3beta", "/v3alpha")
 MESSAGE: Final = "application/x-protobuf"

@@ -21,6 +21,10 @@ from google.protobuf.message import DecodeError, Message
 
 from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.guard import Unverified
+from raftkv.api.request import Call, CallConnection, CallServer, Endpoint
+from raftkv.api.telemetry.causes import Causes
+from raftkv.api.telemetry.request_log import Ended
+from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.etcd import locks
 from raftkv.etcd.answers import header, stored
@@ -35,19 +39,15 @@ from raftkv.etcd.messages_pb2 import (
 )
 from raftkv.etcd.methods import OBSERVE, PUT, RANGE, WATCH, Method, methods
 from raftkv.etcd.watching import Watching
-from raftkv.http.answers import Answer
-from raftkv.http.calls import Call, CallConnection, CallServer, Endpoint
-from raftkv.http.connections.body import no_room
-from raftkv.http.connections.request_head import GOES_ON, REQUEST_LINE, Head, Heads
-from raftkv.http.errors import NotImplementedHere
-from raftkv.http.http2.streams import GRPC_HEADERS, GRPC_OK, Grpc, Stream, StreamEnded, Unary
-from raftkv.http.limits import Limits
-from raftkv.http.telemetry.causes import Causes
-from raftkv.http.telemetry.request_log import Ended
 from raftkv.kv.operations import Get, GetRange, Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
 from raftkv.service.reads import LINEARIZABLE
+from raftkv.wire.body import no_room
+from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, Grpc, Stream, StreamEnded, Unary
+from raftkv.wire.problems import NotImplementedHere
+from raftkv.wire.request_head import GOES_ON, REQUEST_LINE, Head, Heads
+from raftkv.wire.responses import Answer
 
 PREFIX_BYTES: Final = 5
 MESSAGE_BYTES_MAX: Final = 16 << 10  # in a stream of requests: two keys, or a lease

@@ -10,6 +10,9 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from raftkv.api.request import Call
+from raftkv.api.writes import write
+from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Compacted, Overloaded
 from raftkv.etcd.answers import compacted, header, key_value, unsigned
 from raftkv.etcd.errors import (
@@ -39,11 +42,6 @@ from raftkv.etcd.messages_pb2 import (
     TxnRequest,
     TxnResponse,
 )
-from raftkv.http.calls import Call
-from raftkv.http.errors import ConditionFailed
-from raftkv.http.handlers.writing import write
-from raftkv.http.limits import Limits
-from raftkv.http.parsing import check_key, value_too_large
 from raftkv.kv import operations
 from raftkv.kv.operations import (
     Command,
@@ -68,6 +66,8 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.past import count_then, everything_then
 from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.service.writes import too_much_to_answer
+from raftkv.wire.parsing import check_key, value_too_large
+from raftkv.wire.problems import ConditionFailed
 
 ALL: Final = 1 << 62  # where a request has no limit
 AT_ONCE: Final = 1_001  # keys that are read in one step of the loop: a page of 1,000, and the one after it

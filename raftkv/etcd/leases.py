@@ -5,6 +5,8 @@ from __future__ import annotations
 import secrets
 from typing import Final
 
+from raftkv.api.request import Call
+from raftkv.api.writes import permit_lease, write
 from raftkv.errors import NoSuchLease
 from raftkv.etcd.answers import header, signed, unsigned
 from raftkv.etcd.errors import TTL_TOO_LARGE, Refused
@@ -21,12 +23,10 @@ from raftkv.etcd.messages_pb2 import (
     LeaseTimeToLiveRequest,
     LeaseTimeToLiveResponse,
 )
-from raftkv.http.calls import Call
-from raftkv.http.handlers.leases import shown_leases
-from raftkv.http.handlers.writing import permit_lease, write
 from raftkv.kv.leases import LEASES_MAX
 from raftkv.kv.operations import EndLease, GrantLease
 from raftkv.kv.operations.leases import LeaseGranted
+from raftkv.rest.leases import shown_leases
 from raftkv.service.coordination import keep_alive
 from raftkv.service.reads import LINEARIZABLE
 

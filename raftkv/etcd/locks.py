@@ -12,6 +12,8 @@ from typing import Final, TypeVar
 
 from google.protobuf.message import Message
 
+from raftkv.api.request import Call
+from raftkv.api.writes import write
 from raftkv.errors import Draining, NoSuchLease
 from raftkv.etcd.answers import header, key_value, unsigned
 from raftkv.etcd.errors import NO_KEY, NO_LEADER_OF_ELECTION, NOT_LEADER_OF_ELECTION, Refused
@@ -42,10 +44,6 @@ from raftkv.etcd.messages_pb2 import (
     UnlockRequest,
     UnlockResponse,
 )
-from raftkv.http.answers import Answer
-from raftkv.http.calls import Call
-from raftkv.http.connections.request_head import GOES_ON, REQUEST_LINE
-from raftkv.http.handlers.writing import write
 from raftkv.kv import operations
 from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations import Delete, GetRange, LeasedPut, Step, Transaction
@@ -53,6 +51,8 @@ from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service.coordination import claim_of, lock_prefix
 from raftkv.service.reads import LINEARIZABLE
+from raftkv.wire.request_head import GOES_ON, REQUEST_LINE
+from raftkv.wire.responses import Answer
 
 T = TypeVar("T", bound=Message)
 

@@ -13,10 +13,10 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
+from raftkv.api.request import Call
+from raftkv.api.routes import Access, Effect
 from raftkv.etcd import cluster, keys, leases, locks
 from raftkv.etcd import messages_pb2 as messages
-from raftkv.http.calls import Call
-from raftkv.http.routes import Access, Effect
 
 KV: Final = "etcdserverpb.KV"
 LEASE: Final = "etcdserverpb.Lease"

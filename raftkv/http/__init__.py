@@ -1,27 +1,14 @@
-"""The HTTP API: from a request's bytes to an answer.
+"""The listeners and connections of the API port.
 
-**The problem.** One thread answers everything, so each microsecond for a request counts. And clients are
-strangers: they may be slow, broken or hostile. So a plain request for one key gets no task of its own, and
-what its headers mean is remembered for the next one. Every queue, header and body has a limit, and each
-refusal names it.
+**The problem.** One thread serves every client, so each microsecond of a request counts. A plain request for
+one key gets no task of its own.
 
-**Where to start.**
+    app.py               the server: its listeners, and a request's way to its handler and back
+    http1_connection.py  one HTTP/1.1 connection: pipelining, timeouts and backpressure
+    http2_connection.py  one HTTP/2 connection, and the limits on what it may cost
+    http2_requests.py    an ordinary HTTP request on an HTTP/2 stream
 
-    routes.py       the table of routes. A new route gets a row here and a function in `handlers/`
-    app.py          the server: its listeners, and a request's way to its handler and back
-    connections/    one client's connection. `connections/request_head.py` parses first lines and headers,
-                    `connections/connection.py` decides what goes on together and writes the answers
-    http2/          the same over HTTP/2, and gRPC
-    turns.py        keeps long requests from holding up all others
-    calls.py        one request, as handlers get it
-    admission.py    lets requests in or turns them away
-    parsing.py      paths, query parameters and headers; `bodies.py` has bodies in JSON
-    handlers/       one file for each family of routes. `handlers/keys.py` answers a GET or PUT of one key
-    answers.py      what clients get; `errors.py` is the only table from errors to statuses
-    forwarding/     sends a follower's writes to the leader
-    telemetry/      metrics, slow and failed requests, traces, alarms
-    limits.py       every limit, with its flag
-    openapi.py      the OpenAPI document, made from the routes and from `shapes.py`
-
-Nothing here decides what happens to data: `service/` does.
+HTTP/2 is mostly the carrier of gRPC. Clients begin with its preface (prior knowledge), or negotiate `h2` in
+the TLS handshake. There is no `Upgrade: h2c`, which RFC 9113 has dropped. gRPC servers for Python take 0.4 ms
+of CPU for a call, on the event loop that also sends Raft's heartbeats, so raftkv has its own.
 """

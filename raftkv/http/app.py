@@ -1,8 +1,8 @@
 """The HTTP server: its listeners, and a request's way from its connection to a handler.
 
-    Connection   reads the request. It answers a plain one for one key at once (`handlers/keys.py`)
+    Connection   reads the request. It answers a plain one for one key at once (`rest/keys.py`)
     answer       route, caller, query, permission  ->  handler  ->  Answer or Streamed
-                 any RaftkvError  ->  a problem (`errors.py`)
+                 any RaftkvError  ->  a problem (`wire/problems.py`)
                  NotLeader  ->  forwarded, or 307, or 503, as Raftkv-Route says
 
 There is no middleware and no second router. One place adds the common headers, and one place turns errors
@@ -29,24 +29,25 @@ from typing import Any
 from raftkv.access.audit import Audit
 from raftkv.access.certificates import Notes
 from raftkv.access.guard import Guard, Hasher, Verifier
-from raftkv.addresses import both_families
+from raftkv.api.admission import Admission
+from raftkv.api.forwarding.forwarder import Forwarder
+from raftkv.api.request import Call, Endpoint, Handler, OtherApi, Streamed, not_implemented
+from raftkv.api.routes import BY_TEMPLATE, CONDITION_HEADERS, KEY_TEMPLATE, METHODS, ROUTES, Route, match
+from raftkv.api.scheduler import Turns
+from raftkv.api.telemetry.causes import Causes
+from raftkv.api.telemetry.request_log import RequestLog
+from raftkv.api.telemetry.samples import access_samples, http_samples, tls_samples
+from raftkv.api.telemetry.trace import trace_context
 from raftkv.budget import Budget
+from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, ConfigError, Draining, NotLeader, RaftkvError
-from raftkv.http.admission import Admission
-from raftkv.http.answers import JSON, Answer, encode_json
-from raftkv.http.calls import Call, Endpoint, Handler, OtherApi, Streamed, not_implemented
-from raftkv.http.connections.connection import AnyConnection, Connection
-from raftkv.http.connections.presence import AWAY_S, Presence
-from raftkv.http.connections.request_head import Heads
-from raftkv.http.errors import (
-    PROBLEM,
-    InternalError,
-    InternalErrorOnWrite,
-    problem,
-    problem_headers,
-)
-from raftkv.http.forwarding.forwarder import Forwarder
-from raftkv.http.handlers import (
+from raftkv.http.http1_connection import AnyConnection, Connection
+from raftkv.http.http2_connection import Http2Connection
+from raftkv.metrics import Metrics
+from raftkv.net.addresses import both_families
+from raftkv.net.tls.credentials import Credentials, Security
+from raftkv.net.tls.port import SecurePort, listening_socket
+from raftkv.rest import (
     batch,
     console,
     history,
@@ -59,23 +60,16 @@ from raftkv.http.handlers import (
     tokens,
     transactions,
 )
-from raftkv.http.handlers.watch import Followers, Watching
-from raftkv.http.http2.connection import Http2Connection
-from raftkv.http.http2.streams import Grpc
-from raftkv.http.limits import Limits
-from raftkv.http.parsing import parse_query, query_names, route_of, split_target, timeout_of
-from raftkv.http.routes import BY_TEMPLATE, CONDITION_HEADERS, KEY_TEMPLATE, METHODS, ROUTES, Route, match
-from raftkv.http.sites import PREFLIGHT, Sites
-from raftkv.http.telemetry.causes import Causes
-from raftkv.http.telemetry.request_log import RequestLog
-from raftkv.http.telemetry.samples import access_samples, http_samples, tls_samples
-from raftkv.http.telemetry.trace import trace_context
-from raftkv.http.turns import Turns
-from raftkv.metrics import Metrics
+from raftkv.rest.watch import Followers, Watching
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
-from raftkv.tls.credentials import Credentials, Security
-from raftkv.tls.port import SecurePort, listening_socket
+from raftkv.wire.http2.streams import Grpc
+from raftkv.wire.origins import PREFLIGHT, Sites
+from raftkv.wire.parsing import parse_query, query_names, route_of, split_target, timeout_of
+from raftkv.wire.pause_detector import AWAY_S, Presence
+from raftkv.wire.problems import PROBLEM, InternalError, InternalErrorOnWrite, problem, problem_headers
+from raftkv.wire.request_head import Heads
+from raftkv.wire.responses import JSON, Answer, encode_json
 
 log = logging.getLogger("raftkv.http")
 
@@ -121,7 +115,7 @@ class ApiServer:
     ) -> None:
         """`tasks_only`: every request runs in a task, even for a single key; slower, with the same answers.
         `security`: what is turned on. Its API credentials also serve calls to other nodes. `issuers`: who
-        vouches for clients. `notes`: those of members about certificates. `away_s`: see `presence.py`.
+        vouches for clients. `notes`: those of members about certificates. `away_s`: see `pause_detector.py`.
         `hosts`: names by which clients call this node. `origins`: other sites whose pages may use it."""
         self.service = service
         self.hasher = Hasher()

@@ -9,9 +9,9 @@ on a worker thread and returns its result to the loop as a callback. No code her
     raft_node.py       `RaftNode`: starts and stops a member, and is what the service layer talks to
     startup.py         what a start reads from the disk, and how it brings journal and snapshot in line
     links.py           joins a cluster, lets other members in, and passes their messages on
-    workers.py         threads for work that blocks
+    threads.py         threads for work that blocks
     snapshots.py       local snapshots, and the cluster's backup
-    drills.py          restores the backup for practice; `drill.py` is the process that does it
+    drill_schedule.py  restores the backup for practice; `drill.py` is the process that does it
     status.py          what the member says of itself; `measures.py`: its metrics
     restore.py         data directories for a new cluster, from a backup
     salvage.py         the same from the newest disk that is left, after a majority was lost

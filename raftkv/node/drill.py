@@ -1,4 +1,4 @@
-"""One practice restore, in a process of its own: `python -m raftkv.node.drill`. `drills.py` starts it.
+"""One restore drill, in a process of its own, which `drill_schedule.py` starts.
 
 It reads a request from stdin, restores that state from the store into memory, and compares it with what the
 node has on its own disk: the sha256 of all records. An empty line on stdout means that all is well; otherwise
@@ -23,10 +23,10 @@ from typing import Final
 
 import msgspec
 
-from raftkv.backup.archived_log import ArchivedLog
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.recovery import Recovered, Target, recover
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import ArchivedLog
 from raftkv.errors import RaftkvError
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import SnapshotWriter

@@ -12,8 +12,9 @@ from typing import Any
 
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember, ReleaseTooOld
 from raftkv.model import Member, Membership
+from raftkv.net.tls.credentials import Credentials
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.workers import Workers
+from raftkv.node.threads import Workers
 from raftkv.peers.forming import Action, Formed, Forming, Persist, Tell
 from raftkv.peers.handshake import Hello, Refused, Standing
 from raftkv.peers.identity import draw_id
@@ -22,7 +23,6 @@ from raftkv.peers.transport import Callbacks, Limits, Transport
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
 from raftkv.raft.messages import Message
-from raftkv.tls.credentials import Credentials
 
 log = logging.getLogger("raftkv.node")
 

@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from raftkv.backup.archiver import ArchivePolicy
+from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.clock import now_s
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
@@ -30,14 +30,15 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.metrics import Distribution, Sample
 from raftkv.model import Applied, Member, Membership
+from raftkv.net.tls.credentials import Credentials
 from raftkv.node import measures, startup, status
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.drills import Drills, DrillSettings
+from raftkv.node.drill_schedule import Drills, DrillSettings
 from raftkv.node.links import Links
 from raftkv.node.measures import Measures
 from raftkv.node.snapshots import Snapshots
+from raftkv.node.threads import Workers
 from raftkv.node.waiting import Waiting
-from raftkv.node.workers import Workers
 from raftkv.peers.forming import Formed
 from raftkv.peers.transport import Limits
 from raftkv.raft.compaction import CompactionLimits
@@ -48,7 +49,6 @@ from raftkv.raft.messages import Message
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import AgreementStatus, Leadership, NodeStatus
 from raftkv.snapshot.store import Store
-from raftkv.tls.credentials import Credentials
 
 log = logging.getLogger("raftkv.node")
 
@@ -58,7 +58,7 @@ MEMBERS_TICKS = 10  # five times a second
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """Plain values; see raftkv/config.py for where they come from."""
+    """Plain values; see raftkv/config/load.py for where they come from."""
 
     name: str
     data_dir: Path

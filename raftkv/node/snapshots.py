@@ -5,14 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Sequence
 
-from raftkv.backup.archiver import ArchivePolicy
 from raftkv.backup.backup import Backup
-from raftkv.backup.log_archive import Position
+from raftkv.backup.log_shipper import Position
+from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.snapshots import Listed, PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.errors import BadRequest, NotReady
 from raftkv.futures import callback_for
-from raftkv.node.workers import Workers
+from raftkv.node.threads import Workers
 from raftkv.raft.engine import Engine
 from raftkv.snapshot.codec import Chunk, Manifest
 from raftkv.snapshot.loader import check, stored_chunk

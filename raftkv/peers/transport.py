@@ -28,7 +28,7 @@ under the newest secret has taken its place.
 
 With `credentials` both ends speak TLS, show a certificate and verify the other's; the handshake goes on
 inside. Then a peer is who it says only if its certificate says so too: the name in its hello (or, called,
-the name that was dialed) has to be in there, as `tls.credentials.names_member` has it.
+the name that was dialed) has to be in there, as `net.tls.credentials.names_member` has it.
 """
 
 from __future__ import annotations
@@ -48,9 +48,13 @@ from importlib import metadata
 from types import TracebackType
 from typing import cast
 
-from raftkv.addresses import both_families
 from raftkv.errors import ConfigError
 from raftkv.model import Member
+from raftkv.net.addresses import both_families
+from raftkv.net.resolver import Resolver
+from raftkv.net.throttled_log import ThrottledLog
+from raftkv.net.tls.credentials import PEER_SUFFIX, Credentials, names_member, peer_names
+from raftkv.net.tls.port import SHUTDOWN_S, SecurePort, open_port, reason_of
 from raftkv.peers.forming import Control, decode_control, encode_control
 from raftkv.peers.frames import KIND_CONTROL, KIND_RAFT, FrameError, Opener, Sealer
 from raftkv.peers.handshake import (
@@ -69,10 +73,6 @@ from raftkv.peers.handshake import (
 )
 from raftkv.raft import messages
 from raftkv.raft.messages import Message
-from raftkv.resolver import Resolver
-from raftkv.throttled_log import ThrottledLog
-from raftkv.tls.credentials import PEER_SUFFIX, Credentials, names_member, peer_names
-from raftkv.tls.port import SHUTDOWN_S, SecurePort, open_port, reason_of
 
 logger = logging.getLogger(__name__)
 

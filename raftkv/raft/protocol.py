@@ -22,7 +22,7 @@ from __future__ import annotations
 from raftkv.errors import ReleaseTooOld
 from raftkv.model import Membership
 
-PROTOCOL = 4
+PROTOCOL = 5
 PROTOCOL_MIN = 1  # never below the one before: a cluster upgrades from release to release
 
 

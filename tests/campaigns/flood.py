@@ -27,7 +27,7 @@ from urllib.parse import urlsplit
 import uvloop
 
 from loadtest.bench.processes import die_with_parent
-from raftkv.tls.contexts import client_context
+from raftkv.net.tls.contexts import client_context
 
 CONNECTING_MAX = 64  # at once: a flood of connections, not of handshakes
 CONNECT_SECONDS = 20.0

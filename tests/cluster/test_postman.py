@@ -18,8 +18,8 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.http.openapi import document
-from raftkv.http.routes import match
+from raftkv.api.routes import match
+from raftkv.rest.openapi import document
 from tests.unit.test_postman import ALL
 
 ROOT = Path(__file__).parents[2]

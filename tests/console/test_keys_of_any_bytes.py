@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from raftkv.client import SyncClient
-from raftkv.http.limits import Limits
+from raftkv.config.limits import Limits
 from tests.console.browser import CHROMIUM, chromium
 from tests.contract.conftest import start_node
 

@@ -18,8 +18,8 @@ from urllib.parse import urlsplit
 import pytest
 
 from raftkv.client import SyncClient
+from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
-from raftkv.http.limits import Limits
 from raftkv.service.kv_service import KVService
 from tests.contract.front import Fronted
 from tests.contract.local import LocalConsensus

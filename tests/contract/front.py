@@ -5,11 +5,11 @@ from __future__ import annotations
 import os
 from typing import Any
 
-from raftkv.front.links import Links
-from raftkv.front.port import open_front_port
-from raftkv.front.processes import listening_sockets
-from raftkv.front.server import FrontServer, start_front
 from raftkv.http.app import ApiServer
+from raftkv.workers.links import Links
+from raftkv.workers.port import open_front_port
+from raftkv.workers.processes import listening_sockets
+from raftkv.workers.server import FrontServer, start_front
 
 OF_THE_NODE = ("audit", "issuers", "metrics", "ops", "other")  # `worker.py` has none of these
 

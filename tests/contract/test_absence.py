@@ -17,12 +17,12 @@ from pathlib import Path
 
 import pytest
 
+from raftkv.config.limits import Limits
 from raftkv.errors import NotLeader, Overloaded
-from raftkv.front.frames import DATA, OPEN, Client, encode, frame
-from raftkv.front.links import Links
-from raftkv.front.port import open_front_port
-from raftkv.http.connections.presence import Presence
-from raftkv.http.limits import Limits
+from raftkv.wire.pause_detector import Presence
+from raftkv.workers.frames import DATA, OPEN, Client, encode, frame
+from raftkv.workers.links import Links
+from raftkv.workers.port import open_front_port
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, request
 from tests.waiting import until
@@ -187,7 +187,7 @@ async def test_a_connection_that_was_idle_for_too_long_is_not_served(node: Node)
 AWAY_S = 2.0
 SERVER = f"""
 import asyncio, uvloop
-from raftkv.http.limits import Limits
+from raftkv.config.limits import Limits
 from tests.contract.conftest import start_node
 
 async def main():

@@ -19,18 +19,18 @@ import msgspec
 import pytest
 
 from raftkv.access import guard as guard_module
+from raftkv.api.request import Call, OtherApi
+from raftkv.api.routes import BY_QUERY, ROUTES, Route, match
+from raftkv.config.limits import Limits
 from raftkv.http import app
-from raftkv.http.answers import EVENTS, Answer, envelope
-from raftkv.http.calls import Call, OtherApi
-from raftkv.http.handlers import ranges, watch
-from raftkv.http.handlers.tokens import TOKENS_KEPT
-from raftkv.http.http2.streams import Grpc
-from raftkv.http.limits import Limits
-from raftkv.http.routes import BY_QUERY, ROUTES, Route, match
 from raftkv.kv.tokens import TOKENS_MAX
 from raftkv.model import Item
+from raftkv.net.tls.credentials import Security
 from raftkv.raft.protocol import PROTOCOL
-from raftkv.tls.credentials import Security
+from raftkv.rest import ranges, watch
+from raftkv.rest.tokens import TOKENS_KEPT
+from raftkv.wire.http2.streams import Grpc
+from raftkv.wire.responses import EVENTS, Answer, envelope
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, Reply, request
 from tests.contract.tokens import Grants, Made, admit, make, revoke

@@ -10,8 +10,8 @@ from typing import Any
 
 import pytest
 
+from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
-from raftkv.http.limits import Limits
 from raftkv.kv.operations import Put
 from raftkv.service.idempotency import keyed
 from tests.contract.conftest import Node

@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 
 from raftkv.access.audit import Audit
+from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import OBSERVE, PUT, RANGE, WATCH
-from raftkv.http.connections.presence import reset
-from raftkv.http.limits import Limits
-from raftkv.log_output import audit_to_file
-from raftkv.tls.credentials import Security
+from raftkv.net.tls.credentials import Security
+from raftkv.server.log_setup import audit_to_file
+from raftkv.wire.pause_detector import reset
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
 from tests.contract.tokens import Made, admit, make

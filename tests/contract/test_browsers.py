@@ -7,10 +7,10 @@ from collections.abc import AsyncIterator, Mapping
 
 import pytest
 
-from raftkv.http.limits import Limits
-from raftkv.http.routes import ROUTES, Route
+from raftkv.api.routes import ROUTES, Route
+from raftkv.config.limits import Limits
 from raftkv.kv.operations import Put
-from raftkv.tls.credentials import Security
+from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
 
 PAGE = {"Host": "10.0.0.1:8400", "Origin": "http://10.0.0.1:8400"}

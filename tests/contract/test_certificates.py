@@ -14,11 +14,11 @@ from pathlib import Path
 import pytest
 
 from raftkv.access.certificates import Certificate, Notes
+from raftkv.config.limits import Limits
 from raftkv.errors import Unauthenticated
-from raftkv.http.limits import Limits
+from raftkv.net.tls.contexts import client_context
+from raftkv.net.tls.credentials import Security
 from raftkv.raft.protocol import PROTOCOL
-from raftkv.tls.contexts import client_context
-from raftkv.tls.credentials import Security
 from tests.certificates import Certificates
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http
@@ -151,6 +151,6 @@ async def test_an_expired_certificate_resumes_no_session(
 
     assert await asyncio.to_thread(ask) == (False, b"HTTP/1.1 200")
     assert await asyncio.to_thread(ask) == (True, b"HTTP/1.1 200")
-    monkeypatch.setattr("raftkv.http.connections.connection.time", lambda: time.time() + 400 * 86_400)
+    monkeypatch.setattr("raftkv.http.http1_connection.time", lambda: time.time() + 400 * 86_400)
     with pytest.raises((ConnectionError, ssl.SSLEOFError)):
         await asyncio.to_thread(ask)

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 
 from raftkv.client import LineResult, NotFound, SyncClient
 from raftkv.client.answers import Problem, error_of
-from raftkv.http.errors import TABLE
+from raftkv.wire.problems import TABLE
 from tests.contract.conftest import client_of_new_node
 
 

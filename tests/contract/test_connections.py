@@ -20,19 +20,19 @@ from time import monotonic
 
 import pytest
 
+from raftkv.api.request import Call, Streamed
+from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotLeader, Overloaded, RaftkvError
-from raftkv.http.answers import Answer
+from raftkv.http import http1_connection as connections
 from raftkv.http.app import ApiServer
-from raftkv.http.calls import Call, Streamed
-from raftkv.http.connections import connection as connections
-from raftkv.http.connections.body import Body
-from raftkv.http.connections.connection import MAY_FOLLOW, State
-from raftkv.http.connections.presence import reset
-from raftkv.http.limits import Limits
+from raftkv.http.http1_connection import MAY_FOLLOW, State
 from raftkv.kv.operations import Append, Command, Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
 from raftkv.raft.proposals import Done
+from raftkv.wire.body import Body
+from raftkv.wire.pause_detector import reset
+from raftkv.wire.responses import Answer
 from tests.contract import test_bad_requests
 from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import leaves_nothing_of

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import raftkv
-from raftkv.http.handlers.console import PAGE
+from raftkv.rest.console import PAGE
 from tests.contract.plain import Http
 
 FOLDER = Path(raftkv.__file__).parent / "console"

@@ -15,14 +15,14 @@ from typing import Any
 
 import pytest
 
+from raftkv.api.forwarding import pool
+from raftkv.api.forwarding.forwarder import Forwarder
+from raftkv.api.forwarding.pool import NotAnswered
+from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
-from raftkv.http.connections import connection as connections
-from raftkv.http.connections.presence import reset
-from raftkv.http.forwarding import leader_connections
-from raftkv.http.forwarding.forwarder import Forwarder
-from raftkv.http.forwarding.leader_connections import NotAnswered
-from raftkv.http.limits import Limits
+from raftkv.http import http1_connection as connections
 from raftkv.kv.operations import Put
+from raftkv.wire.pause_detector import reset
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, request
 from tests.unit.fake_node import CONTINUE, Drop, FakeNode, Raw, Reply, Request, Silence, problem, written
@@ -230,7 +230,7 @@ async def test_what_is_passed_on_takes_few_connections(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The process needs its files for its journal as well."""
-    monkeypatch.setattr(leader_connections, "SINGLE_MAX", 2)
+    monkeypatch.setattr(pool, "SINGLE_MAX", 2)
     follower.api.forwarder = Forwarder(follower.service, Limits(), follower.api.start)
     async with FakeNode(written()) as leader:
         follower.consensus.follow("n1", leader.url)
@@ -309,7 +309,7 @@ async def test_a_batch_whose_client_has_gone_is_over(
     follower: Node, monkeypatch: pytest.MonkeyPatch, answers: bool
 ) -> None:
     """Before or after the leader began to answer. It would take the place of another one for ever."""
-    monkeypatch.setattr(leader_connections, "STREAMS_MAX", 1)
+    monkeypatch.setattr(pool, "STREAMS_MAX", 1)
     line = b'{"key": "a", "value": "1"}\n'
     asked, gone = asyncio.Event(), asyncio.Event()
 
@@ -358,7 +358,7 @@ async def test_a_batch_ends_though_the_leader_is_silent_and_no_other_leads(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is paused, say, and another node is down."""
-    monkeypatch.setattr(leader_connections, "SILENCE_S", 0.0)
+    monkeypatch.setattr(pool, "SILENCE_S", 0.0)
     async with FakeNode(Silence()) as leader:
         follower.consensus.follow("n1", leader.url)
         reply = await follower.http("POST", "/v1/batch?timeout=10ms", b'{"key": "a", "value": "1"}\n')
@@ -396,7 +396,7 @@ async def test_a_batch_that_the_leader_never_asked_for_was_not_done(
     follower: Node, monkeypatch: pytest.MonkeyPatch, ends: bool
 ) -> None:
     """A leader that shuts down may close a connection whose request is on its way."""
-    monkeypatch.setattr(leader_connections, "SILENCE_S", 0.0)
+    monkeypatch.setattr(pool, "SILENCE_S", 0.0)
     read = bytearray()
 
     async def lead(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

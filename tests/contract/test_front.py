@@ -18,20 +18,20 @@ from typing import Any
 import pytest
 from msgspec.msgpack import decode
 
+from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader
-from raftkv.front import processes
-from raftkv.front.batches import Link
-from raftkv.front.frames import LINK, Answered, Asked, Frames, ToFront, Watch, encode, frame
-from raftkv.front.lending import LentClient
-from raftkv.front.links import Links
-from raftkv.front.port import FrontStream, open_front_port
-from raftkv.front.processes import Fronts, listening_sockets
-from raftkv.front.server import FrontConnection
-from raftkv.http.limits import Limits
 from raftkv.kv.operations import Put, SetRole
 from raftkv.kv.tokens import Grant, Role
-from raftkv.tls.credentials import Security
-from raftkv.worker import share_of
+from raftkv.net.tls.credentials import Security
+from raftkv.server.worker_main import share_of
+from raftkv.workers import processes
+from raftkv.workers.batches import Link
+from raftkv.workers.frames import LINK, Answered, Asked, Frames, ToFront, Watch, encode, frame
+from raftkv.workers.lending import LentClient
+from raftkv.workers.links import Links
+from raftkv.workers.port import FrontStream, open_front_port
+from raftkv.workers.processes import Fronts, listening_sockets
+from raftkv.workers.server import FrontConnection
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, request
 from tests.contract.test_http_watch import LINES, followers, progress, watching

@@ -11,8 +11,8 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.http.limits import Limits
-from raftkv.tls.credentials import Security
+from raftkv.config.limits import Limits
+from raftkv.net.tls.credentials import Security
 from tests.certificates import Certificates
 from tests.contract.conftest import start_node
 

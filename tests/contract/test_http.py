@@ -10,10 +10,10 @@ from urllib.parse import quote
 
 import pytest
 
-from raftkv.http.handlers.batch import PART_LINES_MAX
-from raftkv.http.limits import LIMITS
+from raftkv.config.limits import LIMITS
+from raftkv.config.settings import SETTINGS
+from raftkv.rest.batch import PART_LINES_MAX
 from raftkv.service.kv_service import LONG_BYTES
-from raftkv.settings import SETTINGS
 from tests.contract.conftest import Node
 from tests.contract.plain import Http, request
 

@@ -15,12 +15,12 @@ from h2.events import ConnectionTerminated, DataReceived, ResponseReceived, Sett
 from h2.settings import SettingCodes
 from hpack import Encoder
 
-from raftkv.http.errors import PROBLEM
-from raftkv.http.http2 import frames
-from raftkv.http.http2.connection import STREAMS_MAX, Http2Connection
-from raftkv.http.http2.streams import Grpc, Stream
-from raftkv.http.limits import Limits
-from raftkv.tls.credentials import Security
+from raftkv.config.limits import Limits
+from raftkv.http.http2_connection import STREAMS_MAX, Http2Connection
+from raftkv.net.tls.credentials import Security
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.streams import Grpc, Stream
+from raftkv.wire.problems import PROBLEM
 from tests.certificates import Certificates
 from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import leaves_nothing_of

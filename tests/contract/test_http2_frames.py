@@ -12,14 +12,14 @@ from hpack import Encoder
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
-from raftkv.http.http2 import frames
-from raftkv.http.http2.connection import CLIENT_ROOM_BYTES, STREAMS_MAX, Http2Connection
-from raftkv.http.http2.frames import HEAD, HEAD_BYTES, PREFACE, frame
-from raftkv.http.http2.streams import Grpc, Stream
-from raftkv.http.limits import Limits
+from raftkv.http.http2_connection import CLIENT_ROOM_BYTES, STREAMS_MAX, Http2Connection
 from raftkv.kv.operations import Put
 from raftkv.service.kv_service import KVService
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.frames import HEAD, HEAD_BYTES, PREFACE, frame
+from raftkv.wire.http2.streams import Grpc, Stream
 from tests.contract.local import LocalConsensus
 from tests.fuzz.http import Wire
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.http import calls
-from raftkv.http.limits import Limits
+from raftkv.api import request as calls
+from raftkv.config.limits import Limits
 from raftkv.kv import machine
 from raftkv.kv.machine import Machine
 from raftkv.service import coordination

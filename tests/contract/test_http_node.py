@@ -17,16 +17,16 @@ from typing import Any, cast
 import pytest
 
 from raftkv.access.caller import ANYONE
+from raftkv.api.admission import Admission
+from raftkv.api.routes import BY_TEMPLATE
+from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotReady, Overloaded
-from raftkv.http.admission import Admission
+from raftkv.http import http1_connection as connections
 from raftkv.http.app import OPS_CONNECTIONS_MAX, connections_within
-from raftkv.http.connections import connection as connections
-from raftkv.http.handlers.batch import Batch
-from raftkv.http.limits import Limits
-from raftkv.http.routes import BY_TEMPLATE
-from raftkv.http.sites import Sites
 from raftkv.kv.image import Image
 from raftkv.kv.operations import Put
+from raftkv.rest.batch import Batch
+from raftkv.wire.origins import Sites
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Reply, request
 from tests.waiting import until

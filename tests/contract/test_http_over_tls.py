@@ -16,11 +16,11 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from raftkv.http.limits import Limits
+from raftkv.config.limits import Limits
 from raftkv.kv.operations import Put
-from raftkv.tls.contexts import client_context
-from raftkv.tls.credentials import ApiFiles, Credentials, Security
-from raftkv.tls.port import SecurePort
+from raftkv.net.tls.contexts import client_context
+from raftkv.net.tls.credentials import ApiFiles, Credentials, Security
+from raftkv.net.tls.port import SecurePort
 from raftkv.watched_files import Watcher
 from tests.certificates import Certificates, old_tls
 from tests.contract.conftest import Node, start_node

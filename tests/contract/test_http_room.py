@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftkv.http.limits import Limits
+from raftkv.config.limits import Limits
 from raftkv.service.capacity import Reading
 from tests.contract.conftest import Node, start_node
 

@@ -13,9 +13,9 @@ from typing import Any
 
 import pytest
 
-from raftkv.http.handlers import watch
-from raftkv.http.limits import Limits
+from raftkv.config.limits import Limits
 from raftkv.kv.operations import Compact, Put
+from raftkv.rest import watch
 from raftkv.service import watches
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Connection, Http, request

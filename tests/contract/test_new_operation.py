@@ -14,8 +14,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from raftkv.http.limits import Limits
-from raftkv.tls.credentials import Security
+from raftkv.config.limits import Limits
+from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
 from tests.contract.plain import Reply
 from tests.contract.tokens import admit, make

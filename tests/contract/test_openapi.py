@@ -7,10 +7,10 @@ from typing import Any
 
 import pytest
 
-from raftkv.http.errors import TABLE
-from raftkv.http.openapi import STATUS_BY_CODE, codes_of, document
-from raftkv.http.parsing import IN_BASE64
-from raftkv.http.routes import BY_QUERY, ROUTES, Route, match
+from raftkv.api.routes import BY_QUERY, ROUTES, Route, match
+from raftkv.rest.openapi import STATUS_BY_CODE, codes_of, document
+from raftkv.wire.parsing import IN_BASE64
+from raftkv.wire.problems import TABLE
 from tests.contract.conftest import Node
 from tests.contract.plain import Http
 from tests.contract.test_bad_requests import ALL, Bad

@@ -9,10 +9,10 @@ from typing import Any
 import pytest
 from jsonschema import Draft202012Validator
 
-from raftkv.http.answers import JSON, NDJSON
-from raftkv.http.openapi import document
-from raftkv.http.routes import ROUTES, Route
-from raftkv.http.shapes import ANSWERS, BODIES, LINES
+from raftkv.api.routes import ROUTES, Route
+from raftkv.rest.openapi import document
+from raftkv.rest.schemas import ANSWERS, BODIES, LINES
+from raftkv.wire.responses import JSON, NDJSON
 
 DOCUMENT = document("1.0")
 ANSWERED = [route for route in ROUTES if route.answers]

@@ -19,10 +19,10 @@ from opentelemetry.proto.collector.trace.v1.trace_service_pb2 import (
 )
 
 from cluster.local import LocalCluster, find_base_port, get
-from raftkv.http.limits import Limits
-from raftkv.http.telemetry.request_log import RequestLog
-from raftkv.http.telemetry.spans import OtlpSpans
-from raftkv.http.telemetry.trace import TraceContext
+from raftkv.api.telemetry.request_log import RequestLog
+from raftkv.api.telemetry.spans import OtlpSpans
+from raftkv.api.telemetry.trace import TraceContext
+from raftkv.config.limits import Limits
 from tests.contract.conftest import EXTERNAL, Node, start_node
 from tests.waiting import wait_until
 

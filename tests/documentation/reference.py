@@ -17,10 +17,10 @@ import click
 
 from cluster.cli import cli
 from cluster.commands.connection import EXIT_CODES_HELP
-from raftkv.http.answers import JSON, NDJSON
-from raftkv.http.openapi import STATUS_BY_CODE, document
-from raftkv.http.routes import EVERYWHERE
-from raftkv.settings import SETTING_BY_NAME, SETTINGS
+from raftkv.api.routes import EVERYWHERE
+from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
+from raftkv.rest.openapi import STATUS_BY_CODE, document
+from raftkv.wire.responses import JSON, NDJSON
 
 DOCS = Path(__file__).parents[2] / "docs"
 WIDTH = 100

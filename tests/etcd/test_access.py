@@ -11,6 +11,8 @@ from typing import Any
 import pytest
 from grpc.aio import AioRpcError
 
+from raftkv.api.request import Call
+from raftkv.config.limits import Limits
 from raftkv.etcd import gateway, grpc
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
@@ -18,10 +20,8 @@ from raftkv.etcd.errors import Code
 from raftkv.etcd.gateway import VERSIONS
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
 from raftkv.etcd.watching import ANSWERS_MAX, Watching
-from raftkv.http.calls import Call
-from raftkv.http.limits import Limits
 from raftkv.kv.operations.put import LeasedPut
-from raftkv.tls.credentials import Security
+from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
 from tests.contract.http2 import Client, grpc_headers
 from tests.contract.test_access import (

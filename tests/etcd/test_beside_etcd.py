@@ -17,11 +17,11 @@ from google.protobuf.json_format import ParseDict
 from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
+from raftkv.config.limits import Limits
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import WATCH, methods
 from raftkv.etcd.watching import ALL_WATCHES
-from raftkv.http.limits import Limits
 from tests.contract.conftest import start_node
 from tests.etcd.peers import ETCD, Caller, real_etcd
 

@@ -10,13 +10,13 @@ from typing import Any, Final
 
 import pytest
 
+from raftkv.api.request import Call
+from raftkv.config.limits import Limits
 from raftkv.etcd import gateway, keys
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
 from raftkv.etcd.methods import RANGE, WATCH
-from raftkv.http.calls import Call
-from raftkv.http.limits import Limits
 from raftkv.kv.operations import operation
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller

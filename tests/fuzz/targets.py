@@ -23,9 +23,8 @@ import msgspec
 import zstandard
 
 from raftkv.backup import catalogue, ranges
+from raftkv.config.limits import Limits
 from raftkv.errors import ConfigError, Fatal, JournalDamaged, RaftkvError, SnapshotDamaged
-from raftkv.http.bodies import Line, parse_line, parse_lines, parse_transaction
-from raftkv.http.limits import Limits
 from raftkv.journal import record
 from raftkv.journal.recovery import recover
 from raftkv.kv.command import decode_entry, encode, encode_entry
@@ -36,6 +35,7 @@ from raftkv.peers import forming, handshake, identity
 from raftkv.peers.frames import FrameError, Opener, Sealer
 from raftkv.peers.handshake import Acceptor, Answer, Dialer, Established, HandshakeFailed, Refused, Send
 from raftkv.raft import membership, messages
+from raftkv.rest.bodies import Line, parse_line, parse_lines, parse_transaction
 from raftkv.snapshot import codec
 from raftkv.snapshot.codec import Chunk
 from tests.fuzz import http

@@ -20,17 +20,17 @@ from unittest import mock
 
 import msgspec
 
-from raftkv.backup import archived_log, archiver, catalogue, log_archive, snapshots, store
-from raftkv.backup.archived_log import Addition, ArchivedLog
-from raftkv.backup.archiver import ArchivePolicy
+from raftkv.backup import catalogue, log_shipper, snapshot_shipper, snapshots, store, stored_log
 from raftkv.backup.backup import Backup
 from raftkv.backup.bucket import Register
 from raftkv.backup.catalogue import Window
-from raftkv.backup.log_archive import Position
+from raftkv.backup.log_shipper import Position
 from raftkv.backup.moments import NotRestorable, Span
 from raftkv.backup.ranges import Clock
 from raftkv.backup.recovery import FOUNDED_INDEX, History, Recovered, Target, apply_entry, recover
+from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import Addition, ArchivedLog
 from raftkv.errors import RaftkvError, SnapshotMissing, StoreUnavailable
 from raftkv.kv.command import log_time_of
 from raftkv.kv.machine import Machine
@@ -62,7 +62,7 @@ WINDOW_S = 8.0
 DURATION_S = 14.0
 RESTORES = 8  # of each world
 # What a clock may be off from log time without being noted, and what rounding takes.
-TOLERANCE_MS = log_archive.CLOCK_STEP_MS + 10
+TOLERANCE_MS = log_shipper.CLOCK_STEP_MS + 10
 
 T = TypeVar("T")
 
@@ -542,15 +542,15 @@ class BackupWorld(World):
 def small_backup_bounds(rng: random.Random) -> Iterator[None]:
     draws = SimpleNamespace(token_hex=lambda count: f"{rng.getrandbits(8 * count):0{2 * count}x}")
     bounds: tuple[tuple[Any, str, Any], ...] = (
-        (archived_log, "SEAL_BYTES", rng.choice((300, 2_000))),
-        (archived_log, "SECTION_RANGES", rng.choice((2, 5))),
-        (log_archive, "SLICE_ENTRIES_MAX", rng.choice((3, 50, 4_000))),
-        (log_archive, "STATEMENT_S", rng.choice((0.5, 2.0))),
-        (log_archive, "LOOK_S", 1.0),
+        (stored_log, "SEAL_BYTES", rng.choice((300, 2_000))),
+        (stored_log, "SECTION_RANGES", rng.choice((2, 5))),
+        (log_shipper, "SLICE_ENTRIES_MAX", rng.choice((3, 50, 4_000))),
+        (log_shipper, "STATEMENT_S", rng.choice((0.5, 2.0))),
+        (log_shipper, "LOOK_S", 1.0),
         (catalogue, "SMALL_BYTES", rng.choice((0, 1 << 24))),
         (catalogue, "LOG_SHARE", rng.choice((0.5, 50.0))),
         (catalogue, "OLD_MS", rng.choice((2_000, 86_400_000))),
-        (archiver, "HOUSEKEEPING_S", rng.choice((1.0, 3.0))),
+        (snapshot_shipper, "HOUSEKEEPING_S", rng.choice((1.0, 3.0))),
         (store, "SHARING_LEVEL", 1),  # these clusters stay at it
         (snapshots, "secrets", draws),
         (store, "secrets", draws),

@@ -8,12 +8,12 @@ import time
 from collections.abc import Callable
 from pathlib import Path
 
-from raftkv.backup.archived_log import Addition, ArchivedLog, Newest
 from raftkv.backup.bucket import Bucket
 from raftkv.backup.ranges import Clock, Entry
 from raftkv.backup.recovery import FOUNDED_INDEX, Recovered, Target, apply_entry, recover
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import Addition, ArchivedLog, Newest
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Increment, Put

@@ -13,12 +13,12 @@ import msgspec
 import uvloop
 
 from raftkv.model import Identity, Member, Membership
+from raftkv.net.tls.credentials import Credentials
 from raftkv.peers.forming import Action, Control, Formed, Forming, Persist, Tell
 from raftkv.peers.frames import FORM, Sealer
 from raftkv.peers.handshake import Dialer, Established, Hello, Refusal, Send, Standing
 from raftkv.peers.transport import RELEASE, Callbacks, Limits, Transport
 from raftkv.raft.messages import Message
-from raftkv.tls.credentials import Credentials
 
 SECRET = b"a secret of the cluster, 32 bytes"
 DEADLINE_SECONDS = 60.0  # against a hang alone

@@ -1,9 +1,8 @@
 """Imports point one way, and each heavy library lives in one place. Read from the source, never imported.
 
-`http -> service -> raft -> {journal, snapshot} -> kv -> {model, errors}`, and `node -> peers -> raft`.
-`server`, `worker` and `parts` see all; `cluster` starts processes and may import `raftkv`, never the other
-way. No two modules of `raftkv` need each other, not even for their types: what one needs of the other is a
-value or a protocol.
+`http -> {rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv`, and `node -> peers -> raft`.
+`server` may import everything. `cluster` starts processes and may import `raftkv`, never the other way. No
+two modules of `raftkv` import each other, not even for their types.
 """
 
 from __future__ import annotations
@@ -20,56 +19,63 @@ ROOT = Path(__file__).parents[2]
 
 # What each part of the house may import from the rest of it. A part is a folder or file of raftkv/.
 WORDS = {"errors", "model", "text_files"}
+SERVING = WORDS | {
+    "access",
+    "budget",
+    "clock",
+    "config.limits",
+    "kv",
+    "metrics",
+    "net",
+    "raft",
+    "service",
+    "wire",
+}
 PARTS = {
     "errors": set[str](),
     "model": {"errors"},
     "text_files": set[str](),
-    "addresses": set[str](),
     "budget": set[str](),
-    "settings": {"addresses", "http.limits", "model"},  # which are values alone
-    "config": WORDS | {"access.secret", "addresses", "http.limits", "settings"},
+    "config": WORDS | {"access.secret", "net.addresses"},
     "metrics": WORDS,
     "encryption": {"errors"},
-    "throttled_log": set[str](),
-    "log_output": {"errors", "access.audit_file", "access.redaction"},
     "clock": set[str](),
     "futures": set[str](),
-    "resolver": set[str](),
     "watched_files": {"errors"},
-    "tls": WORDS | {"throttled_log", "watched_files"},
+    "net": WORDS | {"watched_files"},
     "kv": WORDS,
     "journal": WORDS | {"encryption", "kv"},
     "snapshot": WORDS | {"encryption", "kv", "journal.disk"},  # the one seam to a file system
     "backup": WORDS | {"encryption", "kv", "snapshot"},
     "raft": WORDS | {"kv", "journal", "snapshot", "metrics", "backup.status"},
-    "peers": WORDS | {"addresses", "raft", "resolver", "throttled_log", "tls"},
+    "peers": WORDS | {"net", "raft"},
     "node": WORDS
-    | {"backup", "clock", "encryption", "futures", "journal", "kv", "metrics", "peers", "raft", "snapshot"}
-    | {"tls"},
-    "service": WORDS | {"budget", "futures", "backup", "kv", "metrics", "raft", "snapshot"},
-    "access": WORDS | {"budget", "kv"},
-    "http": WORDS
     | {
-        "access",
-        "addresses",
         "backup",
-        "budget",
         "clock",
+        "encryption",
+        "futures",
+        "journal",
         "kv",
         "metrics",
+        "net",
+        "peers",
         "raft",
-        "resolver",
-        "service",
         "snapshot",
-        "tls",
-    }
-    | {"client.answers", "client.retry"},  # a node that passes a write on is a client of the leader
-    "etcd": WORDS | {"access", "http", "kv", "raft", "service"},
-    "front": WORDS | {"access", "addresses", "futures", "http", "kv", "metrics", "raft", "service", "tls"},
-    "client": WORDS | {"clock", "resolver", "tls"},
+    },
+    "service": WORDS | {"budget", "futures", "backup", "kv", "metrics", "raft", "snapshot"},
+    "access": WORDS | {"budget", "kv"},
+    "wire": WORDS | {"access", "budget", "clock", "config.limits", "kv", "service"},
+    # A node that forwards a write is a client of the leader.
+    "api": SERVING | {"backup", "client.answers", "client.retry"},
+    "rest": SERVING | {"api", "backup", "snapshot"},
+    "etcd": SERVING | {"api", "rest.leases"},
+    "http": SERVING | {"api", "rest"},
+    "workers": SERVING | {"api", "futures", "http", "rest"},
+    "client": WORDS | {"clock", "net.resolver", "net.tls"},
     "__main__": set(),
 }
-COMPOSITION_ROOTS = {"server", "worker", "parts"}
+COMPOSITION_ROOTS = {"server"}
 
 # Where a library may be imported. Everything that starts with one of the prefixes is such a place.
 LIBRARIES = {
@@ -78,11 +84,11 @@ LIBRARIES = {
     "rados": ("raftkv.backup.rados",),
     "boto3": ("raftkv.backup.s3",),
     "botocore": ("raftkv.backup.s3",),
-    "hpack": ("raftkv.http.http2.header_blocks", "raftkv.http.http2.huffman"),
-    "opentelemetry": ("raftkv.http.telemetry.spans",),
+    "hpack": ("raftkv.wire.http2.header_blocks", "raftkv.wire.http2.huffman"),
+    "opentelemetry": ("raftkv.api.telemetry.spans",),
     "google": ("raftkv.etcd",),  # protobuf
     "cryptography": (
-        "raftkv.tls",
+        "raftkv.net.tls",
         "raftkv.encryption",
         "raftkv.peers.frames",
         "cluster.certificate_authority",
@@ -219,7 +225,7 @@ def test_every_part_of_the_house_has_its_row() -> None:
         ("raftkv.kv.machine", "def late():\n    from raftkv.journal.wal import Wal"),
         ("raftkv.journal.wal", "from raftkv.snapshot.store import Store"),
         ("raftkv.node.raft_node", "from raftkv.service.kv_service import KVService"),
-        ("raftkv.service.writes", "from raftkv.http.parsing import Parser"),
+        ("raftkv.service.writes", "from raftkv.wire.parsing import Parser"),
         ("raftkv.http.app", "from raftkv.server import run"),
         ("raftkv.node.raft_node", "from raftkv.config import Config"),
         ("raftkv.config", "from raftkv.http import app"),
@@ -259,7 +265,7 @@ def test_a_planted_violation_is_found(module: str, source: str) -> None:
         ("raftkv.backup.rados", "import rados"),
         ("cluster.cli", "from raftkv.client import Client\nimport click"),
         ("raftkv.client", "import aiohttp\nimport raftkv"),
-        ("raftkv.config", "from raftkv.http import limits\nfrom raftkv.http.limits import Limits"),
+        ("raftkv.config", "from raftkv.config import limits\nfrom raftkv.config.limits import Limits"),
     ],
 )
 def test_what_is_allowed_passes(module: str, source: str) -> None:
@@ -273,5 +279,5 @@ def test_relative_imports_of_a_package_start_at_the_package() -> None:
 
 def test_a_node_starts_without_its_client() -> None:
     """aiohttp took a quarter of each start."""
-    code = "import sys, raftkv.server; print('aiohttp' in sys.modules)"
+    code = "import sys, raftkv.server.main; print('aiohttp' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout == b"False\n"

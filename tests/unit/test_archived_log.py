@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.backup import archived_log
-from raftkv.backup.archived_log import Addition, ArchivedLog, Newest
+from raftkv.backup import stored_log
 from raftkv.backup.catalogue import Stretch
 from raftkv.backup.ranges import Clock, Entry, Head, decode_range, encode_range, object_name
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import Addition, ArchivedLog, Newest
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.command import encode_entry
 from tests.sim.bucket import MemoryBucket
@@ -70,8 +70,8 @@ def entries(first: int, last: int) -> list[Entry]:
 
 @pytest.fixture
 def log(monkeypatch: pytest.MonkeyPatch) -> Log:
-    monkeypatch.setattr(archived_log, "SEAL_BYTES", 100)
-    monkeypatch.setattr(archived_log, "SECTION_RANGES", 4)
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 100)
+    monkeypatch.setattr(stored_log, "SECTION_RANGES", 4)
     return Log()
 
 
@@ -133,7 +133,7 @@ def test_the_end_is_found_again_and_every_place_before_it(log: Log, last: int) -
 
 
 def test_few_objects_whatever_the_interval(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archived_log, "SEAL_BYTES", 2_000)
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 2_000)
     log.fill(200)
     assert len(log.sealed()) <= 3
 

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
-from raftkv.backup import archived_log, catalogue
-from raftkv.backup.archived_log import Addition, ArchivedLog
-from raftkv.backup.archiver import HANGING_S, HOUSEKEEPING_S, ArchivePolicy, Archiver, Situation
+from raftkv.backup import catalogue, stored_log
 from raftkv.backup.catalogue import Window
 from raftkv.backup.ranges import Clock
+from raftkv.backup.snapshot_shipper import HANGING_S, HOUSEKEEPING_S, ArchivePolicy, Archiver, Situation
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import Addition, ArchivedLog
 from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.snapshot.codec import Manifest, time_of
 from raftkv.snapshot.directory import DirectoryStore
@@ -198,8 +198,8 @@ def test_a_large_snapshot_waits_while_the_log_tells_what_has_changed(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue, "SMALL_BYTES", 0)
-    monkeypatch.setattr(archived_log, "SEAL_BYTES", 1)
-    monkeypatch.setattr(archived_log, "SECTION_RANGES", 1)
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 1)
+    monkeypatch.setattr(stored_log, "SECTION_RANGES", 1)
     for keys in (5, 6):  # the second one without a log that leads there
         node.snapshot(keys)
         node.step(100)

@@ -9,11 +9,11 @@ from typing import Any
 
 import pytest
 
-from raftkv.backup.archiver import ArchivePolicy
 from raftkv.backup.backup import Backup
 from raftkv.backup.directory import DirectoryBucket
-from raftkv.backup.log_archive import Position
+from raftkv.backup.log_shipper import Position
 from raftkv.backup.recovery import Target, recover
+from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put

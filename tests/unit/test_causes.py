@@ -7,10 +7,10 @@ from dataclasses import dataclass, field
 from random import Random
 from typing import cast
 
-from raftkv.front.batches import Link
-from raftkv.front.frames import Counted
-from raftkv.front.links import Links, counted
-from raftkv.http.telemetry.causes import CAUSES_MAX, Causes, prefix_of
+from raftkv.api.telemetry.causes import CAUSES_MAX, Causes, prefix_of
+from raftkv.workers.batches import Link
+from raftkv.workers.frames import Counted
+from raftkv.workers.links import Links, counted
 
 
 def test_the_estimate_is_near_what_was_asked() -> None:

@@ -11,8 +11,8 @@ from cryptography import x509
 
 from cluster.certificate_authority import make_all, renew
 from cluster.cli import cli
-from raftkv.tls.contexts import client_context
-from raftkv.tls.credentials import ApiFiles, Credentials, PeerFiles
+from raftkv.net.tls.contexts import client_context
+from raftkv.net.tls.credentials import ApiFiles, Credentials, PeerFiles
 
 
 def dev(directory: Path, *arguments: str) -> Result:

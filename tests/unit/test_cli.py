@@ -23,7 +23,7 @@ from click.testing import CliRunner, Result
 from cluster.cli import cli
 from cluster.commands import connection
 from cluster.commands.output import preview
-from raftkv.http.errors import TABLE
+from raftkv.wire.problems import TABLE
 from tests.unit.fake_node import Drop, FakeNode, Reply, Request, Word, problem, written
 
 

@@ -18,7 +18,7 @@ from raftkv.client import (
     asynchronous,
 )
 from raftkv.client.cache import ENTRY_BYTES, Cache
-from raftkv.http.limits import Limits
+from raftkv.config.limits import Limits
 from tests.contract.conftest import Node, start_node
 from tests.unit.fake_node import Drop, FakeNode, Reply, Request
 

@@ -109,8 +109,8 @@ def test_a_key_without_its_certificate_is_refused(environment: pytest.MonkeyPatc
 # --- what it brings in -------------------------------------------------------------------------------------
 
 OWN = {
-    *("raftkv", "raftkv.clock", "raftkv.errors", "raftkv.model", "raftkv.resolver"),
-    *("raftkv.tls", "raftkv.tls.contexts"),
+    *("raftkv", "raftkv.clock", "raftkv.errors", "raftkv.model", "raftkv.net.resolver"),
+    *("raftkv.net", "raftkv.net.tls", "raftkv.net.tls.contexts"),
 }
 # aiohttp with what it needs or uses if it is there, and msgspec.
 LIBRARIES = {

@@ -12,8 +12,8 @@ from raftkv.client.answers import Answer
 from raftkv.client.nodes import Nodes
 from raftkv.client.requests import Requests
 from raftkv.client.watching import Change, Watching
-from raftkv.http.answers import envelope
 from raftkv.model import Item
+from raftkv.wire.responses import envelope
 
 
 class Stream:

@@ -11,18 +11,18 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from cluster.backups.comparison import Plan, differences, items_of, operations
-from raftkv.backup import archived_log
+from raftkv.backup import stored_log
 from raftkv.backup.changes import Changes
 from raftkv.backup.recovery import History, Target, read_history
 from raftkv.client.answers import to_json
-from raftkv.http.answers import encode_json
-from raftkv.http.bodies import parse_line
-from raftkv.http.limits import Limits
+from raftkv.config.limits import Limits
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations import Command, Delete, DeletePrefix, KeepHistory, Put
 from raftkv.kv.table import TableView
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Refused
+from raftkv.rest.bodies import parse_line
+from raftkv.wire.responses import encode_json
 from tests.unit.backup_samples import CLUSTER, TERM, Source, log_time_ms
 
 Model = dict[bytes, bytes]
@@ -30,8 +30,8 @@ Model = dict[bytes, bytes]
 
 @pytest.fixture(autouse=True)
 def small_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archived_log, "SEAL_BYTES", 300)
-    monkeypatch.setattr(archived_log, "SECTION_RANGES", 2)
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 300)
+    monkeypatch.setattr(stored_log, "SECTION_RANGES", 2)
 
 
 def item(

@@ -6,13 +6,13 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.addresses import parse_address
-from raftkv.config import Config, cores, load, workers_for
+from raftkv.config.limits import MEMORY_SHARES, Limits
+from raftkv.config.load import Config, cores, load, workers_for
+from raftkv.config.settings import SETTINGS, Setting, parse_members, size_bytes
 from raftkv.errors import ConfigError
-from raftkv.http.limits import MEMORY_SHARES, Limits
 from raftkv.model import Member
-from raftkv.parts import secrets_of
-from raftkv.settings import SETTINGS, Setting, parse_members, size_bytes
+from raftkv.net.addresses import parse_address
+from raftkv.server.wiring import secrets_of
 
 SECRET = "0123456789abcdef"
 MEMBERS = (

@@ -15,7 +15,7 @@ import pytest
 from cluster import certificate_authority
 from cluster.certificate_authority import Authority, Pair
 from raftkv.errors import ConfigError
-from raftkv.tls.credentials import ApiFiles, Certificate, Credentials, Loaded, PeerFiles, names_member
+from raftkv.net.tls.credentials import ApiFiles, Certificate, Credentials, Loaded, PeerFiles, names_member
 from raftkv.watched_files import Watcher
 from tests.certificates import Certificates
 
@@ -168,7 +168,7 @@ def test_one_that_ends_soon_is_said_once_a_day(
 ) -> None:
     cert, key = certificates.write("short", certificates.authority.node(NAME, days=3))
     credentials = Credentials("api", ApiFiles(cert, key))
-    monkeypatch.setattr("raftkv.tls.credentials.EXPIRES_SOON_SHARE", 1.0)
+    monkeypatch.setattr("raftkv.net.tls.credentials.EXPIRES_SOON_SHARE", 1.0)
     for now_s in (0.0, 1.0, 86_399.0, 86_401.0):
         credentials.remind(now_s)
     assert [record.levelname for record in caplog.records] == ["WARNING", "WARNING"]
@@ -217,7 +217,7 @@ def test_a_certificate_that_came_too_early_is_taken_when_its_time_begins(
         def now(cls, tz: tzinfo | None = None) -> datetime:  # type: ignore[override]
             return datetime.now(tz) + timedelta(days=2)
 
-    monkeypatch.setattr("raftkv.tls.credentials.datetime", Later)
+    monkeypatch.setattr("raftkv.net.tls.credentials.datetime", Later)
     assert isinstance(credentials.look(), Loaded)
     assert credentials.look() is None
 

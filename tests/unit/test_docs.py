@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from raftkv import errors
-from raftkv.http.telemetry.alarms import ALARMS
+from raftkv.api.telemetry.alarms import ALARMS
 from raftkv.raft import status
 
 ROOT = Path(__file__).parents[2]

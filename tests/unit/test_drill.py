@@ -12,7 +12,7 @@ import pytest
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.errors import RaftkvError
 from raftkv.node.drill import NICENESS, Request, problem_of
-from raftkv.node.drills import is_due_here
+from raftkv.node.drill_schedule import is_due_here
 from raftkv.snapshot.codec import Manifest
 from tests.unit.backup_samples import Source
 from tests.unit.snapshot_samples import publish

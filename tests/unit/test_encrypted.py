@@ -12,7 +12,7 @@ import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from raftkv.backup import archived_log
+from raftkv.backup import stored_log
 from raftkv.backup.encrypted import EncryptedBucket, UnencryptedBucket
 from raftkv.backup.recovery import Target, recover
 from raftkv.backup.store import BackupStore
@@ -188,8 +188,8 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[Source, _Versions
     memory = MemoryBucket()
     memory.objects = versions = _Versions()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(archived_log, "SEAL_BYTES", 300)  # three entries
-        patch.setattr(archived_log, "SECTION_RANGES", 2)
+        patch.setattr(stored_log, "SEAL_BYTES", 300)  # three entries
+        patch.setattr(stored_log, "SECTION_RANGES", 2)
         source = Source(tmp_path_factory.mktemp("source"), LAST, bucket=encrypted(memory))
         newest = source.archive(4, 7)
         source.publish(6)

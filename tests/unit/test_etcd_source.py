@@ -9,8 +9,8 @@ import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
-from cluster.moving.copy import Aligned, Copy
-from cluster.moving.etcd import Etcd, EtcdFailed
+from cluster.migration.copy import Aligned, Copy
+from cluster.migration.etcd import Etcd, EtcdFailed
 from raftkv.client import Client, Item
 
 

@@ -6,9 +6,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.errors import LimitExceeded, NotLeader, RaftkvError, ValueTooLarge
-from raftkv.front.frames import DATA, PIECE_BYTES, Failure, Frames, data_frames, encode, frame, result_of
 from raftkv.kv.operations.delete import Deleted
 from raftkv.model import IdempotencyExpired, Item, Result
+from raftkv.workers.frames import DATA, PIECE_BYTES, Failure, Frames, data_frames, encode, frame, result_of
 
 SENT = st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=20)))
 

@@ -23,7 +23,7 @@ from raftkv.errors import Forbidden, NoLeader, Overloaded, RateLimited, Unauthen
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, CreateToken, DeleteRole, Get, RevokeToken, SetRole, Transaction
 from raftkv.kv.tokens import ENDS_WITH_MAKER, Grant, Role, Token
-from raftkv.log_output import values_of
+from raftkv.server.log_setup import values_of
 from tests.contract.tokens import Made, make
 from tests.unit.test_machine_model import Commands
 

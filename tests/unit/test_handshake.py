@@ -11,8 +11,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.addresses import ADDRESS_BYTES_MAX
 from raftkv.model import Identity, Member, Membership, StoreIdentity
+from raftkv.net.addresses import ADDRESS_BYTES_MAX
 from raftkv.peers.handshake import (
     STATEMENT_BYTES_MAX,
     VERSION,

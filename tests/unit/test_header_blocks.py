@@ -7,8 +7,8 @@ from hpack import Decoder, Encoder, HPACKError, NeverIndexedHeaderTuple
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from raftkv.http.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, Broken
-from raftkv.http.http2.header_blocks import HeaderBlocks, Table, encoded
+from raftkv.wire.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, Broken
+from raftkv.wire.http2.header_blocks import HeaderBlocks, Table, encoded
 
 LIST_BYTES_MAX = 1 << 16
 GRPC = [

@@ -6,9 +6,9 @@ import tracemalloc
 from typing import Any, cast
 
 from raftkv.budget import Budget
-from raftkv.http.http2.frames import HEAD_BYTES
-from raftkv.http.http2.header_blocks import Request
-from raftkv.http.http2.streams import Link, Stream
+from raftkv.wire.http2.frames import HEAD_BYTES
+from raftkv.wire.http2.header_blocks import Request
+from raftkv.wire.http2.streams import Link, Stream
 
 
 class Client:

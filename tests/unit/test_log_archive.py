@@ -8,12 +8,12 @@ from typing import Any
 
 import pytest
 
-from raftkv.backup import log_archive
-from raftkv.backup.archived_log import ArchivedLog
+from raftkv.backup import log_shipper
 from raftkv.backup.bucket import Register
-from raftkv.backup.log_archive import HANGING_S, LOOK_S, LogArchive, Position
+from raftkv.backup.log_shipper import HANGING_S, LOOK_S, LogArchive, Position
 from raftkv.backup.ranges import Entry
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import ArchivedLog
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.command import encode_entry
 from tests.sim.bucket import MemoryBucket
@@ -176,7 +176,7 @@ def test_a_store_says_up_to_when_nothing_more_was_written(node: Node) -> None:
     newest = node.archived.newest()
     assert newest is not None
     behind_ms = node.wall_ms - newest.range.head.as_of_ms
-    assert LEASE_S * 1000 <= behind_ms <= (LEASE_S + log_archive.STATEMENT_S + 1) * 1000
+    assert LEASE_S * 1000 <= behind_ms <= (LEASE_S + log_shipper.STATEMENT_S + 1) * 1000
 
 
 def test_a_follower_sends_nothing_and_knows_how_far_the_store_is(node: Node) -> None:
@@ -195,7 +195,7 @@ def test_a_follower_sends_nothing_and_knows_how_far_the_store_is(node: Node) -> 
 def test_a_backlog_goes_in_bounded_slices_without_waiting(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_archive, "SLICE_BYTES_MAX", 1000)
+    monkeypatch.setattr(log_shipper, "SLICE_BYTES_MAX", 1000)
     node.write(100, size=100)
     node.pass_time(0.5)
     assert node.sent() == node.own()

@@ -14,13 +14,13 @@ from typing import cast
 
 import pytest
 
-from raftkv.http.calls import Call
-from raftkv.http.handlers.ranges import export_lines
+from raftkv.api.request import Call
 from raftkv.kv import collector
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.kv.table import BLOCK_KEYS_MAX, Block, Table
+from raftkv.rest.ranges import export_lines
 
 KEYS = 30_000
 VALUE_BYTES = 128

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from raftkv.clock import now_s
-from raftkv.config import Config
+from raftkv.config.load import Config
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
@@ -18,7 +18,7 @@ from raftkv.node.raft_node import NodeSettings, RaftNode
 from raftkv.peers import identity
 from raftkv.peers.handshake import Standing
 from raftkv.raft.membership import Remove, changed
-from raftkv.server import REPLACING, replace_lost_member
+from raftkv.server.main import REPLACING, replace_lost_member
 from raftkv.snapshot.directory import DirectoryStore
 from tests.unit.fake_node import Drop, FakeNode, Reply, problem
 from tests.unit.raft_port import SECRET, Node, instance_of, until

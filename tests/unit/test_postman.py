@@ -11,8 +11,8 @@ from urllib.parse import unquote
 
 import pytest
 
-from raftkv.http.openapi import document
-from raftkv.http.routes import BY_QUERY, ROUTES, match
+from raftkv.api.routes import BY_QUERY, ROUTES, match
+from raftkv.rest.openapi import document
 
 FOLDER = Path(__file__).parents[2] / "loadtest" / "postman"
 COLLECTION = json.loads((FOLDER / "raftkv.postman_collection.json").read_text())

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.backup import archived_log
+from raftkv.backup import stored_log
 from raftkv.backup.changes import Changes
 from raftkv.backup.moments import NotRestorable, text_of
 from raftkv.backup.ranges import object_name
@@ -25,8 +25,8 @@ from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_m
 
 @pytest.fixture(autouse=True)
 def small_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(archived_log, "SEAL_BYTES", 300)  # three entries
-    monkeypatch.setattr(archived_log, "SECTION_RANGES", 2)
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 300)  # three entries
+    monkeypatch.setattr(stored_log, "SECTION_RANGES", 2)
 
 
 @pytest.fixture
@@ -257,7 +257,7 @@ def test_snapshots_that_are_left_alone_are_not_taken_for_the_newest_state(
     source: Source, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A small cluster has its whole log in one object. A file system may lose the two that change most."""
-    monkeypatch.setattr(archived_log, "SEAL_BYTES", 1 << 20)
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 1 << 20)
     source.publish(8)
     source.archive(20)
     for name in ("log", "catalogue"):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.http.connections.body import Chunks
-from raftkv.http.connections.request_head import check_unfinished, read_headers
-from raftkv.http.limits import Limits
+from raftkv.wire.body import Chunks
+from raftkv.wire.request_head import check_unfinished, read_headers
 
 LIMITS = Limits()
 CHUNKED = b"5\r\nfirst\r\nB;name=value\r\n and second\r\n0\r\nTrailer: x\r\n\r\n"

@@ -14,14 +14,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.config import load
+from raftkv.api.telemetry.request_log import LINES_A_SECOND, Ended, RequestLog
+from raftkv.api.telemetry.trace import TraceContext, trace_context
+from raftkv.config.load import load
+from raftkv.config.settings import parse_collector
 from raftkv.errors import ConfigError
-from raftkv.http.parsing import collect_headers
-from raftkv.http.telemetry.request_log import LINES_A_SECOND, Ended, RequestLog
-from raftkv.http.telemetry.trace import TraceContext, trace_context
-from raftkv.log_output import configure_log
-from raftkv.parts import spans_of
-from raftkv.settings import parse_collector
+from raftkv.server.log_setup import configure_log
+from raftkv.server.wiring import spans_of
+from raftkv.wire.parsing import collect_headers
 
 TRACE_ID, SPAN_ID = "4bf92f3577b34da6a3ce929d0e0e4736", "00f067aa0ba902b7"
 TRACEPARENT = f"00-{TRACE_ID}-{SPAN_ID}-01"
@@ -169,7 +169,7 @@ def test_text_lines_are_events() -> None:
 
 
 def test_a_node_that_can_t_send_spans_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.delitem(sys.modules, "raftkv.http.telemetry.spans", raising=False)
+    monkeypatch.delitem(sys.modules, "raftkv.api.telemetry.spans", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     config = load(
         {

@@ -8,7 +8,7 @@ import threading
 
 import pytest
 
-from raftkv.resolver import Address, Resolver
+from raftkv.net.resolver import Address, Resolver
 
 AT_ONCE, PATIENTLY = 0.001, 60.0
 

@@ -12,8 +12,8 @@ from unittest.mock import patch
 
 import pytest
 
-from raftkv.tls.contexts import client_context
-from raftkv.tls.port import HANDSHAKES_A_TURN, SecurePort, bytes_taken, open_port
+from raftkv.net.tls.contexts import client_context
+from raftkv.net.tls.port import HANDSHAKES_A_TURN, SecurePort, bytes_taken, open_port
 from tests.certificates import Certificates
 from tests.unit.raft_port import LOOPS, run, until
 

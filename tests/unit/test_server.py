@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local import find_base_port, ports_of
-from raftkv.server import where_it_answers
+from raftkv.server.main import where_it_answers
 
 
 @pytest.mark.parametrize(("flag", "form"), [("--api", "text"), ("--raft", "json"), ("--ops-listen", "text")])
@@ -44,7 +44,7 @@ def test_large_buffers_use_the_same_pages_again() -> None:
     """Otherwise each transaction of 4 MiB costs thousands of page faults."""
     program = """
 import resource
-from raftkv.server import keep_freed_memory
+from raftkv.server.main import keep_freed_memory
 
 def faults():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -78,7 +78,7 @@ def test_a_node_that_must_stop_ends_though_it_can_not_say_why() -> None:
 import asyncio
 from types import SimpleNamespace
 from raftkv.errors import DiskFull
-from raftkv.server import _Node
+from raftkv.server.main import _Node
 
 async def main():
     node = _Node(SimpleNamespace(log_format="text", replace_lost=False))

@@ -11,6 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from raftkv.access.secret import COST
+from raftkv.config.limits import Limits
 from raftkv.errors import (
     BadRequest,
     CommitTimeout,
@@ -23,7 +24,6 @@ from raftkv.errors import (
     QuotaExceeded,
     TooStale,
 )
-from raftkv.http.limits import Limits
 from raftkv.kv.command import meaning
 from raftkv.kv.operations import (
     Append,

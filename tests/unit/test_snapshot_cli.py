@@ -9,15 +9,15 @@ from pathlib import Path
 import pytest
 
 from cluster.commands import backup
-from raftkv.backup import archived_log
 from raftkv.backup import snapshots as snapshots_module
 from raftkv.backup import store as backup_store
-from raftkv.backup.archived_log import ArchivedLog
+from raftkv.backup import stored_log
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.backup.moments import text_of
 from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import ArchivedLog
 from raftkv.errors import StoreUnavailable
 from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest, time_of
@@ -377,8 +377,8 @@ def test_an_encrypted_store_needs_its_key_and_changes_it(tmp_path: Path, url: st
 
 def test_a_new_key_reaches_what_a_listing_lacks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """As Ceph's may. People throw the old key away after this."""
-    monkeypatch.setattr(archived_log, "SEAL_BYTES", 300)
-    monkeypatch.setattr(archived_log, "SECTION_RANGES", 2)
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 300)
+    monkeypatch.setattr(stored_log, "SECTION_RANGES", 2)
     old, new = b"o" * 32, b"n" * 32
     bucket = DirectoryBucket(tmp_path / "store")
     source = Source(tmp_path / "source", bucket=EncryptedBucket(bucket, [old]))

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from raftkv.http.turns import ROUND_S, Turns
+from raftkv.api.scheduler import ROUND_S, Turns
 
 
 @dataclass

@@ -13,15 +13,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from raftkv.errors import Compacted
-from raftkv.front import watches as held_watches
-from raftkv.front.following import Following
-from raftkv.front.frames import Follow
-from raftkv.front.watches import HeldWatches
-from raftkv.http.handlers.watch import Followers
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations import Compact, Delete, KeepHistory, Put, Transaction
+from raftkv.rest.watch import Followers
 from raftkv.service import watches
 from raftkv.service.watches import Feed, Range, Revision, Watches, _Places
+from raftkv.workers import watches as held_watches
+from raftkv.workers.following import Following
+from raftkv.workers.frames import Follow
+from raftkv.workers.watches import HeldWatches
 
 KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 0)
 

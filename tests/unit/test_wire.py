@@ -12,13 +12,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from raftkv.api.routes import KEY_PREFIX, ROUTES, match
+from raftkv.config.limits import LIMITS, Limits
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.http.answers import Answer, fields_of
-from raftkv.http.bodies import Line, parse_line, parse_lines, parse_transaction
-from raftkv.http.handlers.batch import TooLongLine, cut, lines_of
-from raftkv.http.handlers.keys import Query
-from raftkv.http.limits import LIMITS, Limits
-from raftkv.http.parsing import (
+from raftkv.kv.operations import Condition, Put
+from raftkv.rest.batch import TooLongLine, cut, lines_of
+from raftkv.rest.bodies import Line, parse_line, parse_lines, parse_transaction
+from raftkv.rest.keys import Query
+from raftkv.wire.parsing import (
     Parameter,
     collect_headers,
     decoded,
@@ -29,8 +30,7 @@ from raftkv.http.parsing import (
     stored_content_type,
     write_conditions,
 )
-from raftkv.http.routes import KEY_PREFIX, ROUTES, match
-from raftkv.kv.operations import Condition, Put
+from raftkv.wire.responses import Answer, fields_of
 
 LIMITS_IN_FORCE = Limits()
 keys = st.text(min_size=1, max_size=200).filter(lambda key: not any("\ud800" <= c <= "\udfff" for c in key))
@@ -240,7 +240,7 @@ def test_lines_that_are_parsed_together_mean_what_each_means_alone(lines: list[b
 
 
 def test_plain_puts_are_decoded_in_one_call(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.http.bodies.parse_line", None)
+    monkeypatch.setattr("raftkv.rest.bodies.parse_line", None)
     assert parse_lines([_PUT] * 3, LIMITS_IN_FORCE) == [Line(Put(b"a", b"1"))] * 3
 
 

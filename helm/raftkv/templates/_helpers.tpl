@@ -129,7 +129,7 @@ dry run). Call with (dict "root" $ "version" V "kind" K "name" N). */}}
 
 {{/* The settings of a node, as flags. They are part of the pods' template, and in no ConfigMap: a container that is
 started again has the settings of its pod, whatever an upgrade has brought meanwhile. */}}
-{{- define "raftkv.settings" -}}
+{{- define "raftkv.config.settings" -}}
 - --drain-seconds={{ .Values.leaveSeconds }}s
 {{- if .Values.persistence.replaceLost }}
 - --replace-lost

@@ -50,7 +50,7 @@ spec:
           {{- include "raftkv.containerImage" . | nindent 10 }}
           args:
             - serve
-            {{- include "raftkv.settings" . | nindent 12 }}
+            {{- include "raftkv.config.settings" . | nindent 12 }}
           env:
             {{- include "raftkv.nodeEnv" . | nindent 12 }}
             {{- with .Values.extraEnv }}

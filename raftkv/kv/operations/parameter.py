@@ -17,7 +17,7 @@ Kind = Literal["key", "bytes", "text", "integer", "boolean", "choice", "seconds"
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
-    """`limit`: the setting of `http/limits.py` that an integer must not be above, and that it is where the
+    """`limit`: the setting of `config/limits.py` that an integer must not be above, and that it is where the
     request does not say it."""
 
     name: str

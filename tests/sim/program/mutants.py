@@ -6,14 +6,14 @@ quick test there was.
 
 from __future__ import annotations
 
-from raftkv.backup import log_archive, restore_plan
-from raftkv.http import errors
-from raftkv.http.connections import connection, presence
-from raftkv.http.forwarding import forwarder, leader_connections
-from raftkv.http.handlers import batch
+from raftkv.api.forwarding import forwarder, pool
+from raftkv.backup import log_shipper, restore_plan
+from raftkv.http import http1_connection
 from raftkv.kv.operations import transaction
 from raftkv.raft import core, proposals, read_index
+from raftkv.rest import batch
 from raftkv.service import idempotency
+from raftkv.wire import pause_detector, problems
 from tests.sim.mutants import Edit, Mutant, read_sources
 
 MUTANTS: tuple[Mutant, ...] = (
@@ -64,7 +64,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "expired-not-applied",
         "whoever asks under a forgotten idempotency key is told that nothing happened",
-        (Edit(errors.IdempotencyKeyExpired, "outcome", "unknown", "not_applied"),),
+        (Edit(problems.IdempotencyKeyExpired, "outcome", "unknown", "not_applied"),),
     ),
     Mutant(
         "settings-in-fingerprint",
@@ -75,15 +75,15 @@ MUTANTS: tuple[Mutant, ...] = (
         "absence-unnoticed",
         "a node that was paused for minutes does what it finds in its sockets",
         (
-            Edit(presence.Presence, "stay", "away_s > self.away_s", "False"),
+            Edit(pause_detector.Presence, "stay", "away_s > self.away_s", "False"),
             Edit(
-                connection.Connection,
+                http1_connection.Connection,
                 "connection_made",
                 "server.presence.missed(waited_s(transport))",
                 "False",
             ),
-            Edit(connection.Connection, "data_received", "late or ", ""),
-            Edit(leader_connections.LeaderConnection, "_send", "> AWAY_S", "< 0"),
+            Edit(http1_connection.Connection, "data_received", "late or ", ""),
+            Edit(pool.LeaderConnection, "_send", "> AWAY_S", "< 0"),
         ),
     ),
     Mutant(
@@ -94,7 +94,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "archive-waits-after-an-election",
         "a new leader sends the log only when it would have looked again as a follower",
-        (Edit(log_archive.LogArchive, "_note", 'self._due_at = float("-inf")', "pass"),),
+        (Edit(log_shipper.LogArchive, "_note", 'self._due_at = float("-inf")', "pass"),),
         seed=20004377,
     ),
     # --- survivors ---

@@ -16,11 +16,10 @@ from typing import TYPE_CHECKING, Any, Literal
 from unittest import mock
 
 from cluster.backups import restore as restoring
-from raftkv import parts, server
-from raftkv.config import Config
+from raftkv.config.limits import Limits
+from raftkv.config.load import Config
 from raftkv.encryption import DiskKeys
 from raftkv.errors import Fatal
-from raftkv.http.limits import Limits
 from raftkv.journal.disk import Disk
 from raftkv.journal.wal import Wal
 from raftkv.model import Member
@@ -28,6 +27,8 @@ from raftkv.node import raft_node, startup
 from raftkv.node.raft_node import RaftNode
 from raftkv.peers.identity import load_or_create
 from raftkv.raft.messages import AppendReply, Message, RequestVote, SnapshotInstalled, VoteReply
+from raftkv.server import main as server
+from raftkv.server import wiring
 from tests.sim.invariants import Entry, Now
 from tests.sim.node import ObservedWal, fingerprint
 from tests.sim.program import system
@@ -304,7 +305,7 @@ def observed(world: World) -> Iterator[None]:
     with (
         mock.patch.object(ObservedNode, "world", world, create=True),
         mock.patch.object(server, "RaftNode", ObservedNode),
-        mock.patch.object(parts, "open_bucket", lambda *_: world.store),
+        mock.patch.object(wiring, "open_bucket", lambda *_: world.store),
         mock.patch.object(restoring, "open_bucket", lambda *_: world.store),
         mock.patch.object(server, "print", lambda *_, **__: None, create=True),
         mock.patch.object(startup.open_state, "__defaults__", (open_wal,)),

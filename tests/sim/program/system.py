@@ -65,7 +65,7 @@ def _install_in_libraries() -> None:
     from raftkv.journal.disk import OsDisk
     from raftkv.journal.kernel_sync import KernelSync
     from raftkv.kv import collector
-    from raftkv.node import measures, workers
+    from raftkv.node import measures, threads
     from raftkv.peers import transport
     from raftkv.service import resources
 
@@ -75,7 +75,7 @@ def _install_in_libraries() -> None:
     OsDisk.__new__ = _open_disk  # type: ignore[assignment,method-assign]
     KernelSync.open = _open_kernel_sync  # type: ignore[assignment,method-assign]
     collector.freeze_startup_objects = lambda: None
-    workers.Worker = Worker  # type: ignore[assignment,misc]  # it has no thread
+    threads.Worker = Worker  # type: ignore[assignment,misc]  # it has no thread
     resources.disk_free = lambda path: _running().host.disk_free
     resources.memory_available = lambda root=None: 1 << 33
     resources.memory_resident = lambda root=None: 1 << 27
@@ -206,7 +206,7 @@ class Executor(concurrent.futures.Executor):
 
 
 class Worker:
-    """As `raftkv.node.workers.Worker`, whose own thread would wait for jobs for ever."""
+    """As `raftkv.node.threads.Worker`, whose own thread would wait for jobs for ever."""
 
     def __init__(self, name: str) -> None:
         self._name = name

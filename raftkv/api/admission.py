@@ -1,0 +1,176 @@
+"""Lets each request in or refuses it: by its route, and by each operation in it.
+
+    site        the web page that sent it, and the name in Host               403, 421
+    identify    the token, before anything else is done with a request        401, 429
+    admit       the route's `access`, before its body is read                 403
+    operation   a transaction, a line of a batch, any write                   403
+    still       after a read has waited: the token may have been revoked      401
+
+`access/caller.py` decides what each of them needs. A route without an `access` is refused. Every request
+passes here, and nothing else in the server decides. With `--auth off` everyone is let in, and administrators'
+actions are still audited.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import TYPE_CHECKING, Any, assert_never
+
+from raftkv.access.audit import NOBODY, Audit, Touched
+from raftkv.access.caller import ANYONE, Caller
+from raftkv.access.certificates import Certificate, Notes
+from raftkv.access.guard import Guard, Unverified
+from raftkv.api.routes import POSTED, Route
+from raftkv.errors import Forbidden, RaftkvError, RateLimited, Unauthenticated
+from raftkv.kv.machine import beginning
+from raftkv.kv.operations import Command, Get, GetRange
+from raftkv.kv.operations.operation import Rights
+from raftkv.service.coordination import lock_prefix
+from raftkv.wire.origins import Sites
+
+if TYPE_CHECKING:
+    from raftkv.wire.request_head import Head
+
+DENIALS = (Unauthenticated, Forbidden, RateLimited)
+
+
+class Admission:
+    def __init__(
+        self, guard: Guard | None, sites: Sites, audit: Audit | None = None, notes: Notes | None = None
+    ) -> None:
+        self.guard = guard
+        self._notes = notes
+        self.sites = sites
+        self.audit = audit or Audit()
+
+    def site(self, head: Head, route: Route) -> None:
+        """Raises WrongHost, ForeignOrigin. Load balancers may check a node's health under any name."""
+        if route.access != "open" or route.method != "GET":
+            self.sites.check(route.method, head.host, head.headers)
+
+    def shown(self, head: Head, certificate: Certificate | None) -> str | None:
+        """The request's Authorization, or a note about the connection's certificate."""
+        proof = self._proof(head, certificate)
+        if self._notes is None or not isinstance(proof, Certificate):
+            return head.headers.get("Authorization")
+        return f"Bearer {self._notes.write(proof)}"
+
+    def _proof(self, head: Head, certificate: Certificate | None) -> Head | Certificate:
+        """Which of the two says who asks. A member that passes a request on shows its own certificate, which
+        says nothing about the client."""
+        if certificate is None or self._notes is None:
+            return head
+        headers = head.headers
+        return head if "Authorization" in headers or "Raftkv-Forwarded-By" in headers else certificate
+
+    async def identify(
+        self, head: Head, certificate: Certificate | None, *, timeout_s: float, address: str
+    ) -> Caller:
+        """Returns the caller, and counts one operation against its rate limit. `address`: the client's.
+
+        Raises Unauthenticated, RateLimited, Overloaded, NotReady.
+        """
+        if self.guard is None:
+            return ANYONE
+        try:
+            return self.known_caller(head, certificate)
+        except Unverified:
+            authorization = self.shown(head, certificate)
+            caller = await self.guard.identify(authorization, timeout_s=timeout_s, address=address)
+        self.guard.check_rate(caller)
+        return caller
+
+    def known_caller(self, head: Head, certificate: Certificate | None) -> Caller:
+        """As `identify`, but at once. Raises Unverified if the token must be verified first."""
+        guard = self.guard
+        assert guard is not None
+        proof = head if certificate is None else self._proof(head, certificate)
+        caller = proof.caller
+        if caller is not None and (caller.origin or caller).epoch is guard.current():
+            guard.check_time(caller)
+        else:
+            caller = proof.caller = guard.caller(self.shown(head, certificate))
+        guard.check_rate(caller)
+        return caller
+
+    def admit(self, caller: Rights, route: Route, key: bytes | None, query: Mapping[str, Any]) -> None:
+        """Checks that the caller may use the route. `key`: the one in the request, on routes of one key.
+        Raises Forbidden."""
+        if self.guard is None:
+            return
+        match route.access:
+            case "open" | "token" | "operations":
+                return
+            case "read_key":
+                assert key is not None
+                caller.check_key("read", key)
+            case "write_key":
+                assert key is not None
+                caller.check_key("write", key)
+                kind = POSTED.get(query.get("op", ""))
+                if query.get("prev", False) or (kind is not None and kind.tells_value):
+                    caller.check_key("read", key)
+            case "read_range":
+                caller.check_range("read", common_beginning(query))
+            case "write_range":
+                caller.check_range("write", common_beginning(query))
+            case "read_lock":
+                assert key is not None
+                caller.check_range("read", lock_prefix(key))
+            case "tokens":
+                caller.check_admin()
+            case "operator":
+                caller.check_operator()
+            case "cluster":
+                caller.check_cluster()
+            case "nobody":
+                raise Forbidden(f"{route.template} does not say who may use it, so nobody may")
+            case _:
+                assert_never(route.access)
+
+    def touched(self, route: Route, key: bytes | None, query: Mapping[str, Any]) -> Touched | None:
+        """What the request reads and writes, as far as the route tells: for the audit log, if that has keys.
+        Raises NotAudited if this must be recorded and can't be."""
+        if route.audited:
+            self.audit.check()
+        if not self.audit.writes:
+            return None
+        touched = Touched()
+        self.admit(touched, route, key, query)
+        self.audit.check_touched(touched)
+        return touched
+
+    def operation(self, caller: Caller, operation: Command | Get | GetRange) -> None:
+        """Raises Forbidden, or Unauthenticated if the token was revoked meanwhile."""
+        if self.guard is not None:
+            self.guard.check_still(caller)
+            operation.permit(caller)
+
+    def line(self, caller: Caller, operation: Command | Get | GetRange) -> None:
+        """As `operation`, for one of many in a request. Each counts against the rate limit: raises
+        RateLimited too."""
+        if self.guard is not None:
+            self.guard.check_rate(caller)
+            self.operation(caller, operation)
+        if self.audit.writes:
+            touched = Touched()
+            operation.permit(touched)
+            self.audit.check_touched(touched)
+
+    def still(self, caller: Caller) -> None:
+        """Raises Unauthenticated if the token is no longer valid."""
+        if self.guard is not None:
+            self.guard.check_still(caller)
+
+    def denied(self, caller: Caller, what: str, error: RaftkvError, request_id: str) -> None:
+        """Call this with every error. It records those that are denials."""
+        if isinstance(error, DENIALS):
+            self.audit.denied(NOBODY if caller is ANYONE else caller.who, what, error, request_id)
+
+
+def common_beginning(query: Mapping[str, Any]) -> bytes:
+    """What all keys of a request begin with, whether it names a key, a prefix or a range."""
+    if "key" in query or "prefix" in query:
+        found: bytes = query.get("key", query.get("prefix"))
+        return found
+    return beginning(query.get("start", b""), query.get("end") or None)

@@ -1,0 +1,400 @@
+"""Forwards writes to the leader, so that clients can use any node.
+
+- A forwarded write always has an idempotency key, the client's or a new one. So it can be repeated after a
+  lost answer, also at a new leader, and still happens once.
+- The node acts as a client of the leader. `client/retry.py` decides whether it repeats a request, and what it
+  answers in the end.
+- Some requests take no idempotency key, such as a change of membership. They are repeated only if they
+  certainly did not happen. A batch is streamed, so it is sent only once.
+- A forwarded request is marked, and its receiver never forwards it again.
+- The client's token is forwarded too, or a note about its certificate, and the leader checks it again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import secrets
+import ssl
+from collections import Counter
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from random import Random
+from time import monotonic
+from typing import Any
+from urllib.parse import urlsplit
+
+from raftkv.api.forwarding.pool import LeaderConnections, NotAnswered
+from raftkv.api.request import Call, Streamed
+from raftkv.api.telemetry.trace import TraceContext, trace_context
+from raftkv.client.answers import Answer as Received
+from raftkv.client.answers import Problem, problem_of
+from raftkv.client.retry import Again, Attempts, Fail, KeyNumbers
+from raftkv.config.limits import Limits
+from raftkv.errors import CommitTimeout, Draining, NoLeader, NotLeader, Overloaded, RaftkvError
+from raftkv.net.tls.credentials import Credentials
+from raftkv.service.kv_service import KVService
+from raftkv.wire.body import TooLarge
+from raftkv.wire.parsing import body_too_large, split_target, value_too_large
+from raftkv.wire.responses import Answer
+
+HEADERS_PASSED = (
+    "Accept",
+    "Content-Encoding",
+    "Content-Type",
+    "Idempotency-Key",
+    "If-Match",
+    "If-None-Match",
+)
+# A longer one goes alone: the leader may find it too long, and closes the connection with all others on it.
+SHARED_HEAD_BYTES_MAX = 4 << 10
+# With these codes a node says that it no longer leads: another one does, or soon will.
+LEADERSHIP_MOVES = frozenset({NotLeader.code, NoLeader.code, Draining.code})
+
+# Routes that may wait for other clients.
+WAITING = ("take_lock", "campaign")
+
+# For the end of a lease that a client has left behind, and between attempts.
+END_LEASE_S = 5.0
+END_LEASE_AGAIN_S = 0.2
+
+
+class MadeKey:
+    """An idempotency key for a write that came without one. Call `done` when the write is over."""
+
+    __slots__ = ("_number", "_numbers", "text")
+
+    def __init__(self, client: str, numbers: KeyNumbers) -> None:
+        self._numbers = numbers
+        self._number = numbers.take()
+        self.text = f"{client}/{self._number}"
+
+    def done(self) -> None:
+        self._numbers.done(self._number)
+
+
+class KeyMaker:
+    """Makes keys of the form `<client>/<n>`. The store keeps one window of outcomes for each client id. The
+    ids are random for each process, and there are only as many as the writes in progress need."""
+
+    def __init__(self, node: str) -> None:
+        safe = "".join(each if each.isalnum() and each.isascii() else "-" for each in node)[:32]
+        self._prefix = f"via-{safe}-{secrets.token_hex(8)}"
+        self._clients: dict[str, KeyNumbers] = {}
+
+    def make(self) -> MadeKey:
+        for client, numbers in self._clients.items():
+            if numbers.free():
+                return MadeKey(client, numbers)
+        client = f"{self._prefix}-{len(self._clients)}"
+        numbers = self._clients[client] = KeyNumbers()
+        return MadeKey(client, numbers)
+
+
+@dataclass(frozen=True, slots=True)
+class Begun:
+    """A write that is being passed on. `key`: None if the client sent its own, or the route takes none.
+    `answer`: of the first attempt, if that was sent already."""
+
+    deadline: float
+    key: MadeKey | None
+    answer: asyncio.Future[Answer] | None = None
+
+    def success(self) -> Answer | None:
+        """The answer to the first attempt, if it succeeded. None: `Forwarder.relay` has to go on."""
+        assert self.answer is not None
+        if self.answer.exception() is not None or self.answer.result().status >= 400:
+            return None
+        self.end()
+        return self.answer.result()
+
+    def end(self) -> None:
+        if self.key is not None:
+            self.key.done()
+
+
+class Forwarder:
+    """Passes requests on to the leader. Call `close` at the end."""
+
+    def __init__(
+        self,
+        service: KVService,
+        limits: Limits,
+        start: Callable[[Coroutine[Any, Any, None]], object],
+        credentials: Credentials | None = None,
+    ) -> None:
+        """`start` runs a coroutine in a task. `credentials` verify leaders with https URLs; by default the
+        system's CAs do."""
+        self._start = start
+        self._service = service
+        self._limits = limits
+        self._credentials = credentials
+        self._keys = KeyMaker(service.name)
+        self._random = Random()
+        self._connections = LeaderConnections(self._tls, lambda: service.leadership.leader_url)
+        self.sent: Counter[str] = Counter()  # requests to leaders since the start, by method
+
+    async def close(self) -> None:
+        await self._connections.close()
+
+    def pass_on(self, call: Call) -> None:
+        """Passes on a small write of one key, which gets its answer later. The first attempt has no task:
+        that would cost half as much again. Its wait for its turn counts against its timeout."""
+        call.timeout_s -= monotonic() - call.began
+        if call.timeout_s <= 0:
+            call.refuse(
+                Overloaded(
+                    "the requests before it on its connection took all of its time; nothing was written, "
+                    "try again shortly"
+                )
+            )
+            return
+        begun = self._begin(call)
+        if begun is None or begun.answer is None:
+            self._start(self._finish(call, None))
+        else:
+            begun.answer.add_done_callback(lambda _: self._attempted(call, begun))
+
+    def _begin(self, call: Call) -> Begun | None:
+        """Sends the first attempt. None: nothing was sent, since `relay` must open a connection first."""
+        url = self._service.leadership.leader_url
+        connection = None if url is None else self._connections.shared(url)
+        if url is None or connection is None:
+            return None
+        headers, key = call.headers, None
+        if "Idempotency-Key" not in headers:
+            key = self._keys.make()
+            headers = {**headers, "Idempotency-Key": key.text}
+        begun = Begun(asyncio.get_running_loop().time() + call.timeout_s, key)
+        head = self._head(call, headers, url, f"Content-Length: {len(call.value)}")
+        if len(head) > SHARED_HEAD_BYTES_MAX:
+            begun.end()
+            return None
+        self.sent[call.method] += 1
+        return replace(begun, answer=connection.ask(head + call.value, begun.deadline))
+
+    def _attempted(self, call: Call, begun: Begun) -> None:
+        answer = begun.success()
+        if answer is not None:
+            call.reply(answer)
+        elif call.connection.gone:
+            begun.end()  # the client is gone
+        else:
+            self._start(self._finish(call, begun))
+
+    async def _finish(self, call: Call, begun: Begun | None) -> None:
+        try:
+            answer = await self.relay(call, plain=True, begun=begun)
+            assert isinstance(answer, Answer)
+        except Exception as error:  # noqa: BLE001  # the edge: whatever it is, the client is told
+            answer = call.connection.server.refusal(call, error)
+        call.reply(answer)
+
+    async def relay(
+        self, call: Call, *, plain: bool = False, begun: Begun | None = None
+    ) -> Answer | Streamed:
+        """The leader's answer, or this node's own if it leads by then.
+
+        `plain`: it is a small write of one key, and may have `begun`.
+
+        Raises refusals (not applied), CommitTimeout (unknown), and errors of reading the body.
+        """
+        if call.route.name == "batch":
+            return await self._stream(call)
+        body = await call.body.read(*self._body_bound(call))
+        if begun is None:
+            keyless = _takes_key(call) and "Idempotency-Key" not in call.headers
+            deadline = asyncio.get_running_loop().time() + call.timeout_s
+            begun = Begun(deadline, self._keys.make() if keyless else None)
+        if begun.key is not None:
+            call.head = call.head.under_key(begun.key.text)
+        work = self._see_through(call, body, plain, begun)
+        began = monotonic()
+        try:
+            return await (self._while_awaited(call, work) if _waits(call) else work)
+        finally:
+            begun.end()
+            if _waits(call):
+                call.waited(monotonic() - began)
+
+    async def _while_awaited(
+        self, call: Call, work: Coroutine[Any, Any, Answer | Streamed]
+    ) -> Answer | Streamed:
+        """Stops if the client hangs up, and raises ConnectionResetError. If nobody comes back for the
+        request's lease, ends that at the leader. The leader can't do so by itself: when its connection ends,
+        this node may repeat the request."""
+        loop = asyncio.get_running_loop()
+        answer, left = loop.create_task(work), loop.create_task(call.body.abandonment())
+        try:
+            await asyncio.wait((answer, left), return_when=asyncio.FIRST_COMPLETED)
+            if answer.done():
+                return answer.result()
+        finally:
+            answer.cancel()
+            left.cancel()
+        if call.lease:
+            await self._end_lease(call)
+        raise ConnectionResetError("the client is gone")
+
+    async def _end_lease(self, call: Call) -> None:
+        """If this fails, the lease ends by itself, but later."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + END_LEASE_S
+        while loop.time() < deadline and (url := self._service.leadership.leader_url) is not None:
+            line = f"DELETE /v1/leases/{call.lease:x}"
+            request = self._head(call, {}, url, "Content-Length: 0", line=line)
+            self.sent["DELETE"] += 1
+            with suppress(NotAnswered):
+                caller = call.connection.who
+                asked = self._connections.ask(
+                    url, request, deadline, caller=caller, shared=False, fresh=False
+                )
+                if (await asked).status == 200:
+                    return
+            await asyncio.sleep(END_LEASE_AGAIN_S)  # perhaps the leader has only begun with the request
+
+    def _body_bound(self, call: Call) -> tuple[int, TooLarge]:
+        """The same limit as in the route's own handler."""
+        limits = self._limits
+        if call.route.name in ("put_key", "change_key"):
+            return limits.value_bytes_max, partial(value_too_large, limits)
+        return limits.body_bytes_max, partial(body_too_large, limits)
+
+    async def _see_through(self, call: Call, body: bytes, plain: bool, begun: Begun) -> Answer | Streamed:
+        """Repeats the request until a final answer or the deadline."""
+        loop = asyncio.get_running_loop()
+        write = call.route.effect != "read"
+        attempts = Attempts(write=write, keyed=_takes_key(call), random=self._random)
+        attempt: Awaitable[Answer | Streamed] | None = begun.answer
+        while True:
+            try:
+                answer = await (attempt or self._attempt(call, body, plain, begun.deadline))
+                if isinstance(answer, Streamed) or answer.status < 400:
+                    return answer
+                problem = problem_of(_received(answer), write=write)
+                step = attempts.refused(problem, {})
+                if isinstance(step, Fail) or not (attempts.in_doubt or problem.code in LEADERSHIP_MOVES):
+                    return answer
+            except NotAnswered as lost:
+                step = attempts.lost(str(lost)) if lost.sent else attempts.not_sent(str(lost))
+            except RaftkvError as error:  # from this node itself
+                step = attempts.refused(_problem(error), {})
+                if isinstance(step, Fail) or not attempts.in_doubt:
+                    raise
+            attempt = None
+            if not isinstance(step, Again) or loop.time() + step.delay_s >= begun.deadline:
+                raise _unknown(attempts.out_of_time().problem.detail) if attempts.in_doubt else _unreachable()
+            await asyncio.sleep(step.delay_s)
+
+    async def _attempt(self, call: Call, body: bytes, plain: bool, deadline: float) -> Answer | Streamed:
+        """The answer of the leader, which may be this node by now. Raises NotAnswered, RaftkvError."""
+        try:
+            call.service.check_leads()
+            call.timeout_s = deadline - asyncio.get_running_loop().time()
+            return await call.serve()
+        except NotLeader as error:
+            url = error.leader_url
+        head = self._head(call, call.headers, url, f"Content-Length: {len(body)}", call.trace)
+        shared = plain and len(head) <= SHARED_HEAD_BYTES_MAX
+        fresh = not _takes_key(call) and call.route.effect != "read"
+        self.sent[call.method] += 1
+        return await self._connections.ask(
+            url,
+            head + body,
+            deadline,
+            caller=call.connection.who,
+            shared=shared,
+            fresh=fresh,
+            waits=_waits(call),
+        )
+
+    async def _stream(self, call: Call) -> Answer | Streamed:
+        """Sends the body while it arrives, and the answer while the leader makes it."""
+        try:
+            call.service.check_leads()
+            return await call.serve()
+        except NotLeader as error:
+            url = error.leader_url
+        length = "Transfer-Encoding: chunked\r\nExpect: 100-continue"
+        head = self._head(call, call.headers, url, length, call.trace)
+        self.sent[call.method] += 1
+        try:
+            client = call.connection
+            return await self._connections.stream(
+                url, head, call.body.pieces(), call.timeout_s, caller=client.who, client=client
+            )
+        except NotAnswered as error:
+            raise _unreachable() from error
+
+    def _head(
+        self,
+        request: Call,
+        headers: Mapping[str, str],
+        url: str,
+        length: str,
+        trace: TraceContext | None = None,
+        *,
+        line: str = "",
+    ) -> bytes:
+        """`line`: method and path, if they are not the client's."""
+        request.sent_on = True
+        # An answer to HEAD has a length but no body, so ask with GET. The client's connection drops the body.
+        method = "GET" if request.method == "HEAD" else request.method
+        lines = [
+            f"{line or f'{method} {_target(request.target)}'} HTTP/1.1",
+            f"Host: {urlsplit(url).netloc}",
+            length,
+        ]
+        shown = request.admission.shown(request.head, request.connection.certificate)
+        if shown is not None:
+            lines.append(f"Authorization: {shown}")
+        lines += [f"{name}: {headers[name]}" for name in HEADERS_PASSED if name in headers]
+        trace = trace or trace_context(headers)
+        if trace is not None:
+            lines.append(f"Traceparent: {trace.traceparent}")
+            if trace.state:
+                lines.append(f"Tracestate: {trace.state}")
+        lines += (f"Request-Id: {request.request_id}", f"Raftkv-Forwarded-By: {self._service.name}", "", "")
+        return "\r\n".join(lines).encode("ascii")
+
+    def _tls(self) -> ssl.SSLContext | bool:
+        return self._credentials.client if self._credentials is not None else True
+
+
+def _waits(call: Call) -> bool:
+    """For a lock, and so perhaps for long."""
+    return call.route.name in WAITING
+
+
+def _takes_key(call: Call) -> bool:
+    return "Idempotency-Key" in call.route.headers
+
+
+def _target(target: bytes) -> str:
+    """Path and query as the client sent them: they were checked, and must not be normalised. Only raw UTF-8
+    is percent-encoded, which means the same."""
+    path, query = split_target(target)
+    whole = path if query is None else path + b"?" + query
+    if whole.isascii():
+        return whole.decode()
+    return "".join(chr(each) if each < 0x80 else f"%{each:02X}" for each in whole)
+
+
+def _received(answer: Answer) -> Received:
+    return Received(answer.status, {"content-type": answer.content_type}, answer.body)
+
+
+def _problem(error: RaftkvError) -> Problem:
+    return Problem(0, error.code, str(error), error.outcome, error.retryable, error.settled)
+
+
+def _unreachable() -> NoLeader:
+    return NoLeader("the leader could not be reached; nothing was written, try again shortly")
+
+
+def _unknown(detail: str) -> CommitTimeout:
+    return CommitTimeout(
+        f"the request was passed on to the leader, and no answer says what became of it ({detail}). "
+        "It may have happened, or may yet. Repeat it under an idempotency key of your own to be sure"
+    )

@@ -1,0 +1,120 @@
+"""Problems that a node notices by itself and that need a person. PURE.
+
+Only lasting problems that nobody else can see are here. The rules in `cluster/monitoring/` find those that a
+series of numbers shows, such as a slow disk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from dataclasses import dataclass
+
+from raftkv.net.tls.credentials import Security
+from raftkv.raft.status import NodeStatus
+
+# Free space that is needed besides the next snapshot: until that is done, the journal may grow by this much,
+# twice --snapshot-log-bytes-max.
+DISK_RESERVE_BYTES = 256 << 20
+QUOTA_SHARE_MAX = 0.85
+
+ALARMS = (
+    "no_leader",
+    "state_diverged",
+    "disk_low",
+    "no_room",
+    "quota_near",
+    "snapshot_failing",
+    "archive_failing",
+    "log_archive_failing",
+    "log_archive_gap",
+    "drill_failing",
+    "certificate_expiring",
+    "certificate_reload_failing",
+    "audit_failing",
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Alarm:
+    """`name` is one of `ALARMS`; `detail` a sentence."""
+
+    name: str
+    detail: str
+
+
+def alarms(
+    known: NodeStatus,
+    state_bytes: int,
+    security: Security,
+    refusing: Mapping[str, str] | None = None,
+    quota_bytes: int = 0,
+    audit_failure: str = "",
+) -> tuple[Alarm, ...]:
+    """`state_bytes`: the size of keys and values, which a snapshot takes at most. `refusing`: why writes that
+    grow the state would be refused, from `Capacity.refusing`. `audit_failure`: why the audit file can't be
+    written. Each name occurs at most once."""
+    return (
+        *_raised(known, state_bytes),
+        *_of_room(state_bytes, refusing or {}, quota_bytes),
+        *_of_certificates(security),
+        *(
+            [Alarm("audit_failing", f"the audit file can't be written: {audit_failure}")]
+            if audit_failure
+            else ()
+        ),
+    )
+
+
+def _of_room(state_bytes: int, refusing: Mapping[str, str], quota_bytes: int) -> Iterator[Alarm]:
+    if refusing:
+        yield Alarm("no_room", "; ".join(refusing.values()))
+    if quota_bytes * QUOTA_SHARE_MAX < state_bytes < quota_bytes:  # large writes are refused already
+        yield Alarm(
+            "quota_near",
+            f"keys and values have {state_bytes} of {quota_bytes} bytes (--quota-bytes): writes that would "
+            "exceed it are refused. Delete keys, or raise it",
+        )
+
+
+def _of_certificates(security: Security) -> Iterator[Alarm]:
+    ending = [each for port in security.ports for each in port.certificates if each.ends_soon()]
+    first = min(ending, key=lambda each: each.not_after, default=None)
+    if first is not None:
+        days = first.seconds_left() / 86_400
+        yield Alarm(
+            "certificate_expiring",
+            f"{first.file} expires in {days:.1f} days" if days > 0 else f"{first.file} has expired",
+        )
+    if security.problems:
+        yield Alarm("certificate_reload_failing", "; ".join(security.problems))
+
+
+def _raised(known: NodeStatus, state_bytes: int) -> Iterator[Alarm]:
+    if known.leader is None:
+        yield Alarm("no_leader", known.ready_reason or "no leader is known here")
+    divergence = known.agreement.divergence
+    if divergence is not None:
+        yield Alarm(
+            "state_diverged",
+            f"at index {divergence.index} the state here differed from that of {divergence.leader}",
+        )
+    free, needed = known.journal.disk_free_bytes, DISK_RESERVE_BYTES + state_bytes
+    if free is not None and free < needed:
+        yield Alarm("disk_low", f"{free} bytes are free, the next snapshot and the journal may need {needed}")
+    if known.snapshot.failures_in_row:
+        yield Alarm(
+            "snapshot_failing",
+            f"{known.snapshot.failures_in_row} attempts in a row to make a local snapshot have failed",
+        )
+    if known.archive is not None and known.archive.state == "failing":
+        yield Alarm("archive_failing", known.archive.error)
+    if known.log_archive is not None and known.log_archive.state == "failing":
+        yield Alarm("log_archive_failing", known.log_archive.error)
+    if known.log_archive is not None and known.log_archive.open_gap:
+        yield Alarm(
+            "log_archive_gap",
+            "entries were dropped before the store had them, and it has no snapshot from behind them yet: "
+            "with all disks lost now, a restore would end before the gap",
+        )
+    if known.drill is not None and known.drill.error:
+        yield Alarm("drill_failing", known.drill.error)

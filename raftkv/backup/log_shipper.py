@@ -1,0 +1,373 @@
+"""Decides when the leader sends the committed log to the store. Sans-IO.
+
+The leader sends new entries every `interval_s`, so the loss of all disks costs about that much. It sends one
+job at a time, on its own worker, so that uploads of snapshots don't delay it. If the store is away or slow,
+the archive lags and later catches up; nothing else waits. Compaction keeps entries in the journal until the
+store has them, up to a limit. Beyond the limit there is a gap, which raises an alarm until a newer snapshot
+is in the store.
+
+A new leader reads how far the store is, and continues. Two leaders at once do no harm (`stored_log.py`).
+Followers ask every `LOOK_S`, because their journals must not drop missing entries either.
+
+Each job states up to which time nothing more was committed. This time is one election timeout ago: before
+that, no other leader can have committed anything that this one doesn't know.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from bisect import bisect_left, bisect_right
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final, Protocol
+
+from raftkv.backup.ranges import Clock, Entry
+from raftkv.backup.recovery import FOUNDED_INDEX
+from raftkv.backup.status import LogArchiveStatus
+from raftkv.backup.stored_log import Addition, ArchivedLog, Newest, clocks_from, other_history
+from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
+
+log = logging.getLogger("raftkv.backup")
+
+SLICE_BYTES_MAX: Final = 8 << 20  # of payloads in one job; a larger entry gets a job of its own
+SLICE_ENTRIES_MAX: Final = 4_000  # so that collecting them blocks any thread for at most 2 ms
+RETRY_S: Final = (0.5, 10.0)  # the first pause, and the longest
+STATEMENT_S: Final = 10.0  # without new entries, the end of the log is stated again this often
+LOOK_S: Final = 10.0  # how often a follower asks up to where the store has the log
+CLOCK_STEP_MS: Final = 20  # a larger move of the wall clock against log time is recorded
+UNKNOWN_MS: Final = -(1 << 52)  # the lower bound of an unknown clock
+NOTED_MAX: Final = 10_000
+LEADERS_MAX: Final = 8
+LAGGING_INTERVALS: Final = 5  # an archive is called lagging once it is this many intervals behind
+HANGING_S: Final = 30.0  # longer than any store's own timeout
+
+Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
+
+
+class Journal(Protocol):
+    """The log in memory: (payload, index, term) without a gap. The first entry only marks the beginning."""
+
+    def __len__(self) -> int: ...
+    def __getitem__(self, item: Any) -> Any: ...
+
+
+@dataclass(frozen=True, slots=True)
+class Position:
+    """Where the node's log is. `term`: the term in which it leads and has applied its no-op, or None. Only a
+    leader knows `log_time_ms`."""
+
+    term: int | None
+    journal: Journal
+    applied: int
+    revision: int
+    log_time_ms: int = 0
+
+
+class LogArchive:
+    """`clock` is monotonic, `wall_clock` Unix time; both in seconds. `lease_s`: an election timeout."""
+
+    def __init__(
+        self,
+        archived: ArchivedLog,
+        *,
+        node: str,
+        interval_s: float,
+        lease_s: float,
+        run: Run,
+        clock: Callable[[], float] = time.monotonic,
+        wall_clock: Callable[[], float] = time.time,
+    ) -> None:
+        self._log = archived
+        self._node = node
+        self._interval_s = interval_s
+        self._lease_s = lease_s
+        self._run = run
+        self._clock = clock
+        self._wall_clock = wall_clock
+        self._revisions: deque[tuple[int, int]] = deque(maxlen=NOTED_MAX)  # (index, revision after it)
+        self._clocks: list[Clock] = []  # of the term that we lead in
+        self._leaders: dict[int, tuple[int, int]] = {}  # by term: the bounds of `Head.leaders`
+        self._term: int | None = None
+        self._looked_term: int | None = None  # the term in which `_newest` was read from the store
+        self._newest: Newest | None = None
+        self._applied = 0
+        self._behind_since: float | None = None  # also as a follower, which may lead before the store is back
+        self._due_at = float("-inf")
+        self._stated_at = float("-inf")
+        self._began_at: float | None = None  # when the running job began
+        self._stopped = False
+        self.archived = 0  # the store has the log up to this index, as far as this node knows
+        self.gap = 0  # the store's log begins after this entry, so it needs a snapshot; 0: it has all
+        self.gaps = 0
+        self.ranges = 0
+        self.bytes = 0
+        self.failures = 0
+        self.failures_in_row = 0
+        self.error: RaftkvError | None = None
+
+    def stop(self) -> None:
+        self._stopped = True
+
+    def advance(self, now: Position, *, may_send: bool = True) -> None:
+        """Call it every tick. Starts what is due, if anything may be sent yet."""
+        self._note(now)
+        if not may_send or self._began_at is not None or self._stopped or self._clock() < self._due_at:
+            return
+        if now.term is None:
+            self._look_as_follower()
+        elif self._looked_term != now.term:
+            term = now.term
+            self._start(lambda: (self._log.newest(), self._log.begins()), partial(self._looked, term))
+        elif self._newest is None or self._newest.last < now.journal[0][1]:
+            self._begin(self._newest, now)
+        elif now.applied > self._newest.last or self._clock() - self._stated_at >= STATEMENT_S:
+            self._send(self._newest, now)
+
+    # --- revisions and clocks ----------------------------------------------------------------------
+
+    def _note(self, now: Position) -> None:
+        if now.applied > self._applied:
+            self._revisions.append((now.applied, now.revision))
+        if now.term is None:
+            if self._term is not None:
+                self.failures_in_row, self.error = 0, None  # the next leader sends now
+            self._looked_term = self._newest = None
+        else:
+            if self._term is None:
+                self._due_at = float("-inf")  # as a follower it was in no hurry
+            self._note_clock(now)
+        if now.applied <= (self.archived if self._newest is None else self._newest.last):
+            self._behind_since = None
+        elif self._behind_since is None:
+            self._behind_since = self._clock()
+        self._term, self._applied = now.term, now.applied
+
+    def _note_clock(self, now: Position) -> None:
+        distance_ms = int(self._wall_clock() * 1000) - now.log_time_ms
+        if self._term != now.term:
+            self._clocks = [Clock(0, distance_ms, distance_ms)]
+            return
+        before_ms = self._clocks[-1].latest_ms
+        if abs(distance_ms - before_ms) > CLOCK_STEP_MS:
+            # An entry in flight may have been made before the clock moved or after. It may be in flight while
+            # the clock moves several times, so its bounds get wider each time.
+            first, end = self._applied + 1, now.journal[-1][1] + 1
+            in_flight = [
+                Clock(each.index, min(each.earliest_ms, distance_ms), max(each.latest_ms, distance_ms))
+                for each in clocks_from(self._clocks, first)
+                if each.index < end
+            ]
+            before = [each for each in self._clocks if each.index < first]
+            self._clocks = [*before, *in_flight, Clock(end, distance_ms, distance_ms)]
+
+    # --- steps -------------------------------------------------------------------------------------
+
+    def _look_as_follower(self) -> None:
+        if self._applied <= self.archived:
+            return
+        looked_at = self._clock()
+        self._due_at = looked_at + LOOK_S
+
+        def looked(newest: Newest | None) -> None:
+            self.failures_in_row, self.error = 0, None
+            if newest is not None and newest.last > self.archived:
+                self.archived, self._behind_since = newest.last, looked_at
+
+        self._start(self._log.newest, looked)
+
+    def _looked(self, term: int, found: tuple[Newest | None, int]) -> None:
+        newest, begins = found
+        if self._term == term:
+            self.gap = begins - 1 if begins > FOUNDED_INDEX + 1 else 0
+            self._looked_term, self._newest = term, newest
+            if newest is not None:
+                self._leaders = {**_bounds(newest.range.head.leaders), **self._leaders}
+            self.archived = max(self.archived, 0 if newest is None else newest.last)
+
+    def _begin(self, newest: Newest | None, now: Position) -> None:
+        """Starts after the journal's first entry, also if the store had a log and lost it."""
+        term, (_, index, index_term) = now.term or 0, now.journal[0]
+        archived = self.archived if newest is None else newest.last
+
+        def begun(began: Newest) -> None:
+            if archived:
+                self.gaps += 1
+                log.error(
+                    "log_archive_gap node=%s archived_index=%d journal_begins=%d: what lies between is "
+                    "restored only by a snapshot behind it, which is made now. The store was away for longer "
+                    "than the journal reaches: see --archive-backlog-bytes-max",
+                    self._node,
+                    archived,
+                    index,
+                )
+            log.info("log_archive_begins node=%s after_index=%d", self._node, index)
+            self.failures_in_row, self.error = 0, None
+            self._looked(term, (began, index + 1))
+
+        self._start(lambda: self._log.begin(newest, index, index_term), begun)
+
+    def _send(self, newest: Newest, now: Position) -> None:
+        journal = now.journal
+        at = newest.last - journal[0][1]
+        if at >= len(journal):  # a leader has every committed entry
+            what = f"has entries up to {newest.last}, and this cluster's log ends at {journal[-1][1]}"
+            self._failed(other_history(self._log.url, what))
+            return
+        if not _is_own(newest, journal[at], payload_too=at > 0):
+            what = f"has another entry {newest.last} than this cluster's log"
+            self._failed(other_history(self._log.url, what))
+            return
+        entries, last = self._slice(journal, at + 1, newest.last, now.applied)
+        whole = last >= now.applied
+        cut_at = self._stated_at = self._clock()
+        as_of_s = self._wall_clock() - self._lease_s
+        addition = Addition(
+            entries,
+            self._clocks_of(newest, entries),
+            self._leaders_now(now.term or 0, last),
+            revision=dict(self._revisions).get(last, 0) if not whole else now.revision,
+            as_of_ms=int(as_of_s * 1000) if whole else 0,
+        )
+        self._due_at = cut_at + self._interval_s if whole else cut_at
+        self._start(lambda: self._log.add(newest, addition), lambda sent: self._sent(sent, cut_at))
+
+    def _slice(self, journal: Journal, at: int, after: int, applied: int) -> tuple[list[Entry], int]:
+        entries: list[Entry] = []
+        size = 0
+        for payload, _, term in journal[at : at + min(max(applied - after, 0), SLICE_ENTRIES_MAX)]:
+            if entries and size + len(payload) > SLICE_BYTES_MAX:
+                break
+            size += len(payload)
+            entries.append((term, payload))
+        last = after + len(entries)
+        if last < applied:  # prefer to end at an entry whose revision is known
+            noted = [index for index, _ in self._revisions]
+            place = bisect_right(noted, last)
+            if place and noted[place - 1] > after:
+                last = noted[place - 1]
+        return entries[: last - after], last
+
+    def _leaders_now(self, term: int, last: int) -> tuple[tuple[int, int], ...]:
+        """As `ranges.Head` has them, if this leader can send nothing after `last`."""
+        clocks = clocks_from(self._clocks, last + 1)
+        self._leaders[term] = min(each.earliest_ms for each in clocks), max(each.latest_ms for each in clocks)
+        known = sorted(self._leaders.items())[-LEADERS_MAX:]
+        return tuple((term, offset) for term, bounds in known for offset in sorted(set(bounds)))
+
+    def _clocks_of(self, newest: Newest, entries: Sequence[Entry]) -> tuple[Clock, ...]:
+        """The clock for each entry: ours for entries of our term, the earlier leader's for older ones."""
+        first = newest.last + 1
+        terms = [term for term, _ in entries]
+        earlier = bisect_left(terms, self._term or 0)  # terms never fall in a log
+        found = [self._clock_of(term, first + terms.index(term)) for term in dict.fromkeys(terms[:earlier])]
+        own = clocks_from(self._clocks, first + earlier) if earlier < len(entries) else ()
+        return (*found, *(each for each in own if each.index < first + len(entries)))
+
+    def _clock_of(self, term: int, index: int) -> Clock:
+        """The clock of an earlier term. If its leader never wrote to the store, its clock is assumed to lie
+        between those of the leaders before and after it."""
+        before = max((each for each in self._leaders if each <= term), default=None)
+        after = min(each for each in (*self._leaders, self._term or term) if each >= term)
+        bounds = (
+            *((UNKNOWN_MS,) if before is None else self._leaders[before]),
+            *self._leaders.get(after, (self._clocks[0].latest_ms,)),
+        )
+        return Clock(index, min(bounds), max(bounds))
+
+    def _sent(self, sent: Newest, cut_at: float) -> None:
+        self.failures_in_row, self.error = 0, None
+        self.ranges += 1
+        self.bytes += sent.range.bytes
+        self.archived = max(self.archived, sent.last)
+        while self._revisions and self._revisions[0][0] <= sent.last:
+            self._revisions.popleft()
+        if self._looked_term is not None and self._looked_term == self._term:
+            self._newest = sent
+            self._behind_since = cut_at if self._applied > sent.last else None
+
+    # --- jobs --------------------------------------------------------------------------------------
+
+    def _start(self, job: Callable[[], Any], then: Callable[[Any], None]) -> None:
+        self._began_at = self._clock()
+
+        def done(result: Any) -> None:
+            self._began_at = None
+            if isinstance(result, BaseException):
+                self._failed(result)
+            else:
+                then(result)
+
+        self._run(job, done)
+
+    def _failed(self, error: BaseException) -> None:
+        """Logs a failure when it is new or different, and counts every one. Reads the store's state again,
+        because a write that timed out may be there. A full store can still be read, so only the next write
+        says that all is well."""
+        self._looked_term, self._stated_at = None, float("-inf")
+        if isinstance(error, StoreFenced):  # another leader has written, so we may be deposed
+            self._due_at = self._clock() + self._interval_s
+            return
+        if not isinstance(error, RaftkvError):
+            error = StoreUnavailable(f"{self._log.url}: {type(error).__name__}: {error}", reason="error")
+        self.failures += 1
+        self.failures_in_row += 1
+        first, longest = RETRY_S
+        pause_s = min(first * 2 ** min(self.failures_in_row - 1, 10), longest)
+        self._due_at = self._clock() + pause_s
+        if self.error is None or (type(self.error), _reason(self.error)) != (type(error), _reason(error)):
+            log.error("log_archive_failed node=%s retry_s=%g error=%s", self._node, pause_s, error)
+        self.error = error
+
+    # --- status ------------------------------------------------------------------------------------
+
+    def status(self) -> LogArchiveStatus:
+        leads = self._term is not None
+        now = self._clock()
+        behind_s = 0.0 if self._behind_since is None else now - self._behind_since
+        hangs_s = 0.0 if self._began_at is None else now - self._began_at
+        error = "" if self.error is None else str(self.error)
+        if hangs_s > HANGING_S:
+            error = f"{self._log.url} has not answered for {hangs_s:.0f} s"
+        lagging = behind_s > LAGGING_INTERVALS * max(self._interval_s, 1.0)
+        return LogArchiveStatus(
+            state="failing"
+            if hangs_s > HANGING_S or (leads and self.failures_in_row)
+            else "standby"
+            if not leads
+            else "lagging"
+            if lagging
+            else "current",
+            index=self.archived,
+            lag_entries=max(0, self._applied - self.archived) if leads else 0,
+            lag_s=round(behind_s, 3) if leads else 0.0,
+            ranges=self.ranges,
+            bytes=self.bytes,
+            gaps=self.gaps,
+            failures=self.failures,
+            failures_in_row=self.failures_in_row,
+            error=error,
+        )
+
+
+def _bounds(leaders: Sequence[tuple[int, int]]) -> dict[int, tuple[int, int]]:
+    found: dict[int, tuple[int, int]] = {}
+    for term, offset in leaders:
+        lowest, highest = found.get(term, (offset, offset))
+        found[term] = min(lowest, offset), max(highest, offset)
+    return found
+
+
+def _is_own(newest: Newest, entry: tuple[bytes, int, int], *, payload_too: bool) -> bool:
+    """Whether the store's last entry is in this log. The log's first entry may stand only for an index and a
+    term."""
+    payload, _, term = entry
+    entries = newest.range.entries
+    same = not entries or not payload_too or entries[-1][1] == payload
+    return term == newest.range.last_term and same
+
+
+def _reason(error: RaftkvError) -> str:
+    return error.reason if isinstance(error, StoreUnavailable) else ""

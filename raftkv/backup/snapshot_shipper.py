@@ -1,0 +1,367 @@
+"""Copies a node's snapshots to the cluster's store while the node leads. Sans-IO.
+
+It runs on the event loop. Everything that blocks goes to `run` as a job, one at a time, and returns through
+`done`. It only reads finished snapshots. So a store that is away, slow or full never delays a write or a
+compaction.
+
+Only the leader publishes. The catalogue remembers the newest term and refuses a leader that was deposed
+(`catalogue.claim`, `catalogue.commit`). A new leader first reads what is there, and continues.
+
+At most every `spacing_s`, it publishes the newest local snapshot if that is worth it
+(`catalogue.is_worth_sending`). It asks for a new one if there was none for `interval_s` although something
+was written, and at once after a gap in the archived log. After a failure it retries after 1 s, then after
+twice as long each time, up to a minute.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Final
+
+from raftkv.backup.catalogue import Upload, Window, restorable_since_ms
+from raftkv.backup.snapshots import Pruned, PublishedSnapshots
+from raftkv.backup.status import ArchiveStatus
+from raftkv.backup.stored_log import ArchivedLog
+from raftkv.errors import RaftkvError, SnapshotMissing, StoreFenced, StoreUnavailable
+from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.store import Store
+
+log = logging.getLogger("raftkv.backup")
+
+RETRY_S: Final = (1.0, 60.0)  # the first pause, and the longest
+HOUSEKEEPING_S: Final = 600.0  # between clean-ups (retention, abandoned uploads), also without new snapshots
+HANGING_S: Final = 60.0  # without progress; longer than any store's own timeout
+
+Done = Callable[[Manifest | BaseException], None]
+Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
+
+
+@dataclass(frozen=True, slots=True)
+class ArchivePolicy:
+    """With `interval_s` 0, only snapshots that compaction made are published."""
+
+    interval_s: float = 600.0
+    spacing_s: float = 60.0
+    keep: Window = Window(7 * 86_400.0)  # noqa: RUF009 (frozen)
+
+
+@dataclass(frozen=True, slots=True)
+class Situation:
+    """The node's state at this moment. `term`: the term in which it leads, or None. `gap`: the log archive
+    has a gap before this index; 0 if none."""
+
+    term: int | None
+    newest: Manifest | None  # durable on the local disk
+    revision: int  # applied
+    log_time_ms: int
+    gap: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class _Outcome:
+    published: Upload | None  # the newest in the store
+    answer: Manifest | None  # for those who asked
+    uploaded: Manifest | None
+    judged: bool  # a new snapshot was uploaded, or not worth it
+    seconds: float
+    pruned: Pruned | None
+    since_ms: int  # see `restorable_since_ms`
+    prune_error: RaftkvError | None
+
+
+class Archiver:
+    """`prepare` runs on the worker thread before each job. It returns False if the store isn't ready yet,
+    which is no failure. `clock` is monotonic, in seconds."""
+
+    def __init__(
+        self,
+        snapshots: PublishedSnapshots,
+        archived: ArchivedLog,
+        local: Store,
+        *,
+        node: str,
+        policy: ArchivePolicy,
+        run: Run,
+        prepare: Callable[[], bool] = lambda: True,
+        clock: Callable[[], float] = time.monotonic,
+    ) -> None:
+        self._snapshots = snapshots
+        self._log = archived
+        self._local = local
+        self._node = node
+        self._policy = policy
+        self._run = run
+        self._prepare = prepare
+        self._clock = clock
+        self._waiting: list[tuple[Manifest, Done]] = []
+        self._stopped = False
+        self._term: int | None = None  # the term that we lead in
+        self._looked_term: int | None = None  # the term in which we last read what the store has
+        self._looked_at = float("-inf")
+        self._looked_first = float("-inf")  # the first time in this term
+        self._judged_at = float("-inf")  # when a new snapshot was uploaded, or not worth it
+        self._not_before = float("-inf")
+        self._progress_at: float | None = None  # when the running job last made progress; None if none runs
+        self._log_time_ms = 0
+        self._gap = 0
+        self._since_ms = 0
+        self.published: Upload | None = None
+        self.uploads = 0
+        self.uploaded_bytes = 0
+        self.upload_seconds_last: float | None = None
+        self.failures = 0
+        self.failures_in_row = 0
+        self.error: RaftkvError | None = None
+
+    @property
+    def url(self) -> str:
+        return self._snapshots.url
+
+    @property
+    def running(self) -> bool:
+        return self._progress_at is not None
+
+    @property
+    def age_s(self) -> float | None:
+        """Age of the newest published snapshot, in log time; None if this node knows of none."""
+        if self.published is None:
+            return None
+        return max(0.0, (self._log_time_ms - self.published.log_time_ms) / 1000)
+
+    @property
+    def open_gap(self) -> bool:
+        """The store has no snapshot yet that its log goes on from, so the newest data is not backed up."""
+        return self._gap > (0 if self.published is None else self.published.index)
+
+    @property
+    def has_looked(self) -> bool:
+        """Whether this node knows which snapshots the store has."""
+        return self._looked_at > float("-inf")
+
+    def request(self, manifest: Manifest, done: Done) -> None:
+        """Publishes `manifest` or a newer one as soon as the running job has ended. `done` gets the manifest
+        that the store then has, or the error. Only for the leader."""
+        self._waiting.append((manifest, done))
+        self._not_before = float("-inf")
+
+    def stop(self) -> None:
+        self._stopped = True
+        self._answer(StoreFenced("the node is stopping"))
+
+    def advance(self, now: Situation) -> bool:
+        """Starts what is due. True if a new local snapshot is needed for the interval."""
+        if now.gap != self._gap:
+            self._gap, self.published, self._looked_at = now.gap, None, float("-inf")
+        self._term, self._log_time_ms = now.term, now.log_time_ms
+        if self._stopped or self.running:
+            return False
+        if now.term is None:
+            self._looked_term = None
+            if self._waiting:
+                self._answer(StoreFenced("this node leads no more; ask the leader"))
+            return False
+        if self._clock() >= self._not_before and self._is_due(now):
+            self._start(now.term, now.newest)
+            return False
+        return self._wants_snapshot(now)
+
+    # --- what is due: decisions ------------------------------------------------------------------------
+
+    def _is_due(self, now: Situation) -> bool:
+        if self._waiting or self._looked_term != now.term or self.failures_in_row:
+            return True
+        if self._clock() - self._looked_at >= HOUSEKEEPING_S:
+            return True
+        newer = now.newest is not None and (self.published is None or now.newest.index > self.published.index)
+        if newer and self.open_gap:
+            return True
+        pause_s = self._policy.spacing_s
+        if self._policy.interval_s:
+            pause_s = min(pause_s, self._policy.interval_s)
+        return newer and self._clock() - self._judged_at >= pause_s
+
+    def _wants_snapshot(self, now: Situation) -> bool:
+        if self._looked_term != now.term or self.failures_in_row:
+            return False
+        if self.open_gap:
+            return now.newest is None or now.newest.index < self._gap
+        if not self._policy.interval_s:
+            return False
+        age_s = self.age_s
+        since = self._looked_first if age_s is None else self._clock() - age_s
+        if self._clock() - max(since, self._judged_at) < self._policy.interval_s:
+            return False
+        return now.revision > (self.published.revision if self.published is not None else 0)
+
+    # --- the job -----------------------------------------------------------------------------------
+
+    def _start(self, term: int, newest: Manifest | None) -> None:
+        asked = [manifest for manifest, _ in self._waiting]
+        target = max([*asked, *([newest] if newest is not None else [])], key=_place, default=None)
+        self._progress_at = self._clock()
+        self._run(lambda: self._work(target, term, bool(asked)), lambda result: self._ended(term, result))
+
+    def _work(self, target: Manifest | None, term: int, asked: bool) -> _Outcome | None:
+        """Runs on a worker thread."""
+        if not self._prepare():
+            return None
+        began = self._clock()
+        there = self._newest()
+        uploaded = answer = None
+        newer = target is not None and (there is None or there.index < target.index)
+        if target is not None and newer and (asked or self._is_worth_sending(target)):
+            # `hold`: compaction may make several snapshots while this one is on its way.
+            with self._local.hold(target.id):
+                there = self._snapshots.publish(
+                    self._local,
+                    target.id,
+                    term=term,
+                    publisher=self._node,
+                    going_on=lambda: self._going_on(term),
+                )
+            answer = uploaded = target
+        elif there is not None and asked:
+            answer = self._snapshots.manifest(there.snapshot)
+        seconds = self._clock() - began
+        pruned, error, since_ms = None, None, self._since_ms
+        try:
+            pruned = self._snapshots.prune(self._policy.keep, term=term, now_log_ms=self._log_time_ms)
+            since_ms = restorable_since_ms(self._log.enter_sections())
+        except RaftkvError as problem:
+            error = problem
+        return _Outcome(there, answer, uploaded, newer, seconds, pruned, since_ms, error)
+
+    def _is_worth_sending(self, target: Manifest) -> bool:
+        log = self._log.newest()
+        return self._snapshots.is_worth_sending(target, log.last if log is not None and log.stated else 0)
+
+    def _newest(self) -> Upload | None:
+        """Skips snapshots that are known to be damaged, so that they don't hold up others."""
+        return next(
+            (each for each in reversed(self._snapshots.catalogue().snapshots) if not each.damage), None
+        )
+
+    def _going_on(self, term: int) -> bool:
+        self._progress_at = self._clock()
+        return self._term == term and not self._stopped
+
+    def _ended(self, term: int, result: _Outcome | BaseException | None) -> None:
+        self._progress_at = None
+        if result is None:
+            self._not_before = self._clock() + RETRY_S[0] / 4
+            return
+        if isinstance(result, _Outcome):
+            self._succeeded(term, result)
+            return
+        if isinstance(result, SnapshotMissing) and self._term == term:
+            # Local retention deleted the snapshot before `hold`. A newer one is next.
+            self._not_before = self._clock() + RETRY_S[0]
+            return
+        if isinstance(result, StoreFenced) and (self._term != term or self._stopped):
+            log.info("snapshot_publish_broken_off node=%s reason=%s", self._node, result)
+            self._answer(result)
+            return
+        self._failed(result)
+
+    def _succeeded(self, term: int, outcome: _Outcome) -> None:
+        if self._looked_term != term:
+            self._looked_first = self._clock()
+        self._looked_term, self._looked_at = term, self._clock()
+        self.published, self._since_ms = outcome.published, outcome.since_ms
+        if outcome.judged:
+            self._judged_at = self._clock()
+        if outcome.uploaded is not None:
+            manifest = outcome.uploaded
+            self.uploads += 1
+            sent_bytes = 0 if outcome.published is None else outcome.published.sent_bytes
+            self.uploaded_bytes += sent_bytes
+            self.upload_seconds_last = outcome.seconds
+            log.info(
+                "snapshot_published node=%s snapshot=%s bytes=%d sent_bytes=%d seconds=%.3f store=%s",
+                self._node,
+                manifest.id,
+                manifest.bytes,
+                sent_bytes,
+                outcome.seconds,
+                self.url,
+            )
+        if outcome.pruned is not None and (outcome.pruned.snapshots or outcome.pruned.unfinished):
+            log.info(
+                "snapshots_pruned node=%s snapshots=%d unfinished=%d",
+                self._node,
+                len(outcome.pruned.snapshots),
+                len(outcome.pruned.unfinished),
+            )
+        if outcome.prune_error is not None:
+            self._note(outcome.prune_error)
+        else:
+            self.failures_in_row, self.error = 0, None
+        waiting, self._waiting = self._waiting, []
+        for manifest, done in waiting:
+            if outcome.answer is not None and outcome.answer.index >= manifest.index:
+                done(outcome.answer)
+            else:  # requested while the job was running
+                self._waiting.append((manifest, done))
+
+    def _failed(self, error: BaseException) -> None:
+        if not isinstance(error, RaftkvError):
+            error = StoreUnavailable(f"{self.url}: {type(error).__name__}: {error}", reason="error")
+        self._note(error)
+        self._answer(error)
+
+    def _note(self, error: RaftkvError) -> None:
+        """Logs a failure when it is new or different. Counts every one."""
+        self.failures += 1
+        self.failures_in_row += 1
+        first, longest = RETRY_S
+        pause_s = min(first * 2 ** min(self.failures_in_row - 1, 10), longest)
+        self._not_before = self._clock() + pause_s
+        if self.error is None or (type(self.error), _reason(self.error)) != (type(error), _reason(error)):
+            log.error("snapshot_publish_failed node=%s retry_s=%g error=%s", self._node, pause_s, error)
+        self.error = error
+
+    def _answer(self, error: RaftkvError) -> None:
+        waiting, self._waiting = self._waiting, []
+        for _, done in waiting:
+            done(error)
+
+    # --- status ------------------------------------------------------------------------------------
+
+    def status(self) -> ArchiveStatus:
+        leads = self._term is not None
+        published = self.published if leads else None
+        hangs_s = 0.0 if self._progress_at is None else self._clock() - self._progress_at
+        error = "" if self.error is None else str(self.error)
+        if hangs_s > HANGING_S:
+            error = f"{self.url} has not answered for {hangs_s:.0f} s"
+        return ArchiveStatus(
+            store=self.url,
+            state="failing"
+            if hangs_s > HANGING_S or (leads and self.failures_in_row > 0)
+            else "standby"
+            if not leads
+            else "publishing"
+            if self.running
+            else "idle",
+            id=None if published is None else published.snapshot,
+            index=0 if published is None else published.index,
+            age_s=self.age_s if leads else None,
+            restorable_since=self._since_ms / 1000 if leads and self._since_ms else None,
+            uploads=self.uploads,
+            bytes=self.uploaded_bytes,
+            seconds_last=self.upload_seconds_last,
+            failures=self.failures,
+            failures_in_row=self.failures_in_row,
+            error=error,
+        )
+
+
+def _place(manifest: Manifest) -> tuple[int, int, int]:
+    return manifest.index, manifest.term, manifest.time_ms
+
+
+def _reason(error: RaftkvError) -> str:
+    return error.reason if isinstance(error, StoreUnavailable) else ""

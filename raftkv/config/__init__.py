@@ -1,0 +1,8 @@
+"""A node's configuration.
+
+**The problem.** A setting is a flag, an environment variable, a TOML key, a chart value and a line of the
+manual, and these must never disagree.
+
+`settings.py` declares every setting and `limits.py` every limit. `load.py` reads them from flags, environment
+variables and a TOML file into a frozen `Config`.
+"""

@@ -1,0 +1,483 @@
+"""A node's configuration: one frozen `Config`, from flags, environment and TOML.
+
+A setting called `data_dir` (`settings.py` has them all) is `--data-dir` on the command line,
+`RAFTKV_DATA_DIR` in the environment and `data_dir` in the TOML file that `--config` names. The first of these
+that has it wins, then the default. Every value goes through the same parser whichever way it came, so an
+error reads the same: which setting, where it was set, which value, what is allowed, an example.
+
+Secrets never come from a flag or from TOML, since both are read by others (`ps`, a repository): they are in
+the files that `secret_file`, `bootstrap_token_file` and `backup_key_file` name, or in the environment as
+`RAFTKV_SECRET`, `RAFTKV_BOOTSTRAP_TOKEN` and `RAFTKV_BACKUP_KEY`.
+"""
+
+from __future__ import annotations
+
+import difflib
+import os
+import re
+import socket
+import tomllib
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Literal
+
+from raftkv.access.secret import FORM, split
+from raftkv.config.limits import MEMORY_BYTES_LEAST, WORKER_BYTES, Limits, within_memory, without_workers
+from raftkv.config.settings import (
+    ENVIRONMENT_PREFIX,
+    LIMIT_SETTINGS,
+    SECRET_BYTES_MAX,
+    SECRET_BYTES_MIN,
+    SECRETS_MAX,
+    SETTING_BY_NAME,
+    SETTINGS,
+    Setting,
+)
+from raftkv.errors import ConfigError
+from raftkv.model import Member
+from raftkv.net.addresses import Address
+
+Route = Literal["forward", "redirect"]
+LogFormat = Literal["text", "json"]
+Auth = Literal["tokens", "off"]
+
+# Each secret with the setting for its file.
+_SECRETS = {
+    "secret": "secret_file",
+    "bootstrap_token": "bootstrap_token_file",
+    "backup_key": "backup_key_file",
+}
+WORKERS_MAX = 4  # unless more are asked for: the first process can't keep up with them
+_BACKUP_KEY = re.compile(r"[0-9a-fA-F]{64}")
+_TEXT = re.compile(rb"[\t\r\n -~]*")
+
+
+@dataclass(frozen=True, slots=True)
+class Config:
+    """What `raftkv.server.run` builds a node from. Every field was checked; see `SETTINGS` for units."""
+
+    name: str
+    data_dir: Path
+    members: tuple[Member, ...]  # in order of name
+    secrets: tuple[bytes, ...] = field(repr=False)  # the cluster's: the newest first, all are accepted
+    secret_file: Path | None = None
+    auth: Auth = "off"
+    bootstrap_token: str | None = field(default=None, repr=False)
+    bootstrap_token_file: Path | None = None
+    issuer: tuple[tuple[str, str], ...] = ()  # with the place of each one's keys, or ""
+    issuer_audience: str = "raftkv"
+    issuer_ca: Path | None = None
+    issuer_token_file: Path | None = None
+    audit_file: Path | None = None
+    audit: Literal["admin", "writes", "all"] = "admin"
+    audit_key_file: Path | None = None
+    audit_key: bytes | None = field(default=None, repr=False)
+    audit_required: bool = False
+    api: Address = ("127.0.0.1", 8400)
+    raft: Address = ("127.0.0.1", 8401)
+    ops_listen: Address | None = None
+    workers: int = 0
+    allow_host: tuple[str, ...] = ()
+    allow_origin: tuple[str, ...] = ()
+    snapshots: str | None = None  # URL of the store that they are published to; None: to none
+    backup_key_file: Path | None = None
+    backup_keys: tuple[bytes, ...] = field(default=(), repr=False)  # the first one encrypts, all decrypt
+    encrypt_data_dir: bool = False
+    join: bool = False
+    replace_lost: bool = False
+    route: Route = "forward"
+    drain_seconds: float = 0.0
+    tls_cert: Path | None = None
+    tls_key: Path | None = None
+    tls_client_ca: Path | None = None
+    tls_ca: Path | None = None
+    peer_tls_cert: Path | None = None
+    peer_tls_key: Path | None = None
+    peer_tls_ca: Path | None = None
+    election_timeout_ms_min: int = 500
+    election_timeout_ms_max: int = 1000
+    heartbeat_ms: int = 100
+    read_lease: bool = False
+    snapshot_entries_max: int = 100_000
+    snapshot_log_bytes_max: int = 64 << 20
+    snapshot_interval_seconds: int = 600
+    snapshot_spacing_seconds: int = 60
+    archive_interval: float = 1.0  # seconds
+    archive_backlog_bytes_max: int = 256 << 20
+    backup_window: float = 7 * 86_400.0  # seconds
+    drill_interval: float = 0.0  # seconds
+    ceph_conf: Path | None = None
+    ceph_keyring: Path | None = None
+    ceph_user: str = "raftkv"
+    limits: Limits = Limits()  # noqa: RUF009 (frozen)
+    log_format: LogFormat = "text"
+    log_level: str = "info"
+    slow_request_ms: int = 1000
+    otlp_endpoint: str | None = None
+    warnings: tuple[str, ...] = ()  # what is allowed and still unwise; the process logs them once
+
+    @property
+    def member(self) -> Member:
+        """This node's own entry."""
+        return next(member for member in self.members if member.name == self.name)
+
+    @property
+    def client_url(self) -> str:
+        """The URL that this node advertises to clients: the one in its own member entry."""
+        return self.member.client_url
+
+
+def load(
+    flags: Mapping[str, object], environment: Mapping[str, str], *, config_file: Path | None = None
+) -> Config:
+    """The configuration from flags (absent or None: not given), environment and the TOML file, checked.
+
+    The file is `config_file`, else the one that RAFTKV_CONFIG names, else none. Raises ConfigError.
+    Environment names that are no setting are left alone: Kubernetes sets RAFTKV_SERVICE_HOST and its like
+    for a service called raftkv.
+    """
+    if config_file is None and environment.get(ENVIRONMENT_PREFIX + "CONFIG"):
+        config_file = Path(environment[ENVIRONMENT_PREFIX + "CONFIG"])
+    document = _read_toml(config_file) if config_file else {}
+    memory = _value_of(SETTING_BY_NAME["memory_bytes_max"], flags, environment, document, config_file)
+    defaults = {setting.name: setting.default for setting in SETTINGS}
+    defaults["workers"] = workers_for(cores(), memory)
+    workers = _value_of(
+        replace(SETTING_BY_NAME["workers"], default=defaults["workers"]),
+        flags,
+        environment,
+        document,
+        config_file,
+    )
+    if workers and not hasattr(socket, "SO_PEERCRED"):
+        raise ConfigError(f"--workers {workers}: only Linux has what workers need; allowed is 0")
+    for name, most in within_memory(without_workers(memory, workers)).items():
+        defaults[name] = min(most, defaults[name] or most)  # 0: no quota
+    values = {
+        setting.name: _value_of(
+            replace(setting, default=defaults[setting.name]), flags, environment, document, config_file
+        )
+        for setting in SETTINGS
+    }
+    secrets, warnings = read_secrets(values["secret_file"], environment)
+    token, more = _read_bootstrap_token(values["bootstrap_token_file"], environment)
+    keys, unwise = read_backup_keys(values["backup_key_file"], environment)
+    warnings += more + unwise
+    audit_key, more = _read_audit_key(values["audit_key_file"])
+    warnings += more
+    values["members"] = values.pop("member")
+    values["limits"] = Limits(**{setting.name: values.pop(setting.name) for setting in LIMIT_SETTINGS})
+    config = Config(**values, secrets=secrets, bootstrap_token=token, backup_keys=keys, audit_key=audit_key)
+    _check_together(config)
+    return replace(config, warnings=(*warnings, *_tls_warnings(config)))
+
+
+def workers_for(cores: int, memory_bytes_max: int = 0) -> int:
+    """As many workers as are of use, where half of the memory beyond the least is enough for them."""
+    if cores <= 2 or not hasattr(socket, "SO_PEERCRED"):
+        return 0
+    room = (memory_bytes_max - MEMORY_BYTES_LEAST) // (2 * WORKER_BYTES) if memory_bytes_max else WORKERS_MAX
+    return max(0, min(cores - 1, room, WORKERS_MAX))
+
+
+def cores(root: Path = Path("/")) -> int:
+    """Those that this process may use: containers often get a share of the machine's."""
+    there = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    try:
+        quota, period = (root / "sys/fs/cgroup/cpu.max").read_text().split()
+    except (OSError, ValueError):
+        return there
+    return min(there, max(1, int(quota) // int(period))) if quota.isdigit() else there
+
+
+def _value_of(
+    setting: Setting,
+    flags: Mapping[str, object],
+    environment: Mapping[str, str],
+    document: Mapping[str, object],
+    config_file: Path | None,
+) -> Any:
+    """The parsed value of one setting from the first source that has it."""
+    raw: object
+    if flags.get(setting.name) not in (None, ()):
+        source, raw = setting.flag, flags[setting.name]
+    elif environment.get(setting.environment):
+        source, raw = setting.environment, environment[setting.environment]
+        if setting.repeated:  # members hold commas and no spaces
+            raw = str(raw).split()
+    elif setting.name in document:
+        source, raw = f"{setting.name} in {config_file}", document[setting.name]
+    elif setting.required:
+        raise ConfigError(
+            f"{setting.flag} is not set ({setting.help}) "
+            f"Give {setting.flag}, {setting.environment}, or {setting.name} in the TOML file; "
+            f"allowed: {setting.allowed}; example: {setting.flag} {setting.example}"
+        )
+    else:
+        return setting.default
+    try:
+        return setting.parse(_texts(raw) if setting.repeated else _text(raw))
+    except ValueError as error:
+        raise ConfigError(
+            f"{source}: {raw!r}: {error}; allowed: {setting.allowed}; "
+            f"example: {setting.flag}{'' if setting.switch else ' ' + setting.example}"
+        ) from None
+
+
+def _text(raw: object) -> str:
+    if isinstance(raw, bool):
+        raw = "true" if raw else "false"
+    if not isinstance(raw, str | int | Path):
+        raise ValueError("neither text nor a whole number")
+    if raw == "":
+        raise ValueError("empty")
+    return str(raw)
+
+
+def _texts(raw: object) -> list[str]:
+    if not isinstance(raw, list | tuple) or not raw:
+        raise ValueError("not a list of texts")
+    return [_text(each) for each in raw]
+
+
+def _read_toml(path: Path) -> Mapping[str, object]:
+    try:
+        document = tomllib.loads(path.read_text(encoding="utf-8"))
+    except OSError as error:
+        raise ConfigError(f"--config {path}: cannot be read: {error.strerror}") from error
+    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+        raise ConfigError(f"--config {path}: not a TOML file: {error}") from error
+    _refuse_unknown(document, path)
+    return document
+
+
+def _refuse_unknown(names: Iterable[str], path: Path) -> None:
+    for name in names:
+        if name in SETTING_BY_NAME:
+            continue
+        if (setting := _SECRETS.get(name.removeprefix(ENVIRONMENT_PREFIX).lower())) is not None:
+            raise ConfigError(
+                f"{path}: the secret does not belong in a configuration file; put it in a file of its own "
+                f"(mode 0600) and name that in {setting}"
+            )
+        near = difflib.get_close_matches(name, SETTING_BY_NAME, n=1)
+        hint = f"; did you mean {near[0]}?" if near else f"; known: {', '.join(sorted(SETTING_BY_NAME))}"
+        raise ConfigError(f"{path}: there is no setting {name}{hint}")
+
+
+def _read_bootstrap_token(path: Path | None, environment: Mapping[str, str]) -> tuple[str | None, list[str]]:
+    """As `read_secrets`; None where there is none."""
+    warnings: list[str] = []
+    if path is not None:
+        source = str(path)
+        raw, warnings = _read_private("--bootstrap-token-file", "bootstrap token", path)
+    elif environment.get("RAFTKV_BOOTSTRAP_TOKEN"):
+        source, raw = "RAFTKV_BOOTSTRAP_TOKEN", environment["RAFTKV_BOOTSTRAP_TOKEN"].encode()
+    else:
+        return None, warnings
+    text = raw.strip().decode(errors="replace")
+    if split(text) is None:
+        raise ConfigError(
+            f"{source}: these {len(text)} characters are not a token; allowed: {FORM}; "
+            "example: the output of `raftkv token generate`"
+        )
+    return text, warnings
+
+
+def read_backup_keys(
+    path: Path | None, environment: Mapping[str, str]
+) -> tuple[tuple[bytes, ...], list[str]]:
+    """The keys of 32 bytes, and what is unwise about their file. Without a file or a variable there are none.
+    Raises ConfigError."""
+    warnings: list[str] = []
+    if path is not None:
+        source = str(path)
+        raw, warnings = _read_private("--backup-key-file", "backup key", path)
+        text = raw.decode(errors="replace")
+    else:
+        source, text = "RAFTKV_BACKUP_KEY", environment.get("RAFTKV_BACKUP_KEY", "")
+    keys = text.split()
+    if path is not None and not keys:
+        raise ConfigError(f"--backup-key-file {path} is empty: `raftkv backup new-key` makes a key")
+    for number, key in enumerate(keys, 1):
+        if not _BACKUP_KEY.fullmatch(key):
+            raise ConfigError(
+                f"{source}: key {number} has {len(key)} characters and is none; allowed: 64 hex digits; "
+                "example: the output of `raftkv backup new-key`"
+            )
+    return tuple(map(bytes.fromhex, keys)), warnings
+
+
+def _read_audit_key(path: Path | None) -> tuple[bytes | None, list[str]]:
+    """The key, and what is unwise about its file. None without a file."""
+    if path is None:
+        return None, []
+    raw, warnings = _read_private("--audit-key-file", "audit key", path)
+    key = raw.strip()
+    if len(key) < SECRET_BYTES_MIN:
+        raise ConfigError(
+            f"--audit-key-file {path}: the key has {len(key)} bytes; allowed: {SECRET_BYTES_MIN} and more; "
+            "example: the output of `openssl rand -hex 32`"
+        )
+    return key, warnings
+
+
+def _read_private(flag: str, what: str, path: Path) -> tuple[bytes, list[str]]:
+    """The file's bytes, and what is unwise about it."""
+    try:
+        mode = path.stat().st_mode & 0o777
+        raw = path.read_bytes()
+    except OSError as error:
+        raise ConfigError(f"{flag} {path}: cannot be read: {error.strerror}") from error
+    if not mode & 0o007:  # not the group's: Kubernetes gives a pod its secrets by way of one
+        return raw, []
+    return raw, [f"{what} file {path} can be read by others (mode {mode:04o}); run: chmod 600 {path}"]
+
+
+def read_secrets(path: Path | None, environment: Mapping[str, str]) -> tuple[tuple[bytes, ...], list[str]]:
+    """The cluster's secrets, one for each line of text, and what is unwise about where they are. Bytes that
+    are no text are one secret, since random ones may have line ends. Raises ConfigError."""
+    warnings: list[str] = []
+    if path is not None:
+        source = str(path)
+        raw, warnings = _read_private("--secret-file", "secret", path)
+    elif environment.get("RAFTKV_SECRET"):
+        source, raw = "RAFTKV_SECRET", environment["RAFTKV_SECRET"].encode()
+    else:
+        raise ConfigError(
+            "--secret-file is not set: members prove to each other that they know the cluster's secret. Make "
+            "one with `(umask 077; openssl rand -hex 32 > secret)`, the same file on every member, and give "
+            "--secret-file secret, RAFTKV_SECRET_FILE, or the secret itself in RAFTKV_SECRET"
+        )
+    raw = raw.strip()
+    lines = raw.split(b"\n") if _TEXT.fullmatch(raw) else [raw]
+    secrets = tuple(line.strip() for line in lines if line.strip()) or (b"",)
+    for number, secret in enumerate(secrets, 1):
+        if not SECRET_BYTES_MIN <= len(secret) <= SECRET_BYTES_MAX:
+            which = "the secret" if len(secrets) == 1 else f"the secret in line {number}"
+            raise ConfigError(
+                f"{source}: {which} has {len(secret)} bytes; "
+                f"allowed: {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX}; "
+                "example: the output of `openssl rand -hex 32`"
+            )
+    if len(secrets) > SECRETS_MAX:
+        raise ConfigError(
+            f"{source}: {len(secrets)} secrets; allowed: {SECRETS_MAX}. Remove the old ones at the end"
+        )
+    return secrets, warnings
+
+
+def _check_together(config: Config) -> None:
+    """What no setting can tell alone."""
+    names = [member.name for member in config.members]
+    if config.name not in names:
+        raise ConfigError(
+            f"--name {config.name} is not among the members ({', '.join(names)}); give --member "
+            f"{config.name}=… as well, or correct the name"
+        )
+    if config.election_timeout_ms_min <= 2 * config.heartbeat_ms:
+        raise ConfigError(
+            f"--election-timeout-ms-min {config.election_timeout_ms_min} is not more than twice "
+            f"--heartbeat-ms {config.heartbeat_ms}: one late heartbeat would depose a healthy leader; "
+            f"allowed: above {2 * config.heartbeat_ms}; "
+            f"example: --election-timeout-ms-min {5 * config.heartbeat_ms}"
+        )
+    if config.election_timeout_ms_max <= config.election_timeout_ms_min:
+        raise ConfigError(
+            f"--election-timeout-ms-max {config.election_timeout_ms_max} is not above "
+            f"--election-timeout-ms-min {config.election_timeout_ms_min}: without a range to draw from, "
+            f"elections split for ever; "
+            f"example: --election-timeout-ms-max {2 * config.election_timeout_ms_min}"
+        )
+    memory = config.limits.memory_bytes_max
+    if MEMORY_BYTES_LEAST <= memory < MEMORY_BYTES_LEAST + config.workers * WORKER_BYTES:
+        raise ConfigError(
+            f"--workers {config.workers} are too many for --memory-bytes-max {memory}: each takes "
+            f"{WORKER_BYTES} of it, and the node itself {MEMORY_BYTES_LEAST}; "
+            f"allowed: up to {(memory - MEMORY_BYTES_LEAST) // WORKER_BYTES}"
+        )
+    if config.encrypt_data_dir and not config.backup_keys:
+        raise ConfigError(
+            "--encrypt-data-dir needs a key: give --backup-key-file or RAFTKV_BACKUP_KEY; `raftkv backup "
+            "new-key` makes one"
+        )
+    if config.drill_interval and (config.snapshots is None or not config.archive_interval):
+        raise ConfigError(
+            "--drill-interval needs --snapshots, and an --archive-interval above 0: a drill restores "
+            "the newest state from the store's snapshots and log"
+        )
+    if config.issuer and config.auth != "tokens":
+        raise ConfigError("--issuer needs --auth tokens: without it, nobody has to show anything")
+    _check_audit(config)
+    _check_limits_together(config.limits)
+    _check_tls_together(config)
+    listeners = [("--api", config.api), ("--raft", config.raft), ("--ops-listen", config.ops_listen)]
+    for at, (flag, address) in enumerate(listeners):
+        for other_flag, other in listeners[at + 1 :]:
+            if address is not None and address == other:
+                raise ConfigError(
+                    f"{flag} and {other_flag} are both {address[0]}:{address[1]}; give each its own port"
+                )
+
+
+def _check_audit(config: Config) -> None:
+    if config.audit != "admin" and config.auth == "off":
+        raise ConfigError(f"--audit {config.audit} needs --auth tokens: only tokens say who a client is")
+    for flag, given in (
+        (f"--audit {config.audit}", config.audit != "admin"),
+        ("--audit-required", config.audit_required),
+    ):
+        if given and config.audit_file is None:
+            raise ConfigError(f"{flag} needs --audit-file")
+
+
+def _check_tls_together(config: Config) -> None:
+    if (config.tls_cert is None) != (config.tls_key is None):
+        raise ConfigError("--tls-cert and --tls-key go together; give both, or neither for plain HTTP")
+    if config.tls_client_ca is not None and config.tls_cert is None:
+        raise ConfigError(
+            "--tls-client-ca needs --tls-cert and --tls-key: without TLS no client shows anything"
+        )
+    peer = (config.peer_tls_cert, config.peer_tls_key, config.peer_tls_ca)
+    if None in peer and peer != (None, None, None):
+        raise ConfigError(
+            "--peer-tls-cert, --peer-tls-key and --peer-tls-ca go together; give all three, or none for "
+            "plain text between the members"
+        )
+
+
+def _tls_warnings(config: Config) -> list[str]:
+    warnings = []
+    for key in dict.fromkeys((config.tls_key, config.peer_tls_key)):
+        try:
+            mode = key.stat().st_mode & 0o777 if key is not None else 0
+        except OSError:
+            continue  # who reads it says so
+        if mode & 0o007:
+            warnings.append(f"key file {key} can be read by others (mode {mode:04o}); run: chmod 600 {key}")
+    if config.tls_cert is not None and config.client_url.startswith("http://"):
+        warnings.append(
+            f"the API speaks TLS and the members' list sends clients to {config.client_url}; write https:// "
+            "there, unless something in between speaks plain HTTP for them"
+        )
+    return warnings
+
+
+def _check_limits_together(limits: Limits) -> None:
+    if 0 < limits.memory_bytes_max < MEMORY_BYTES_LEAST:
+        raise ConfigError(
+            f"--memory-bytes-max {limits.memory_bytes_max} is too little for a node; allowed: 0, and "
+            f"{MEMORY_BYTES_LEAST} and more"
+        )
+    if limits.timeout_seconds > limits.timeout_seconds_max:
+        raise ConfigError(
+            f"--timeout-seconds {limits.timeout_seconds} is above --timeout-seconds-max "
+            f"{limits.timeout_seconds_max}"
+        )
+    line_bytes = limits.value_bytes_max * 4 // 3 + 6 * limits.key_bytes_max + 1024
+    if limits.batch_line_bytes_max < line_bytes:
+        raise ConfigError(
+            f"--batch-line-bytes-max {limits.batch_line_bytes_max} can't hold a value of --value-bytes-max "
+            f"{limits.value_bytes_max} in base64 and its key; allowed: {line_bytes} and more"
+        )

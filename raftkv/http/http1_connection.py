@@ -1,0 +1,932 @@
+"""One client's connection: reads requests from its bytes, and writes the answers in the same order.
+
+A connection is always in one state. The state says what happens with new bytes, and one event ends it:
+
+    state      what it does with bytes                                  ends with
+    READY      takes the requests in them; keeps an incomplete one
+    TAKING     the same, right now: answers wait until all are taken    the last of these bytes
+    WAITING    keeps them: the next request may not start yet           earlier answers are written and taken
+    RESTING    keeps them: the client asked too often                   REST_S later
+    TASK       they are the body of the request that a task answers;    its answer
+               bytes after the body are kept
+    SKIPPING   throws them away: the answer came before the whole body  the body's end, LINGER_S at most
+    CLOSING    ignores them: a request was malformed or refused         the answer that says so
+    LENT       gets none: the node has the connection (`workers/`)      the node has answered everything
+    CLOSED     the connection is lost, closed, or has another protocol
+
+Requests that have to wait are kept as bytes. After the wait, the connection handles these bytes as if they
+had just arrived, so it needn't remember why it was waiting. It reads nothing more from the client meanwhile,
+which limits the bytes.
+
+Complete requests for one key run together, without a task (`rest/keys.py`), if all of them are reads or
+all are writes (RFC 9112 §9.3.2). Writes reach the log in their order, and a read after a write on the same
+connection sees it. Any other request runs alone, in a task.
+
+A connection that begins with HTTP/2's preface, or that has agreed on HTTP/2 in the TLS handshake, is handed
+over to `http2_connection.py` at once.
+
+A connection takes up a place, and memory for what its client has not finished or not received yet. Both come
+from budgets that all callers share (`raftkv/budget.py`), and it may have to give way to another one.
+
+Requests have no timers of their own. The engine keeps the deadlines, and the server checks every connection
+once a second.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections import deque
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing
+from enum import Enum
+from ipaddress import IPv6Address
+from time import monotonic, time
+from typing import Final, Protocol, cast
+
+from raftkv.access.caller import ANYONE
+from raftkv.access.certificates import Certificate
+from raftkv.api.forwarding.forwarder import Forwarder
+from raftkv.api.request import Call, CallServer, Endpoint, Streamed
+from raftkv.api.telemetry.causes import Causes
+from raftkv.budget import Budget, Part
+from raftkv.errors import BadRequest, Overloaded, RaftkvError
+from raftkv.net.tls.port import bytes_taken, chosen_protocol, client_certificate, secured, unsent_mark
+from raftkv.rest.keys import KeyCall, Queries, path_key
+from raftkv.wire.body import PATIENCE_S, Body, no_room
+from raftkv.wire.http2.frames import PREFACE
+from raftkv.wire.pause_detector import Presence, reset, waited_s
+from raftkv.wire.problems import RequestTimeout
+from raftkv.wire.request_head import (
+    CLOSES,
+    GOES_ON,
+    NO_HEAD,
+    NO_LINE,
+    REQUEST_LINE,
+    Head,
+    Heads,
+    check_unfinished,
+)
+from raftkv.wire.responses import STATUS_LINES, Answer, fields_of
+
+log = logging.getLogger("raftkv.http")
+
+# Enough for one pipelining client to fill a batch, and not enough to crowd out the others.
+UNANSWERED_MAX: Final = 64
+# The largest request that is answered without a task. For larger ones the cost of a task hardly matters.
+PLAIN_BYTES_MAX: Final = 48 << 10
+# How long the rest of such a request may take. Then a task reads it, with a deadline of its own.
+UNFINISHED_S = 1.0
+# How long the server does not read from a client that asks too often, whatever Retry-After says. Short,
+# because others may share the connection.
+REST_S = 0.1
+# Memory that a connection need not ask for: enough for the head of a usual request.
+FREE_BYTES: Final = 4 << 10
+# How long a connection that gives way may take to close. With TLS, both ends have to: a client that doesn't
+# would keep its socket from the next one for a minute.
+GIVES_WAY_S: Final = 0.1
+LINGER_S: Final = 5.0  # to read the rest of a refused body; a reset could destroy the answer
+JOINED_BYTES_MAX: Final = 64 << 10  # answers that are joined into one write
+CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
+
+
+class State(Enum):
+    READY = "ready"
+    TAKING = "taking"
+    WAITING = "waiting"
+    RESTING = "resting"
+    TASK = "task"
+    SKIPPING = "skipping"
+    CLOSING = "closing"
+    LENT = "lent"
+    CLOSED = "closed"
+
+
+READY, TAKING, WAITING, RESTING = State.READY, State.TAKING, State.WAITING, State.RESTING
+TASK, SKIPPING, CLOSING, CLOSED = State.TASK, State.SKIPPING, State.CLOSING, State.CLOSED
+LENT = State.LENT
+
+MAY_FOLLOW: dict[State, frozenset[State]] = {
+    READY: frozenset({TAKING, RESTING, LENT, CLOSING, CLOSED}),
+    TAKING: frozenset({READY, WAITING, RESTING, TASK, LENT, CLOSING, CLOSED}),
+    WAITING: frozenset({TAKING, RESTING, CLOSED}),
+    RESTING: frozenset({WAITING, CLOSED}),
+    TASK: frozenset({WAITING, SKIPPING, CLOSED}),
+    SKIPPING: frozenset({WAITING, CLOSED}),
+    CLOSING: frozenset({CLOSED}),
+    LENT: frozenset({READY, CLOSED}),
+    CLOSED: frozenset(),
+}
+
+
+class AnyConnection(Protocol):
+    """What the server does with a connection, whether it speaks HTTP/1.1 or HTTP/2."""
+
+    def look(self, now: float) -> None: ...
+    def flush(self) -> None: ...
+    def close_if_idle(self) -> None: ...
+    def abort(self) -> None: ...
+    def drop(self) -> None: ...
+
+
+class Server(CallServer, Protocol):
+    """What connections need of `app.ApiServer`, and what they count there."""
+
+    connections: set[AnyConnection]
+    places: Budget
+    ops_places: Budget  # for probes and metrics: otherwise a flood of clients would have the node restarted
+    requests_in_flight: int
+    asked: str | None
+    bytes_received: int
+    bytes_sent: int
+    closing: bool
+    presence: Presence
+    heads: Heads
+    queries: Queries
+    key_endpoints: dict[bytes, Endpoint]
+    key_call: type[KeyCall]
+    new_request_id: Callable[[], str]
+    causes: Causes
+    forwarder: Forwarder
+
+    def unmatched(self, method: bytes) -> Endpoint: ...
+    async def answer(self, call: Call, *, ops: bool) -> Answer | Streamed: ...
+    def common_headers(self, now: float) -> str: ...
+    def flush_soon(self, connection: AnyConnection) -> None: ...
+    def answered_at_once(self, connection: AnyConnection) -> None: ...
+    def speak_http2(self, *, ops: bool) -> asyncio.Protocol: ...
+
+
+class Connection(asyncio.Protocol):
+    __slots__ = (  # without them a plain request takes a tenth longer
+        "_active_at",
+        "_begun",
+        "_body",
+        "_client_ended",
+        "_drained",
+        "_find_head",
+        "_flushing",
+        "_head_bytes_max",
+        "_held",
+        "_held_since",
+        "_idle_seconds_max",
+        "_kept",
+        "_key_bytes_max",
+        "_key_endpoints",
+        "_loop",
+        "_memory",
+        "_no_query",
+        "_ops",
+        "_place",
+        "_sent_much",
+        "_stalled",
+        "_stay",
+        "_taken",
+        "_task",
+        "_transport",
+        "_unread",
+        "_wanted_bytes",
+        "caller",
+        "certificate",
+        "server",
+        "state",
+        "unanswered",
+        "who",
+    )
+
+    def __init__(self, server: Server, *, ops: bool = False) -> None:
+        """`ops`: it came to the listener for probes and metrics."""
+        limits = server.limits
+        self.server = server
+        self.state = READY
+        self.unanswered: deque[Call] = deque()
+        self._ops = ops
+        self._key_endpoints = {} if ops else server.key_endpoints
+        self._find_head = server.heads.find
+        self._no_query = server.queries.none
+        self._key_bytes_max = limits.key_bytes_max
+        self._head_bytes_max = min(limits.request_line_bytes_max, limits.header_bytes_max)
+        self._idle_seconds_max = limits.idle_seconds_max
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport
+        self._stay = server.presence.stay()
+        self._active_at = monotonic()  # when the last bytes came, or the last answer left
+        self._held = b""  # bytes of requests that were not taken yet
+        self._held_since = 0.0
+        self._begun = False  # a request has come
+        self._flushing = False  # it is in the middle of `flush`
+        self._wanted_bytes = 0  # how many bytes `_held` needs before the next look
+        self._client_ended = False  # it will send nothing more
+        self._body: Body | None = None  # of the request that a task answers
+        self._task: asyncio.Task[None] | None = None
+        self._stalled: tuple[float, object] | None = None  # since when, with how much unsent
+        self._drained: asyncio.Future[None] | None = None  # a stream waits until its client has taken more
+        self._taken = 0  # how much of the answers the client had at the last look; only with TLS
+        self._sent_much = 0  # the length of a long answer that the client may not have yet; only with TLS
+        self._unread = 0  # bytes of answers in this process that the client does not take
+        self._kept = 0  # bytes that the rest of a streamed answer is made from
+        self._place: Part | None = None
+        self._memory: Part | None = None
+        self.certificate: Certificate | None = None
+        self.caller = ANYONE  # of the last request whose token was checked
+        self.who = ""  # its id, or the client's address
+
+    def _enter(self, state: State) -> None:
+        assert state in MAY_FOLLOW[self.state], f"{self.state} -> {state}"
+        self.state = state
+
+    # --- opening and closing -----------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        server = self.server
+        server.connections.add(self)
+        self.certificate = certificate_of(transport)
+        # A client of TLS 1.2 can resume a session two hours later, and then nobody has checked the date.
+        expired = self.certificate is not None and self.certificate.expires_s <= time()
+        if expired or server.presence.missed(waited_s(transport)):
+            self.drop()
+            return
+        if chosen_protocol(transport) == "h2":
+            self._speak_http2(b"")
+            return
+        self.who = address_of(transport)
+        places = server.ops_places if self._ops else server.places
+        self._place = places.take(self.who, self)
+        if self._place is None:
+            self._refuse(
+                Overloaded(
+                    f"{places.most} connections are open already, most of them from this address "
+                    f"({server.limits.flag('connections_max')}); try again, or another node"
+                )
+            )
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._end()
+        self._leave()
+
+    def _leave(self) -> None:
+        """Call this only once nothing is left to send: an answer that the client does not take uses memory,
+        so its connection still counts."""
+        self.server.connections.discard(self)
+        self._unread = 0
+        for part in (self._place, self._memory):
+            if part is not None:
+                part.release()
+
+    def _end(self) -> None:
+        if self.state is CLOSED:
+            return
+        self._enter(CLOSED)
+        self.server.requests_in_flight -= len(self.unanswered)
+        self.unanswered.clear()
+        self._held = b""
+        if self._body is not None:
+            self._body.fail(ConnectionResetError("the client is gone"))
+        self._wake_stream()
+
+    def eof_received(self) -> bool:
+        """The client will send nothing more. Returns True to keep the other direction open for answers that
+        the client still waits for. With TLS that is impossible: asyncio ends both directions at once."""
+        self._client_ended = True
+        if self.state is TASK and self._body is not None:
+            self._body.cut()
+        elif self.state is READY and self._held:
+            self._take(self._held)
+        elif self.state is SKIPPING:
+            return False
+        return bool(self.unanswered or self._held) and not secured(self._transport)
+
+    @property
+    def gone(self) -> bool:
+        """The client no longer waits for answers."""
+        return self.state is CLOSED or self._transport.is_closing()
+
+    def close_if_idle(self) -> None:
+        if not self.unanswered:
+            self._close()
+
+    def _close(self) -> None:
+        """Data on its way is still delivered, as long as the client takes some of it."""
+        if not self._transport.is_closing():  # after a second `close`, a TLS transport ignores `abort`
+            self._transport.close()
+        self._end()
+        self._stalled = monotonic(), None
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    # --- the share of its caller -------------------------------------------------------------------
+
+    def identified(self, call: Call) -> None:
+        """It belongs to the call's token from now on. But a node that passes on the requests of many callers
+        keeps its own share."""
+        self.caller = call.caller
+        if "Raftkv-Forwarded-By" not in call.headers and call.caller.id != self.who:
+            self.who = call.caller.id
+            for part in (self._place, self._memory):
+                if part is not None:
+                    part.move(self.who)
+
+    @property
+    def is_idle(self) -> bool:
+        """It waits for a request, for the rest of one, or until its client takes more of an answer."""
+        if self._stalled is not None:
+            return monotonic() - self._stalled[0] > PATIENCE_S
+        if not self.unanswered:
+            return True
+        return self._body is not None and monotonic() - self._body.waits_since > PATIENCE_S
+
+    def give_way(self) -> bool:
+        """Makes room for another caller. An unfinished request is refused; other answers are cut off."""
+        if self._stalled is None and self._body is not None and self._body.refuse(self.no_room()):
+            pass  # its task answers, and closes the connection
+        elif self.state is READY and not self.unanswered and self._stalled is None:
+            if self._held:
+                self._refuse(self.no_room())
+            else:
+                self._close()
+        else:
+            self.abort()
+        self._loop.call_later(GIVES_WAY_S, self._transport.abort)
+        return True
+
+    def no_room(self) -> Overloaded:
+        return no_room(self.server)
+
+    def _weigh(self) -> None:
+        """Counts the memory that this connection takes up. If there is no room, it ends."""
+        size = len(self._held) + self._unread
+        if self._memory is None:
+            self._memory = Part(self.server.memory, self.who, self)
+        if not self._memory.resize(size):
+            self.give_way()
+        elif not size:
+            self._memory = None
+
+    def drop(self) -> None:
+        """Resets the connection. Its requests may be too old to be carried out: see `pause_detector.py`."""
+        self._end()
+        if self._task is not None:
+            self._task.cancel()
+            self._task = None
+        reset(self._transport)
+
+    def look(self, now: float) -> None:
+        """Called once a second. Closes the connection if something is overdue."""
+        if self._sent_much:
+            self._look_at_long_answer()
+        if self._stalled is not None:
+            since, mark = self._stalled
+            unsent = unsent_mark(self._transport)
+            if unsent != mark:
+                self._stalled = (now, unsent)
+            elif now - since > self.server.limits.write_stall_seconds_max:
+                self.abort()
+        elif self.state is READY and self._held:
+            self._take(self._held)
+        elif self.state is SKIPPING and now - self._held_since > LINGER_S:
+            self._close()
+        elif self._is_idle_too_long(now):
+            if bytes_taken(self._transport) is None:
+                self._close()
+            else:
+                self.abort()
+
+    def _is_idle_too_long(self, now: float) -> bool:
+        """Compares times, since the check each second may come late."""
+        if now - self._active_at <= self._idle_seconds_max or self.unanswered or self._held:
+            return False
+        taken = bytes_taken(self._transport)
+        if taken is None or taken == self._taken:
+            return True
+        self._taken = taken  # it is still receiving its answer
+        self._active_at = now
+        return False
+
+    # --- incoming data -----------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        # Not the loop's time, which uvloop keeps in whole milliseconds: most requests take less than one.
+        now = monotonic()
+        late = now - self._active_at > self._idle_seconds_max and self._is_idle_too_long(now)
+        if late or self.server.presence.stay() != self._stay:
+            self.drop()
+            return
+        self._active_at = now
+        self.server.bytes_received += len(data)
+        if self.state is READY:
+            if self._held:
+                data = self._held + data
+                if len(data) < self._wanted_bytes:
+                    self._held = data
+                    return
+            self._take(data)
+        elif self.state is not CLOSING and self.state is not CLOSED:
+            self._keep(data)
+
+    def _keep(self, data: bytes) -> None:
+        """Gives the body its bytes, and holds all others."""
+        body = self._body
+        if body is not None:
+            data = body.feed(data)
+        if data:
+            self._held += data
+            self._weigh()
+        if data or (body is not None and body.is_full):
+            self._transport.pause_reading()
+        if self.state is SKIPPING:
+            self._skip()
+
+    def _take(self, data: bytes) -> None:
+        """Takes the requests that may run together, and keeps the rest."""
+        at, end = 0, len(data)
+        self.state = TAKING
+        while at < end and self.state is TAKING:
+            if self._stalled is not None or len(self.unanswered) >= UNANSWERED_MAX:
+                self._enter(WAITING)
+                break
+            taken = self._take_one(data, at)
+            if not taken:
+                break
+            at += taken
+        if at:
+            self._begun = True
+        if self.state is TAKING:
+            self.state = READY
+        if at or not self._held:
+            self._held_since = self._active_at  # the held bytes now belong to another request
+        self._held = data[at:] if at < end and self.state not in (CLOSING, CLOSED) else b""
+        if self._held and self.state is not READY:
+            self._transport.pause_reading()
+        if len(self._held) > FREE_BYTES or self._memory is not None:
+            self._weigh()
+        if self.unanswered and self.unanswered[0].answer is not None:
+            if self.state is READY:
+                self.server.answered_at_once(self)
+            else:
+                self.flush()
+
+    def _take_one(self, data: bytes, at: int) -> int:
+        """Takes the request at `at` and returns its length. 0: it is incomplete, has to wait, or is not a
+        request."""
+        line = REQUEST_LINE.match(data, at)
+        if line is None:
+            return self._take_unfinished(data, at)
+        headers_at = line.end()
+        headers_end = data.find(b"\r\n\r\n", headers_at - 2)
+        if headers_end < 0:
+            return self._take_unfinished(data, at)
+        lines, body_at = data[headers_at - 3 : headers_end + 2], headers_end + 4
+        try:
+            if body_at - at > self._head_bytes_max:
+                check_unfinished(data[at:headers_end], self.server.limits)
+            head = self._find_head(lines) or self.server.heads.read(lines)
+        except RaftkvError as error:
+            return self._refuse(error)
+        method, key, query = line.group(1, 3, 4)
+        endpoint = self._key_endpoints.get(method) if key is not None and head.plain else None
+        if endpoint is not None:
+            end = body_at + head.length  # type: ignore[operator]  # a plain one has a length
+            if end <= len(data) and end - at <= PLAIN_BYTES_MAX:
+                if self._begin(endpoint, line, head, key, query, data[body_at:end]):
+                    return end - at
+            elif end - at <= PLAIN_BYTES_MAX and not self._is_overdue(at, UNFINISHED_S):
+                self._wanted_bytes = end - at
+                return 0
+        return self._start_task(line, head, data, at, body_at) if self.state is TAKING else 0
+
+    def _begin(
+        self,
+        endpoint: Endpoint,
+        line: re.Match[bytes],
+        head: Head,
+        key: bytes,
+        query: bytes | None,
+        value: bytes,
+    ) -> bool:
+        """Answers a request for one key without a task. False: it needs one, or has to wait."""
+        server, calls, asked = self.server, self.unanswered, self._no_query
+        if query or b"%" in key or len(key) > self._key_bytes_max:
+            try:
+                key = path_key(key, server.limits)
+                asked = server.queries.find(endpoint.method, query or b"")
+            except RaftkvError:  # a task will report the error
+                return False
+            if not asked.plain:
+                return False
+        if calls and (
+            calls[0].endpoint.writes is not endpoint.writes
+            # If this node leads by now, this write would overtake those that it passes on.
+            or (calls[-1].passes_on and server.service.leads)
+        ):
+            self._enter(WAITING)
+            return False
+        request_id = head.request_id or server.new_request_id()
+        call = server.key_call(
+            self, endpoint, line, head, request_id, self._active_at, GOES_ON, value, key=key, asked=asked
+        )
+        calls.append(call)
+        server.requests_in_flight += 1
+        server.asked = self.who
+        try:
+            if endpoint.begin(call):  # type: ignore[misc]  # those of one key have it
+                return True
+        except Exception as error:  # noqa: BLE001  # the edge: whatever it is, the client is told
+            call.refuse(error)
+            return True
+        calls.pop()
+        server.requests_in_flight -= 1
+        return False
+
+    def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
+        """Starts a task that answers the request. Gives it the part of the body that is there."""
+        if self.unanswered:
+            self._enter(WAITING)
+            return 0
+        server = self.server
+        call = self._add_call(line, head)
+        body = Body(head.length, self, awaits_continue=head.expects_continue)
+        rest = body.feed(data[body_at:])
+        if self._client_ended:
+            body.cut()
+        call.stream = self._body = body
+        self._enter(TASK)
+        self._task = server.start(self._answer(call, body))
+        return len(data) - len(rest) - at
+
+    def _take_unfinished(self, data: bytes, at: int) -> int:
+        """Handles bytes that don't begin with a whole head: empty lines, part of a head, or anything else."""
+        part = data[at:].lstrip(b"\r\n")
+        if len(part) < len(data) - at:
+            return len(data) - at - len(part)
+        limits = self.server.limits
+        if not self._begun and part.startswith(PREFACE):
+            self._speak_http2(part)
+            return len(data) - at
+        try:
+            if self._begun or not PREFACE.startswith(part):
+                check_unfinished(part, limits)
+            if self._client_ended:
+                raise BadRequest("the request ends inside its headers; allowed is a complete request")
+            if self._is_overdue(at, limits.header_seconds_max):
+                raise RequestTimeout(
+                    f"the headers were not complete within {limits.header_seconds_max} s of the first byte "
+                    f"({limits.flag('header_seconds_max')})"
+                )
+        except RaftkvError as error:
+            return self._refuse(error)
+        self._wanted_bytes = 0
+        return 0
+
+    def _is_overdue(self, at: int, seconds: float) -> bool:
+        """Whether the rest of a request won't come, or its first byte came too long ago."""
+        waited = not at and self._held and monotonic() - self._held_since > seconds
+        return self._client_ended or bool(waited)
+
+    def _refuse(self, error: RaftkvError) -> int:
+        """Answers with an error instead of taking a request. This is the last answer."""
+        call = self._add_call(NO_LINE, NO_HEAD)
+        self._enter(CLOSING)
+        call.refuse(error)
+        return 0
+
+    def _add_call(self, line: re.Match[bytes], head: Head) -> Call:
+        """Adds a call whose route is not known yet."""
+        server = self.server
+        request_id = head.request_id or server.new_request_id()
+        call = Call(self, server.unmatched(line[1]), line, head, request_id, self._active_at, head.ending)
+        self.unanswered.append(call)
+        server.requests_in_flight += 1
+        return call
+
+    # --- requests that had to wait -----------------------------------------------------------------
+
+    def rest(self) -> None:
+        """The client asked too often, so the server reads nothing from it for a moment."""
+        if self.state in (READY, TAKING, WAITING):
+            self._enter(RESTING)
+            self._transport.pause_reading()
+            self._loop.call_later(REST_S, self.rested)
+
+    def rested(self) -> None:
+        if self.state is RESTING:
+            self._enter(WAITING)
+            self._go_on()
+
+    def _go_on(self) -> None:
+        """Tries the held requests again, unless they are from before an absence."""
+        now = monotonic()
+        self.server.presence.stay()
+        if self.state is not WAITING or self._stalled is not None:
+            return
+        if len(self.unanswered) > UNANSWERED_MAX // 2:
+            return
+        held, self._held = self._held, b""
+        self._take(held)
+        self._held_since = now  # the time until now does not count against the client
+        if self.state is READY or (self.state is TASK and not self._held):
+            self._transport.resume_reading()
+
+    def _skip(self) -> None:
+        """Once the rest of an unwanted body has passed, goes on with the next request."""
+        body = self._body
+        assert body is not None
+        if not body.ended:
+            return
+        self._body = None
+        if self._client_ended or body.failed:
+            self._close()
+        else:
+            self._enter(WAITING)
+            self._go_on()
+
+    # --- outgoing answers --------------------------------------------------------------------------
+
+    def answered(self) -> None:
+        """A call has got its answer."""
+        calls = self.unanswered
+        if self.state is TAKING or self._flushing or not calls or calls[0].answer is None:
+            return  # earlier calls come first, or the caller will flush
+        if len(calls) == 1:
+            self.flush()
+        else:
+            self.server.flush_soon(self)  # the other answers may follow at once
+
+    def flush(self) -> None:
+        """Writes the answers that are ready, in order."""
+        server, calls = self.server, self.unanswered
+        now, observe_s = monotonic(), server.requests.observe_s
+        out: list[bytes] = []
+        size = count = 0
+        ending = GOES_ON
+        if calls and self._stalled is None:
+            common = server.common_headers(now)
+            ends = self._ends()
+            while (
+                calls
+                and ending is not CLOSES
+                and size < JOINED_BYTES_MAX
+                and (answer := calls[0].answer or self._answer_in_turn(calls[0]))
+            ):
+                call = calls.popleft()
+                count += 1
+                endpoint, status, body = call.endpoint, answer.status, answer.body
+                ending = CLOSES if answer.close or (ends and not calls) else call.ending
+                out.append(head_of(call, status, common, answer.fields or fields_of(answer), ending))
+                if status != 304 and endpoint.method != "HEAD":
+                    out.append(body)
+                    size += len(body)
+                seconds = now - call.began
+                endpoint.times.add(status, seconds)
+                if seconds >= observe_s or status >= 500:
+                    server.requests.ended(call.ended(status, seconds, body), call.span)
+        if count:
+            self._active_at = now
+            joined = b"".join(out)
+            server.bytes_sent += len(joined)
+            server.requests_in_flight -= count
+            self._transport.write(joined)
+            if size >= JOINED_BYTES_MAX:
+                self._note_long_answer(size)
+            if endpoint.asks_store and server.causes.due(count):
+                server.causes.note(call.caller.who, call.cause)
+            if ending is CLOSES:
+                self._finish()
+            elif self.state is TASK:
+                self._end_task()
+            elif size >= JOINED_BYTES_MAX:
+                server.flush_soon(self)
+        if calls and calls[0].to_pass_on:
+            self.pass_on_first()
+        if self.state is WAITING:
+            self._loop.call_soon(self._go_on)
+
+    def _ends(self) -> bool:
+        """No request will follow those that were taken."""
+        return self.server.closing or (self._client_ended and not self._held)
+
+    def _answer_in_turn(self, call: Call) -> Answer | None:
+        self._flushing = True
+        try:
+            return call.answer_in_turn()
+        finally:
+            self._flushing = False
+
+    def is_next(self, call: Call) -> bool:
+        return bool(self.unanswered) and self.unanswered[0] is call
+
+    def pass_on_first(self) -> None:
+        """Passes on the first call, if it waits for that."""
+        first = self.unanswered[0]
+        if first.to_pass_on:
+            first.to_pass_on = False
+            self.server.forwarder.pass_on(first)
+
+    def _end_task(self) -> None:
+        """The answer of a task is sent. The rest of the request's body may still come."""
+        body = self._body
+        assert body is not None
+        self._active_at = self._held_since = monotonic()
+        if body.ended:
+            self._body = None
+            self._enter(WAITING)
+            if body.failed:  # perhaps after the head of a long answer, too late to say so
+                self._close()
+        else:
+            body.skip()
+            self._enter(SKIPPING)
+            self._transport.resume_reading()
+
+    def _finish(self) -> None:
+        """The last answer was written."""
+        self._client_ended = True  # bytes that still come are not a request
+        if self.state is TASK:
+            self._end_task()
+        if self.state is not SKIPPING:
+            self._close()
+
+    # --- answers made by tasks ---------------------------------------------------------------------
+
+    async def _answer(self, call: Call, body: Body) -> None:
+        try:
+            made = await self.server.answer(call, ops=self._ops)
+            if body.failed or body.is_awaited:
+                call.ending = CLOSES  # the rest of the body would look like the next request
+            if isinstance(made, Answer):
+                call.reply(made)
+            else:
+                await self._stream(call, made)
+        except ConnectionError:  # the client is gone
+            if self.state is not CLOSED:
+                self.abort()
+        finally:
+            body.release()
+            # An error's traceback refers to the call, and the garbage collector skips calls. If the call kept
+            # its error as well, both would stay in memory.
+            call.stream = call.head.refusal = self._task = None
+
+    async def _stream(self, call: Call, made: Streamed) -> None:
+        """Sends a body of unknown length. If its chunks raise, the connection is cut without an end, so that
+        no client takes a part for the whole. With `then`, that protocol takes over the connection afterwards
+        and sends the rest of the body."""
+        chunked = call.line[5] == b"1"
+        if made.then is not None or not chunked or self._ends():
+            call.ending = CLOSES
+        self._kept = made.holds
+        try:
+            async with aclosing(cast(AsyncGenerator[bytes, None], made.chunks)) as chunks:
+                self._write(self._stream_head(call, made.answer, chunked=chunked))
+                await self._drain()  # the next protocol would not learn that writing is paused
+                if call.method != "HEAD":
+                    async for chunk in chunks:
+                        if chunk:
+                            self._kept = max(0, self._kept - len(chunk))
+                            self._write(*(_framed(chunk) if chunked else (chunk,)))
+                            await self._drain()
+                    if chunked and made.then is None:
+                        self._write(b"0\r\n\r\n")
+        except ConnectionError:
+            raise
+        except RaftkvError as error:  # too late for a problem: all that is left is to cut the stream
+            log.warning("stream_cut request_id=%s code=%s detail=%s", call.request_id, error.code, error)
+            raise ConnectionResetError("the stream was cut") from error
+        except Exception as error:
+            log.error("internal_error request_id=%s stream=cut", call.request_id, exc_info=error)
+            raise ConnectionResetError("the stream was cut") from error
+        finally:
+            self._kept = 0
+            seconds = monotonic() - call.began
+            call.endpoint.times.add(made.answer.status, seconds)
+            if seconds >= self.server.requests.observe_s:
+                self.server.requests.ended(
+                    call.ended(made.answer.status, seconds, b"", streamed=True), call.span
+                )
+        if self.state is CLOSED:
+            return
+        self.unanswered.popleft()
+        self.server.requests_in_flight -= 1
+        if made.then is not None and call.method != "HEAD":
+            self._leave_to(made.then(chunked))
+        elif call.ending is CLOSES or self._ends():
+            self._finish()
+        else:
+            self._end_task()
+            self._loop.call_soon(self._go_on)
+
+    def _stream_head(self, call: Call, answer: Answer, *, chunked: bool) -> bytes:
+        fields = fields_of(answer, chunked=chunked)
+        return head_of(call, answer.status, self.server.common_headers(monotonic()), fields, call.ending)
+
+    def _write(self, *parts: bytes) -> None:
+        if self.gone:
+            raise ConnectionResetError("the client is gone")
+        size = sum(map(len, parts))
+        self.server.bytes_sent += size
+        self._transport.writelines(parts)
+        if size >= JOINED_BYTES_MAX:
+            self._note_long_answer(size)
+
+    async def _drain(self) -> None:
+        """Returns once the client has received enough to continue. `look` closes the connection if it
+        receives nothing."""
+        while self._stalled is not None and not self.gone:
+            self._drained = self._loop.create_future()
+            await self._drained
+
+    def pause_writing(self) -> None:
+        self._stalled = monotonic(), unsent_mark(self._transport)
+        self._unread = self._transport.get_write_buffer_size() + self._kept
+        self._loop.call_soon(self._weigh)  # not now: the transport is in the middle of a write
+
+    def resume_writing(self) -> None:
+        if self.state is CLOSED:
+            return  # `look` watches until the client has taken everything
+        self._stalled = None
+        self._unread = 0
+        if self._memory is not None:
+            self._weigh()
+        self._active_at = monotonic()
+        self._wake_stream()
+        self.flush()
+
+    def _note_long_answer(self, size: int) -> None:
+        """With TLS, `pause_writing` comes only with the next answer: this one waits in the layer below."""
+        if secured(self._transport):
+            self._sent_much = size
+
+    def _look_at_long_answer(self) -> None:
+        self._unread = 0 if bytes_taken(self._transport) is None else self._sent_much + self._kept
+        self._weigh()
+        if not self._unread:
+            self._sent_much = 0
+
+    def _wake_stream(self) -> None:
+        if self._drained is not None and not self._drained.done():
+            self._drained.set_result(None)
+
+    def _leave_to(self, protocol: asyncio.Protocol) -> None:
+        """Hands the connection over to `protocol`."""
+        if self.gone:
+            raise ConnectionResetError("the client is gone")
+        self._end()
+        self._leave()
+        self._transport.set_protocol(protocol)
+        protocol.connection_made(self._transport)
+        self._transport.resume_reading()
+
+    def _speak_http2(self, data: bytes) -> None:
+        protocol = self.server.speak_http2(ops=self._ops)
+        self._leave_to(protocol)
+        protocol.data_received(data)
+
+    # --- called by the body ------------------------------------------------------------------------
+
+    def ask_for_body(self) -> None:
+        self._write(CONTINUE)
+
+    def go_on_reading(self) -> None:
+        if self.state is TASK and not self._held:
+            self._transport.resume_reading()
+
+
+def _framed(chunk: bytes) -> tuple[bytes, ...]:
+    """Of a chunked body. A long one is not copied: while its client reads nothing, the memory would have it
+    twice."""
+    if len(chunk) < JOINED_BYTES_MAX:
+        return (b"%x\r\n%b\r\n" % (len(chunk), chunk),)
+    return b"%x\r\n" % len(chunk), chunk, b"\r\n"
+
+
+def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:
+    """What the client has shown, if it is from a CA that it had to be from."""
+    found = client_certificate(transport)
+    return None if found is None else Certificate(*found)
+
+
+def address_of(transport: asyncio.BaseTransport) -> str:
+    """The client's address. Of IPv6 only the first half, since a client has all addresses of its network."""
+    peer = transport.get_extra_info("peername")
+    host = peer[0].partition("%")[0] if isinstance(peer, tuple) else ""
+    if ":" not in host:
+        return host
+    address = IPv6Address(host)
+    return str(address.ipv4_mapped or IPv6Address(int(address) >> 64 << 64))
+
+
+_REVISION: Final = re.compile(r"Raftkv-Revision: [0-9]+\r\n")
+
+
+def common_of(call: Call, common: str, fields: str) -> str:
+    """The common headers of an answer. If the leader gave it, so is the revision: this node may not have
+    applied the write yet."""
+    return _REVISION.sub("", common) if call.sent_on and _REVISION.search(fields) else common
+
+
+def head_of(call: Call, status: int, common: str, fields: str, ending: str) -> bytes:
+    if call.sent_on:
+        common = common_of(call, common, fields)
+    return (
+        f"{STATUS_LINES[status]}{common}Request-Id: {call.request_id}\r\n{call.extra}{fields}{ending}"
+    ).encode()

@@ -1,0 +1,671 @@
+"""One client's HTTP/2 connection: reads its frames, and hands each request to its stream.
+
+**What a client may cost.** It shares the event loop with Raft's heartbeats.
+
+- One turn of the loop takes `FRAMES_A_TURN` frames at most. The rest waits, and the client with it.
+- Frames that carry no request or body, such as PING, SETTINGS and RST_STREAM, are counted. With more than
+  `IDLE_FRAMES_MAX` in a second the connection ends.
+- A reset stream counts as open until its task has ended.
+- While the client takes no answers, nothing is read from it.
+- What has begun must end in time: a header block, a frame, a body, an answer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Coroutine
+from functools import partial
+from time import monotonic
+from typing import Any, Final, Protocol, cast
+
+from raftkv.access.certificates import Certificate
+from raftkv.budget import Part
+from raftkv.http import http1_connection as http1
+from raftkv.http.http2_requests import RequestStream
+from raftkv.net.tls.port import unsent_mark
+from raftkv.wire.body import PATIENCE_S
+from raftkv.wire.http2 import frames
+from raftkv.wire.http2.frames import (
+    ENHANCE_YOUR_CALM,
+    FLOW_CONTROL_ERROR,
+    FRAME_SIZE_ERROR,
+    HEAD,
+    HEAD_BYTES,
+    NO_ERROR,
+    PAYLOAD_BYTES_MAX,
+    PREFACE,
+    PROTOCOL_ERROR,
+    REFUSED_STREAM,
+    STREAM_CLOSED,
+    WINDOW_MAX,
+    Broken,
+    unpadded,
+)
+from raftkv.wire.http2.header_blocks import HeaderBlocks, Malformed, Request, check_fields
+from raftkv.wire.http2.streams import (
+    GRPC_INTERNAL,
+    GRPC_UNIMPLEMENTED,
+    ROOM_BYTES,
+    Grpc,
+    Stream,
+    StreamEnded,
+    UnaryStream,
+)
+from raftkv.wire.pause_detector import reset as reset_transport
+
+log = logging.getLogger("raftkv.http")
+
+FRAMES_A_TURN: Final = 128  # 64 small requests, as many as HTTP/1.1 takes at once
+HEADER_BYTES_A_FRAME: Final = 128  # that take as long as one more frame
+IDLE_FRAMES_MAX: Final = 1000  # in a second; a client that cancels all of its streams sends as many
+STREAMS_MAX: Final = 1000  # open at once; Kubernetes has a watch for each kind of object
+CLIENT_ROOM_BYTES: Final = 8 * ROOM_BYTES  # of all bodies that nobody has read yet
+FIRST_WINDOW: Final = 65_535  # until either side says otherwise
+ENDED_MAX: Final = 256  # streams that are remembered, for frames that come late
+
+
+class Server(http1.Server, Protocol):
+    """What these connections need of `app.ApiServer`."""
+
+    grpc: Grpc
+
+
+class Http2Connection(asyncio.Protocol):
+    def __init__(self, server: Server, *, ops: bool = False) -> None:
+        limits = server.limits
+        self.server = server
+        self.window = self.first_window = FIRST_WINDOW  # how much the client takes
+        self.paused = False  # the client's connection takes nothing
+        self.active_at = monotonic()  # when the last bytes came or left
+        self._ops = ops
+        self.memory = server.memory
+        self.who = ""  # the client's address
+        self.certificate: Certificate | None = None
+        self._places = server.ops_places if ops else server.places
+        self._place: Part | None = None
+        self._transport: asyncio.Transport
+        self._stay = server.presence.stay()
+        self._streams: dict[int, Stream] = {}
+        self._newest = 0  # the last stream that the client has opened
+        self._ended: deque[int] = deque(maxlen=ENDED_MAX)  # streams that both sides have ended
+        self._cut: deque[int] = deque(maxlen=ENDED_MAX)  # streams that this side has reset
+        self._tasks = 0
+        self._waiting: dict[Stream, None] = {}  # they have something to send, and the client takes nothing
+        self._block_bytes_max = limits.request_line_bytes_max + limits.header_bytes_max
+        self._blocks = HeaderBlocks(2 * self._block_bytes_max)
+        self._block: list[bytes] = []  # the parts of an unfinished header block
+        self._block_of: tuple[int, bool] | None = None  # its stream, and whether that ends with it
+        self._block_since = 0.0
+        self._begun = False  # the client's preface has come
+        self._held = b""  # bytes that are not taken yet
+        self._held_since = self.active_at
+        self._behind = False  # there may be whole frames in them
+        self._room = CLIENT_ROOM_BYTES  # how much may come of all bodies
+        self._owed = 0
+        self._idle_frames = 0  # since the last look
+        self._out: list[bytes] = []
+        self._taking = False  # its answers are sent together afterwards
+        self._leaving = False  # the client was told to open no more streams
+        self._closed = False
+        self._stalled: tuple[float, object] | None = None  # since when, with how much unsent
+
+    # --- opening and closing -----------------------------------------------------------------------
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        server = self.server
+        server.connections.add(self)
+        self.who = http1.address_of(transport)
+        self.certificate = http1.certificate_of(transport)
+        self._place = self._places.take(self.who, self)
+        said = {
+            frames.STREAMS_MAX: STREAMS_MAX,
+            frames.INITIAL_WINDOW: ROOM_BYTES,
+            frames.HEADERS_SIZE_MAX: self._block_bytes_max,
+        }
+        self.send(frames.settings(said) + frames.window_update(0, CLIENT_ROOM_BYTES - FIRST_WINDOW))
+        if self._place is None:
+            self._fail(Broken(ENHANCE_YOUR_CALM, f"{self._places.most} connections are open already"))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._end()
+        self.server.connections.discard(self)
+        if self._place is not None:
+            self._place.release()
+
+    def _end(self) -> None:
+        self._closed = True
+        self._held = b""
+        for stream in list(self._streams.values()):
+            stream.lose()
+        self._streams.clear()
+        self._waiting.clear()
+
+    def leave(self) -> None:
+        """Tells the client to open no more streams here. Those that are open go on."""
+        if not self._leaving:
+            self._leaving = True
+            self.send(frames.goaway(self._newest, NO_ERROR, ""))
+
+    def close_if_idle(self) -> None:
+        if self._is_idle:
+            self.leave()
+            self._close()
+
+    @property
+    def _is_idle(self) -> bool:
+        return not self._streams and not self._tasks
+
+    @property
+    def is_idle(self) -> bool:
+        if self._stalled is not None:
+            return monotonic() - self._stalled[0] > PATIENCE_S
+        return self._is_idle
+
+    def give_way(self) -> bool:
+        """Makes room for another caller."""
+        if self._is_idle and self._stalled is None:
+            self.close_if_idle()
+            asyncio.get_running_loop().call_later(http1.GIVES_WAY_S, self._transport.abort)
+        else:
+            self.abort()
+        return True
+
+    def _close(self) -> None:
+        self._end()
+        self.flush()
+        if not self._transport.is_closing():  # as in `http1.Connection._close`
+            self._transport.close()
+        self._stalled = monotonic(), None
+
+    def _fail(self, error: Broken) -> None:
+        """The client broke the protocol, so nothing that it sends can be understood any more."""
+        self.send(frames.goaway(self._newest, error.code, str(error)))
+        self._close()
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    def drop(self) -> None:
+        """Resets the connection, because its requests are too old to be carried out: see
+        `pause_detector.py`."""
+        for stream in self._streams.values():
+            if stream.task is not None:
+                stream.task.cancel()
+        self._end()
+        reset_transport(self._transport)
+
+    def look(self, now: float) -> None:
+        """Called once a second. Ends what is overdue."""
+        limits = self.server.limits
+        self._idle_frames = 0
+        silent_s = now - self.active_at
+        if self._stalled is not None:
+            since, mark = self._stalled
+            unsent = unsent_mark(self._transport)
+            if unsent != mark:
+                self._stalled = now, unsent
+            elif now - since > limits.write_stall_seconds_max:
+                self.abort()
+        elif self._closed:
+            return
+        elif self._is_overdue(now):
+            self._fail(Broken(ENHANCE_YOUR_CALM, "a frame or a header block takes too long"))
+        elif self._is_idle:
+            if self._leaving:
+                self._close()
+            elif silent_s > limits.idle_seconds_max:
+                self.leave()  # the next look closes it: the client may just have sent a request
+        elif silent_s > limits.idle_seconds_max:
+            self.send(frames.frame(frames.PING, 0, 0, bytes(8)))  # the client may be gone without a word
+        if self.server.closing:
+            self.leave()  # now, since some streams never end
+        for stream in list(self._streams.values()):
+            if not stream.ended:
+                stream.look(now, limits)
+            elif now - stream.moved_at > http1.LINGER_S:
+                self.reset(stream.number, NO_ERROR)  # its answer is complete, and nobody needs the rest
+
+    def _is_overdue(self, now: float) -> bool:
+        """Whether something that has begun does not end."""
+        limits = self.server.limits
+        if self._block_of is not None and now - self._block_since > limits.header_seconds_max:
+            return True
+        # The frame may be a part of a body, which may come slowly.
+        frame_s = limits.header_seconds_max + PAYLOAD_BYTES_MAX / limits.body_bytes_per_second_min
+        return bool(self._held) and not self._behind and now - self._held_since > frame_s
+
+    # --- incoming frames ---------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        now = monotonic()
+        server = self.server
+        if server.presence.stay() != self._stay:
+            self.drop()
+            return
+        self.active_at = now
+        server.bytes_received += len(data)
+        if self._closed:
+            return
+        data = self._held + data if self._held else data
+        if self._behind:
+            self._held = data
+        elif self._begun:
+            self._take(data)
+        else:
+            self._begin(data)
+
+    def _begin(self, data: bytes) -> None:
+        """Takes the client's preface."""
+        if data.startswith(PREFACE):
+            self._begun, self._held = True, b""
+            self._take(data[len(PREFACE) :])
+        elif PREFACE.startswith(data):
+            self._held = data
+        else:
+            self._fail(Broken(PROTOCOL_ERROR, "the connection does not begin as HTTP/2 does"))
+
+    def _take(self, data: bytes) -> None:
+        """Takes the frames in these bytes, and keeps the rest."""
+        at, end, left = 0, len(data), FRAMES_A_TURN
+        self._taking = True
+        try:
+            while end - at >= HEAD_BYTES and left > 0:
+                high, low, kind, flags, number = HEAD.unpack_from(data, at)
+                size = high << 8 | low
+                if size > PAYLOAD_BYTES_MAX:
+                    raise Broken(
+                        FRAME_SIZE_ERROR, f"a frame has {size} bytes; {PAYLOAD_BYTES_MAX} are allowed"
+                    )
+                stop = at + HEAD_BYTES + size
+                if stop > end:
+                    break
+                payload = data[at + HEAD_BYTES : stop]
+                at = stop
+                left -= 1 if kind == frames.DATA else 1 + size // HEADER_BYTES_A_FRAME
+                self._take_frame(kind, flags, number & frames.STREAM_MAX, payload)
+        except Broken as error:
+            self._fail(error)
+        self._taking = False
+        if self._closed:
+            return
+        if at or not self._held:
+            self._held_since = self.active_at
+        self._held = data[at:]
+        self._behind = left <= 0
+        if self._behind:
+            self._transport.pause_reading()
+            asyncio.get_running_loop().call_soon(self._go_on)
+        self.flush()
+
+    def _go_on(self) -> None:
+        """Takes what had to wait, unless it is from before an absence."""
+        self.server.presence.stay()
+        if self._behind and not self.paused and not self._closed:
+            self._transport.resume_reading()
+            held, self._held = self._held, b""
+            self._take(held)
+
+    def _take_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+        """Raises Broken for what ends the connection."""
+        if self._block_of is not None and (kind != frames.CONTINUATION or number != self._block_of[0]):
+            raise Broken(PROTOCOL_ERROR, "a header block is interrupted")
+        try:
+            if kind == frames.DATA:
+                self._on_data(flags, number, payload)
+            elif kind == frames.HEADERS:
+                self._on_headers(flags, number, payload)
+            elif kind == frames.WINDOW_UPDATE:
+                self._on_window_update(number, payload)
+            elif kind == frames.CONTINUATION:
+                self._on_continuation(flags, payload)
+            else:
+                self._on_idle_frame(kind, flags, number, payload)
+        except Broken as error:
+            if not error.stream:
+                raise
+            self._note_idle_frame()
+            stream = self._streams.get(error.stream)
+            if stream is not None:
+                stream.lose()
+            self.reset(error.stream, error.code)
+
+    def _on_data(self, flags: int, number: int, payload: bytes) -> None:
+        size, ends = len(payload), flags & frames.END_STREAM != 0
+        self._room -= size
+        if self._room < 0:
+            raise Broken(FLOW_CONTROL_ERROR, "more came than the window of the connection allows")
+        stream = self._streams.get(number)
+        if stream is None or stream.client_ended:
+            self._give_back(size)
+            if not number or number > self._newest:
+                raise Broken(PROTOCOL_ERROR, "a body came before its request")
+            if number not in self._cut:
+                raise Broken(STREAM_CLOSED, "the stream has ended", number)
+            return
+        stream.room -= size
+        if stream.room < 0:
+            raise Broken(FLOW_CONTROL_ERROR, "more came than the window of the stream allows")
+        if flags & frames.PADDED:
+            payload = unpadded(flags, payload)
+            self.taken(stream, size - len(payload))
+        if not payload and not ends:
+            self._note_idle_frame()
+        is_over = stream.ended
+        try:
+            stream.receive(payload, ends=ends)
+        except Broken:
+            self._give_back(len(payload))
+            raise
+        if is_over and ends:
+            self._forget(number)
+
+    def _on_headers(self, flags: int, number: int, payload: bytes) -> None:
+        payload = unpadded(flags, payload)
+        if flags & frames.PRIORITIZED:
+            if len(payload) < 5:
+                raise Broken(FRAME_SIZE_ERROR, "a HEADERS frame is too short")
+            _check_dependency(number, payload)
+            payload = payload[5:]
+        ends = flags & frames.END_STREAM != 0
+        if flags & frames.END_HEADERS:
+            self._on_block(number, payload, ends=ends)
+        else:
+            self._block_of = number, ends
+            self._block_since = self.active_at
+            self._add_to_block(payload)
+
+    def _on_continuation(self, flags: int, payload: bytes) -> None:
+        if self._block_of is None:
+            raise Broken(PROTOCOL_ERROR, "a header block continues that has not begun")
+        self._note_idle_frame()
+        self._add_to_block(payload)
+        if flags & frames.END_HEADERS:
+            (number, ends), self._block_of = self._block_of, None
+            block, self._block = b"".join(self._block), []
+            self._on_block(number, block, ends=ends)
+
+    def _add_to_block(self, payload: bytes) -> None:
+        self._block.append(payload)
+        if sum(map(len, self._block)) > self._block_bytes_max:
+            raise Broken(ENHANCE_YOUR_CALM, f"a header block has more than {self._block_bytes_max} bytes")
+
+    def _on_block(self, number: int, block: bytes, *, ends: bool) -> None:
+        """A request begins, or trailers end it."""
+        if number <= self._newest or not number & 1:
+            self._on_trailers(number, block, ends=ends)
+            return
+        self._newest = number
+        request = self._blocks.request(block, number)
+        if self._leaving:
+            self._cut.append(number)  # GOAWAY has said that nothing will be done
+            return
+        if len(self._streams) >= STREAMS_MAX or self._tasks >= STREAMS_MAX:
+            raise Broken(REFUSED_STREAM, f"{STREAMS_MAX} streams are open already", number)
+        self._open(number, request, ends=ends)
+
+    def _on_trailers(self, number: int, block: bytes, *, ends: bool) -> None:
+        stream = self._streams.get(number)
+        if stream is None and number not in self._cut:
+            ended = number in self._ended
+            raise Broken(STREAM_CLOSED if ended else PROTOCOL_ERROR, "this stream can't be opened")
+        fields = self._blocks.trailers(block)
+        if stream is None:
+            return
+        if stream.client_ended:
+            raise Broken(STREAM_CLOSED, "the stream has ended", number)
+        if not ends:
+            raise Broken(PROTOCOL_ERROR, "trailers must end the stream", number)
+        try:
+            check_fields(fields)
+        except Malformed as error:
+            raise Broken(PROTOCOL_ERROR, str(error), number) from error
+        is_over = stream.ended
+        stream.receive(b"", ends=True)
+        if is_over:
+            self._forget(number)
+
+    def _on_window_update(self, number: int, payload: bytes) -> None:
+        if len(payload) != 4:
+            raise Broken(FRAME_SIZE_ERROR, "a WINDOW_UPDATE frame has the wrong size")
+        more = int.from_bytes(payload, "big") & WINDOW_MAX
+        if not more:
+            raise Broken(PROTOCOL_ERROR, "a window grows by nothing", number)
+        if not number:
+            self.window += more
+            if self.window > WINDOW_MAX:
+                raise Broken(FLOW_CONTROL_ERROR, "the window of the connection is too large")
+            self._push_waiting()
+            return
+        if number > self._newest:
+            raise Broken(PROTOCOL_ERROR, "a window grows on a stream that is not open")
+        stream = self._streams.get(number)
+        if stream is not None:
+            stream.window += more
+            if stream.window > WINDOW_MAX:
+                raise Broken(FLOW_CONTROL_ERROR, "the window of the stream is too large", number)
+            stream.push()
+
+    def _on_idle_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+        """Frames that carry no part of a request."""
+        self._note_idle_frame()
+        size = len(payload)
+        if kind == frames.PING:
+            if number:
+                raise Broken(PROTOCOL_ERROR, "a PING frame is on a stream")
+            if size != 8:
+                raise Broken(FRAME_SIZE_ERROR, "a PING frame has the wrong size")
+            if not flags & frames.ACK:
+                self.send(frames.frame(frames.PING, frames.ACK, 0, payload))
+        elif kind == frames.SETTINGS:
+            self._on_settings(flags, number, payload)
+        elif kind == frames.RST_STREAM:
+            if size != 4:
+                raise Broken(FRAME_SIZE_ERROR, "a RST_STREAM frame has the wrong size")
+            if not number or number > self._newest:
+                raise Broken(PROTOCOL_ERROR, "a stream is reset that is not open")
+            stream = self._streams.get(number)
+            if stream is not None:
+                stream.lose()
+                self._forget(number)
+        elif kind == frames.PRIORITY:
+            if not number:
+                raise Broken(PROTOCOL_ERROR, "a PRIORITY frame is on no stream")
+            if size != 5:
+                raise Broken(FRAME_SIZE_ERROR, "a PRIORITY frame has the wrong size", number)
+            _check_dependency(number, payload)
+        elif kind == frames.GOAWAY:
+            if number:
+                raise Broken(PROTOCOL_ERROR, "a GOAWAY frame is on a stream")
+            self.leave()
+        elif kind == frames.PUSH_PROMISE:
+            raise Broken(PROTOCOL_ERROR, "a client can't push")
+
+    def _on_settings(self, flags: int, number: int, payload: bytes) -> None:
+        if number:
+            raise Broken(PROTOCOL_ERROR, "a SETTINGS frame is on a stream")
+        if len(payload) % 6 or (flags & frames.ACK and payload):
+            raise Broken(FRAME_SIZE_ERROR, "a SETTINGS frame has the wrong size")
+        if flags & frames.ACK:
+            return
+        first_window = self.first_window
+        for at in range(0, len(payload), 6):
+            name = int.from_bytes(payload[at : at + 2], "big")
+            value = int.from_bytes(payload[at + 2 : at + 6], "big")
+            if name == frames.INITIAL_WINDOW:
+                first_window = value
+            elif (name == frames.ENABLE_PUSH and value > 1) or (
+                name == frames.FRAME_SIZE_MAX and not PAYLOAD_BYTES_MAX <= value < 1 << 24
+            ):
+                raise Broken(PROTOCOL_ERROR, f"setting {name} has the value {value}, which is not allowed")
+        changes_windows = first_window != self.first_window
+        if changes_windows:
+            self._set_first_window(first_window)
+        self.send(frames.frame(frames.SETTINGS, frames.ACK, 0))
+        if changes_windows:  # and only now what they let go (RFC 9113 §6.5.3)
+            for stream in list(self._streams.values()):
+                stream.push()
+
+    def _set_first_window(self, value: int) -> None:
+        """It also changes the windows of open streams, perhaps to less than nothing (RFC 9113 §6.9.2)."""
+        if value > WINDOW_MAX:
+            raise Broken(FLOW_CONTROL_ERROR, "the first window is too large")
+        more, self.first_window = value - self.first_window, value
+        self._idle_frames += len(self._streams) // 10  # nothing else causes as much work with one frame
+        for stream in list(self._streams.values()):
+            stream.window += more
+            if stream.window > WINDOW_MAX:
+                raise Broken(FLOW_CONTROL_ERROR, "the window of a stream is too large")
+
+    def _note_idle_frame(self) -> None:
+        self._idle_frames += 1
+        if self._idle_frames > IDLE_FRAMES_MAX:
+            raise Broken(ENHANCE_YOUR_CALM, "too many frames carry no request")
+
+    # --- requests ----------------------------------------------------------------------------------
+
+    def _open(self, number: int, request: Request, *, ends: bool) -> None:
+        server = self.server
+        stream: Stream
+        if request.grpc and not self._ops:
+            unary = server.grpc.unary.get(request.path.decode("latin-1"))
+            if unary is not None:
+                self._streams[number] = stream = UnaryStream(self, number, request, unary, server)
+                if ends:
+                    stream.receive(b"", ends=True)
+                return
+            self._streams[number] = stream = Stream(self, number, request)
+            stream.client_ended = ends
+            self._start(stream, self._serve(stream))
+            stream.on_lost = stream.task.cancel if stream.task is not None else None
+            return
+        stream = RequestStream(self, number, request, server)
+        self._streams[number] = stream
+        stream.client_ended = ends
+        work = stream.start(ops=self._ops, ends=ends)
+        if work is not None:
+            self._start(stream, work)
+
+    def _start(self, stream: Stream, work: Coroutine[Any, Any, None]) -> None:
+        """Each task counts as a connection, as it would with HTTP/1.1."""
+        place = stream.place = self._places.take(self.who, stream)
+        if place is None:
+            work.close()
+            raise Broken(REFUSED_STREAM, "too many connections and streams are open", stream.number)
+        self._tasks += 1
+        stream.task = self.server.start(work)
+        stream.task.add_done_callback(partial(self._ran, stream, place))
+
+    def _ran(self, stream: Stream, place: Part, task: asyncio.Task[None]) -> None:
+        stream.task = None
+        self._tasks -= 1
+        place.release()
+        if self.server.closing:
+            self.server.flush_soon(self)
+
+    async def _serve(self, stream: Stream) -> None:
+        """Runs the handler of a gRPC request."""
+        serve = self.server.grpc.serve
+        try:
+            if serve is None:
+                stream.end(GRPC_UNIMPLEMENTED)
+            else:
+                await serve(stream)
+        except StreamEnded:
+            return
+        except Exception:  # the edge: whatever it is, the client is told
+            log.exception("internal_error path=%s", stream.path)
+        stream.end(GRPC_INTERNAL)  # unless the handler has ended it
+
+    # --- what streams need -------------------------------------------------------------------------
+
+    def send(self, frames: bytes) -> None:
+        if self._closed:
+            return
+        self._out.append(frames)
+        if not self._taking:
+            self.server.flush_soon(self)
+
+    def flush(self) -> None:
+        """Sends what has come together. If the server is closing, the connection ends with its last answer.
+        Some clients, such as the Python package `h2`, understand no answer after GOAWAY."""
+        ends = self.server.closing and self._newest > 0 and self._is_idle and not self._closed
+        if ends:
+            self.leave()
+        if self._out:
+            joined = b"".join(self._out)
+            self._out.clear()
+            self.server.bytes_sent += len(joined)
+            self.active_at = monotonic()
+            self._transport.write(joined)
+        if ends:
+            self._close()
+
+    def wait_for_window(self, stream: Stream) -> None:
+        self._waiting[stream] = None
+
+    def _push_waiting(self) -> None:
+        """Those that could send something now queue up again behind the others."""
+        for stream in list(self._waiting):
+            if self.window <= 0 or self.paused:
+                return
+            del self._waiting[stream]
+            stream.push()
+
+    def taken(self, stream: Stream, size: int) -> None:
+        self._give_back(size)
+        if not stream.client_ended:
+            stream.owed += size
+            if stream.owed > ROOM_BYTES // 2:
+                self.send(frames.window_update(stream.number, stream.owed))
+                stream.room += stream.owed
+                stream.owed = 0
+
+    def _give_back(self, size: int) -> None:
+        self._owed += size
+        if self._owed > CLIENT_ROOM_BYTES // 2:
+            self.send(frames.window_update(0, self._owed))
+            self._room += self._owed
+            self._owed = 0
+
+    def finished(self, stream: Stream) -> None:
+        if self._waiting:
+            self._waiting.pop(stream, None)
+        if stream.client_ended:
+            self._forget(stream.number)
+        else:
+            stream.moved_at = monotonic()  # the rest of its body may still come
+
+    def _forget(self, number: int) -> None:
+        """Both sides have ended the stream."""
+        self._streams.pop(number, None)
+        self._ended.append(number)
+
+    def reset(self, number: int, code: int) -> None:
+        """This side ends the stream. The client may still send on it, until it knows."""
+        self.send(frames.reset(number, code))
+        self._streams.pop(number, None)
+        if number not in self._ended:
+            self._cut.append(number)
+
+    def pause_writing(self) -> None:
+        self.paused = True
+        self._stalled = monotonic(), unsent_mark(self._transport)
+        self._transport.pause_reading()
+
+    def resume_writing(self) -> None:
+        self.paused = False
+        if self._closed:
+            return  # `look` watches until the client has taken everything
+        self._stalled = None
+        self._transport.resume_reading()
+        self._push_waiting()
+        self._go_on()
+
+
+def _check_dependency(number: int, payload: bytes) -> None:
+    """Priorities are ignored, but a stream can't depend on itself (RFC 7540 §5.3.1)."""
+    if int.from_bytes(payload[:4], "big") & frames.STREAM_MAX == number:
+        raise Broken(PROTOCOL_ERROR, "a stream depends on itself")

@@ -1,0 +1,385 @@
+"""Certificates for clients and members, reloaded when their files change.
+
+- Every connection uses TLS 1.2 or newer. Members verify each other's certificates.
+- A reload never changes a context in use. If all files are right, it makes new contexts for new connections.
+  Otherwise the old ones stay.
+- A context that verifies clients issues no session tickets, because a resumed session is not verified again.
+  TLS 1.2 can resume without a ticket, and Python can't forbid that. So members speak TLS 1.3 with each other,
+  and the API looks at the certificate's date itself.
+
+A `Watcher` reads the files (`watched_files.py`).
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import ssl
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from datetime import UTC, datetime
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+from raftkv.errors import ConfigError
+from raftkv.net.tls.contexts import client_context, harden, load_ca, load_pair, reason_of
+from raftkv.watched_files import Changes, Keys
+
+log = logging.getLogger("raftkv.tls")
+
+# The log warns this long before, at start and once a day. Programs renew certificates that last for a few
+# days, mostly after a half or two thirds of that time: if a quarter is left, something is wrong.
+EXPIRES_SOON_SECONDS = 14 * 86_400.0
+EXPIRES_SOON_SHARE = 0.25
+REMIND_SECONDS = 86_400.0
+# OpenSSL's x509_vfy.h: the certificate's time has not begun, or is over.
+X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED = 9, 10
+PEER_SUFFIX = ".raftkv"  # a member's certificate names it NAME or NAME.raftkv
+
+Use = Literal["api", "peer"]
+
+
+@dataclass(frozen=True, slots=True)
+class Certificate:
+    """What a file says: the first certificate of a chain, or the CA that expires first."""
+
+    use: str
+    file: str
+    names: tuple[str, ...]
+    not_before: datetime
+    not_after: datetime
+
+    def seconds_left(self, now: datetime | None = None) -> float:
+        """Below 0 once it has expired."""
+        return (self.not_after - (now or datetime.now(UTC))).total_seconds()
+
+    def ends_soon(self) -> bool:
+        """Or has expired."""
+        lasts_s = (self.not_after - self.not_before).total_seconds()
+        return self.seconds_left() < min(EXPIRES_SOON_SECONDS, EXPIRES_SOON_SHARE * lasts_s)
+
+
+@dataclass(frozen=True, slots=True)
+class Loaded:
+    """One reading of the files. `client` is for connections that this node makes. `refused`: why other nodes
+    probably refuse these, or empty."""
+
+    server: ssl.SSLContext
+    client: ssl.SSLContext
+    certificates: tuple[Certificate, ...]
+    refused: str = ""
+
+
+# --- contexts ----------------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class ApiFiles:
+    """The files of the API's port. With `client_ca`, clients must show a certificate from that CA. `ca`
+    verifies other nodes when this node calls them; by default the system's CAs do. They call this one by the
+    name `host`."""
+
+    cert: Path
+    key: Path
+    client_ca: Path | None = None
+    ca: Path | None = None
+    host: str | None = None
+
+    @property
+    def paths(self) -> tuple[Path, ...]:
+        return tuple(path for path in (self.cert, self.key, self.client_ca, self.ca) if path is not None)
+
+    def load(self) -> Loaded:
+        """Raises ConfigError."""
+        server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+        harden(server)
+        server.set_alpn_protocols(["h2", "http/1.1"])
+        load_pair(server, "--tls-cert", self.cert, "--tls-key", self.key)
+        certificates = [_certificates("api", "--tls-cert", self.cert)[0]]
+        client = client_context(self.ca)
+        refused = ""
+        if self.ca is not None:
+            self._check_chain(self.ca)
+            refused = _refusal(partial(self._check_chain, self.ca, self.host))
+        if self.client_ca is not None:
+            _require_certificates(server)
+            load_ca(server, "--tls-client-ca", self.client_ca)
+            certificates.append(_first_to_end(_certificates("client_ca", "--tls-client-ca", self.client_ca)))
+            load_pair(client, "--tls-cert", self.cert, "--tls-key", self.key)
+            refused = refused or _refusal(partial(self._check_as_client, server, self.client_ca))
+        return Loaded(server, client, tuple(certificates), refused)
+
+    def _check_chain(self, ca: Path, host: str | None = None) -> None:
+        """Checks the certificate, and its names if there is a `host`, against this node's `ca`: the other
+        nodes probably have the same one."""
+        server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        client.check_hostname = host is not None
+        server.load_cert_chain(self.cert, self.key)
+        client.load_verify_locations(ca)
+        _check_together(server, client, f"--tls-cert {self.cert}", f"a node with --tls-ca {ca}", host)
+
+    def _check_as_client(self, server: ssl.SSLContext, client_ca: Path) -> None:
+        """Checks that nodes with this `client_ca` accept the requests that this node passes on."""
+        client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        client.check_hostname = False
+        client.verify_mode = ssl.CERT_NONE
+        client.load_cert_chain(self.cert, self.key)
+        _check_together(server, client, f"--tls-cert {self.cert}", f"a node with --tls-client-ca {client_ca}")
+
+
+@dataclass(frozen=True, slots=True)
+class PeerFiles:
+    """The files of the raft port: this member's certificate, and the CA of all members' certificates."""
+
+    name: str
+    cert: Path
+    key: Path
+    ca: Path
+
+    @property
+    def paths(self) -> tuple[Path, ...]:
+        return (self.cert, self.key, self.ca)
+
+    def load(self) -> Loaded:
+        """Raises ConfigError."""
+        server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+        client.check_hostname = False  # the member's name must match, not its address
+        for context in (server, client):
+            harden(context)
+            context.minimum_version = ssl.TLSVersion.TLSv1_3
+            load_pair(context, "--peer-tls-cert", self.cert, "--peer-tls-key", self.key)
+            load_ca(context, "--peer-tls-ca", self.ca)
+        _require_certificates(server)
+        own = _certificates("peer", "--peer-tls-cert", self.cert)[0]
+        if not names_member(own.names, self.name):
+            raise ConfigError(
+                f"--peer-tls-cert {self.cert}: the certificate names {', '.join(own.names) or 'nobody'}; the "
+                f"certificate of {self.name} has {self.name}{PEER_SUFFIX} or {self.name} as a DNS name"
+            )
+        _check_together(
+            server, client, f"--peer-tls-cert {self.cert}", f"a peer with --peer-tls-ca {self.ca}"
+        )
+        ca = _first_to_end(_certificates("peer_ca", "--peer-tls-ca", self.ca))
+        return Loaded(server, client, (own, ca))
+
+
+def names_member(names: Iterable[str], member: str) -> bool:
+    """Whether a certificate with these DNS names is the member's. No wildcards; case matters."""
+    return any(name in (member, member + PEER_SUFFIX) for name in names)
+
+
+def peer_names(connection: ssl.SSLObject) -> tuple[str, ...]:
+    """The DNS names in the peer's verified certificate."""
+    certificate: Any = connection.getpeercert() or {}
+    return tuple(name for kind, name in certificate.get("subjectAltName", ()) if kind == "DNS")
+
+
+def _require_certificates(server: ssl.SSLContext) -> None:
+    server.verify_mode = ssl.CERT_REQUIRED
+    server.options |= ssl.OP_NO_TICKET
+    server.num_tickets = 0
+
+
+def _certificates(use: str, flag: str, path: Path) -> list[Certificate]:
+    # Imported here, because it takes half a second and 20 MB that a node without TLS saves.
+    from cryptography import x509
+
+    try:
+        found = x509.load_pem_x509_certificates(path.read_bytes())
+    except (OSError, ValueError) as error:
+        raise ConfigError(f"{flag} {path}: no certificate in PEM: {error}") from error
+    certificates = []
+    for each in found:
+        try:
+            alternatives = each.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            names = [str(name) for name in alternatives.get_values_for_type(x509.DNSName)]
+            names += [str(name) for name in alternatives.get_values_for_type(x509.IPAddress)]
+        except x509.ExtensionNotFound:
+            names = []
+        times = each.not_valid_before_utc, each.not_valid_after_utc
+        certificates.append(Certificate(use, str(path), tuple(names), *times))
+    return certificates
+
+
+def _first_to_end(certificates: Sequence[Certificate]) -> Certificate:
+    return min(certificates, key=lambda each: each.not_after)
+
+
+def _refusal(check: Callable[[], None]) -> str:
+    """Why other nodes would refuse the certificate, or empty. Not an error: there may be no other nodes."""
+    try:
+        check()
+    except ConfigError as error:
+        return str(error)
+    return ""
+
+
+def _check_together(
+    server: ssl.SSLContext, client: ssl.SSLContext, what: str, who: str, host: str | None = None
+) -> None:
+    """Checks that the two accept each other's certificates. Their time doesn't matter: a wrong clock must not
+    keep a node from starting. `look` and `remind` check it."""
+    ends = [(ssl.MemoryBIO(), ssl.MemoryBIO()) for _ in range(2)]
+    called = server.wrap_bio(*ends[0], server_side=True)
+    calling = client.wrap_bio(*ends[1], server_hostname=host)
+    try:
+        for _ in range(4):  # flights; TLS 1.3 has three
+            for end in (calling, called):
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    end.do_handshake()
+                ends[0][0].write(ends[1][1].read())
+                ends[1][0].write(ends[0][1].read())
+    except ssl.SSLCertVerificationError as error:
+        if error.verify_code not in (X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED):
+            raise ConfigError(f"{what} would be refused by {who}: {error.verify_message}") from error
+    except ssl.SSLError as error:
+        raise ConfigError(f"{what}: nobody could use it: {reason_of(error)}") from error
+
+
+# --- reload ------------------------------------------------------------------------------------------------
+
+
+class Credentials:
+    """The contexts of one port, from the last valid state of its files."""
+
+    def __init__(self, use: Use, files: ApiFiles | PeerFiles) -> None:
+        """Reads the files. Raises ConfigError."""
+        self.use = use
+        self.problem = ""  # with the files as they are now; the older contexts stay in use
+        self.reloads = 0
+        self.failures = 0
+        self.refused = 0  # handshakes on this port that failed
+        self.files = files
+        self._changes = Changes(files.paths)
+        self._loaded = files.load()
+        self._usable_from: datetime | None = None  # when the files begin that came too early
+        self._reminded = float("-inf")
+        if self._loaded.refused:
+            log.warning('certificate_refused use=%s reason="%s"', use, self._loaded.refused)
+
+    @property
+    def server(self) -> ssl.SSLContext:
+        return self._loaded.server
+
+    @property
+    def client(self) -> ssl.SSLContext:
+        return self._loaded.client
+
+    @property
+    def certificates(self) -> tuple[Certificate, ...]:
+        return self._loaded.certificates
+
+    def look(self, *, at_once: bool = False) -> Loaded | ConfigError | None:
+        """Reads the files if they have changed, else returns None. Files that came before their time are read
+        again when it begins: the clock of their CA may be ahead."""
+        begins = self._usable_from is not None and datetime.now(UTC) >= self._usable_from
+        if not self._changes.due(at_once=at_once or begins):
+            return None
+        self._usable_from = None
+        try:
+            loaded = self.files.load()
+        except ConfigError as error:
+            return error
+        if loaded.refused and not self._loaded.refused:
+            return ConfigError(loaded.refused)
+        now = datetime.now(UTC)
+        own = loaded.certificates[0]
+        if own.not_before > now >= self.certificates[0].not_before:
+            self._usable_from = own.not_before
+            return ConfigError(f"{own.file}: the certificate begins at {_time_text(own.not_before)}")
+        if own.seconds_left(now) <= 0 < self.certificates[0].seconds_left(now):
+            return ConfigError(f"{own.file}: the certificate expired at {_time_text(own.not_after)}")
+        return loaded
+
+    def take(self, outcome: Loaded | ConfigError) -> None:
+        """Uses what `look` returned."""
+        if isinstance(outcome, ConfigError):
+            self.failures += 1
+            self.problem = str(outcome)
+            log.error('tls_reload_failed use=%s reason="%s" kept=the_old_ones', self.use, outcome)
+            return
+        self.reloads += 1
+        self.problem = ""
+        self._loaded = outcome
+        self._reminded = float("-inf")
+        log.info("tls_reloaded use=%s not_after=%s", self.use, _time_text(outcome.certificates[0].not_after))
+
+    def remind(self, now_s: float) -> None:
+        """Logs once a day which certificates have expired or soon will."""
+        if now_s - self._reminded < REMIND_SECONDS:
+            return
+        self._reminded = now_s
+        for each in self.certificates:
+            left_s = each.seconds_left()
+            if left_s <= 0:
+                log.error(
+                    "certificate_expired use=%s file=%s not_after=%s",
+                    each.use,
+                    each.file,
+                    _time_text(each.not_after),
+                )
+            elif each.ends_soon():
+                log.warning(
+                    "certificate_expires use=%s file=%s not_after=%s days_left=%.1f",
+                    each.use,
+                    each.file,
+                    _time_text(each.not_after),
+                    left_s / 86_400,
+                )
+
+
+def _time_text(when: datetime) -> str:
+    return when.strftime("%Y-%m-%dT%H:%M:%SZ")
+
+
+# --- for the log, the status and the metrics ---------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class Security:
+    """Which parts of security are on: for the log, `/v1/status` and the metrics."""
+
+    api: Credentials | None = None
+    peer: Credentials | None = None
+    auth: str = "off"
+    keys: tuple[Keys, ...] = ()  # from files that are watched
+
+    @property
+    def off(self) -> list[str]:
+        """The parts that are off, by their names in `/v1/status`."""
+        states = {"tls": self.api is not None, "peer_tls": self.peer is not None, "auth": self.auth != "off"}
+        return [name for name, on in states.items() if not on]
+
+    @property
+    def ports(self) -> list[Credentials]:
+        return [each for each in (self.api, self.peer) if each is not None]
+
+    @property
+    def watched(self) -> list[Credentials | Keys]:
+        """Everything whose files are read again when they change."""
+        return [*self.ports, *self.keys]
+
+    @property
+    def problems(self) -> list[str]:
+        """Why changed files were not loaded."""
+        return [each.problem for each in self.watched if each.problem]
+
+    def status(self) -> dict[str, Any]:
+        """The `security` of `/v1/status`."""
+        return {
+            "tls": self.api is not None,
+            "peer_tls": self.peer is not None,
+            "auth": self.auth,
+            "certificates": [
+                {
+                    "use": each.use,
+                    "names": list(each.names),
+                    "not_after": _time_text(each.not_after),
+                    "seconds_left": int(each.seconds_left()),
+                }
+                for port in self.ports
+                for each in port.certificates
+            ],
+            "reload_problems": self.problems,
+        }

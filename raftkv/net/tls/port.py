@@ -1,0 +1,372 @@
+"""A listening socket that speaks TLS.
+
+asyncio's own server lacks two things: it can't change its certificate without a new socket, and it doesn't
+report failed handshakes.
+
+Invariants:
+- `connection_made` of a protocol is called only after its client has passed the handshake.
+- In one turn of the loop, only a few handshakes begin: those whose client has sent something.
+- Handshakes are limited in time and number. Beyond the number, the oldest one is closed, since honest clients
+  need only milliseconds. It is the oldest of the address that has most of them, so a flood from one address
+  pushes out nobody else.
+- A failed handshake is closed, counted and logged with its reason.
+- At most `connections_max` sockets are open, including those that are closing: a slow client must not use up
+  the process's files.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import fcntl
+import logging
+import socket
+import ssl
+import struct
+import termios
+from collections.abc import Callable
+from functools import partial
+from itertools import islice
+from typing import Any, cast
+
+from raftkv.net.throttled_log import ThrottledLog
+from raftkv.net.tls.credentials import Credentials
+
+log = logging.getLogger("raftkv.tls")
+
+ACCEPTS_MAX = 128  # in one turn of the loop, so that a flood leaves time for other work
+# Each takes up to 5 ms of the loop, with a long RSA key or secp384r1. After an election, hundreds of clients
+# come at once, and the new leader must find time for its heartbeats in between.
+HANDSHAKES_A_TURN = 4
+# Those that came first. To compare thousands would cost more than a handshake.
+ADDRESSES_COMPARED = 64
+SHORTEST_S = 0.001  # of a deadline: asyncio refuses 0
+OUT_OF_FILES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
+OUT_OF_FILES_PAUSE_S = 1.0
+LOOK_SECONDS_A_SOCKET = 2e-5  # between checks for closed sockets, for each socket allowed beyond SOCKETS_FEW
+SOCKETS_FEW = 1000  # a check takes 1/200 of that time
+# How long a closing connection waits for the other end to close TLS as well.
+SHUTDOWN_S = 2.0
+
+# OpenSSL's reason -> what went wrong, and what to do.
+_REASONS = {
+    "HTTP_REQUEST": "plain HTTP on a port that speaks TLS: use https://",
+    "WRONG_VERSION_NUMBER": "plain text on a port that speaks TLS",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "no certificate, and this port wants one",
+    "UNSUPPORTED_PROTOCOL": "a version of TLS below 1.2",
+    "VERSION_TOO_LOW": "a version of TLS below 1.2",
+    "TLSV1_ALERT_UNKNOWN_CA": "the other end does not trust the CA of this node's certificate",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the other end finds this node's certificate expired",
+    "SSLV3_ALERT_BAD_CERTIFICATE": "the other end refuses this node's certificate",
+    "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "the other end refuses this node's certificate",
+    "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "the other end refuses this node's certificate for this use",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other end wants a certificate, and this node has shown none",
+    "TLSV1_ALERT_PROTOCOL_VERSION": "the other end does not speak this version of TLS",
+}
+
+
+def reason_of(error: BaseException) -> str:
+    """Why a handshake failed, or a connection ended, in words."""
+    if isinstance(error, ssl.SSLCertVerificationError):
+        return f"the certificate was refused: {error.verify_message}"
+    if isinstance(error, ssl.SSLError):
+        said = error.reason or str(error)
+        return _REASONS.get(said, f"TLS: {said.lower().replace('_', ' ')}")
+    if isinstance(
+        error, ConnectionAbortedError | TimeoutError
+    ):  # uvloop and asyncio raise these at the deadline
+        return "no TLS handshake within its deadline"
+    if isinstance(error, ConnectionRefusedError):
+        return "nobody listens there"
+    if isinstance(error, ConnectionError):
+        return "the other end hung up in the TLS handshake"
+    return str(error) or type(error).__name__
+
+
+def secured(transport: asyncio.BaseTransport | None) -> bool:
+    """Whether the connection speaks TLS."""
+    return transport is not None and transport.get_extra_info("ssl_object") is not None
+
+
+def chosen_protocol(transport: asyncio.BaseTransport) -> str | None:
+    """The protocol that client and server have agreed on in the TLS handshake (ALPN)."""
+    connection = transport.get_extra_info("ssl_object")
+    return None if connection is None else cast(ssl.SSLObject, connection).selected_alpn_protocol()
+
+
+def client_certificate(transport: asyncio.BaseTransport) -> tuple[tuple[str, ...], float] | None:
+    """The names in the other end's verified certificate, its common name first, and when it expires, in Unix
+    seconds. None if there is none."""
+    known: tuple[tuple[str, ...], float] | None = transport.get_extra_info("client_certificate")
+    if known is not None:  # `workers/lent.py`: another process has made the handshake
+        return known
+    connection = transport.get_extra_info("ssl_object")
+    found: Any = None if connection is None else connection.getpeercert()
+    if not found:
+        return None
+    names = [value for part in found["subject"] for kind, value in part if kind == "commonName"]
+    names += [value for _, value in found.get("subjectAltName", ()) if isinstance(value, str)]
+    return tuple(dict.fromkeys(names)), ssl.cert_time_to_seconds(found["notAfter"])
+
+
+def bytes_taken(transport: asyncio.BaseTransport | None) -> int | None:
+    """Bytes that the other end has acknowledged so far, or None if nothing is on its way or the system
+    doesn't tell, as on macOS. Always None without TLS: there the transport's write buffer tells. With TLS
+    that buffer is mostly empty, because the data waits in the layer below."""
+    if transport is None or not secured(transport) or not hasattr(socket, "TCP_INFO"):
+        return None
+    connection = transport.get_extra_info("socket")
+    if connection is None:  # it was closed just now, and its protocol does not know yet
+        return None
+    try:
+        (waiting,) = _INT.unpack(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(_INT.size)))
+        if not waiting:
+            return None
+        known = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTES_ACKED.size)
+    except (OSError, ValueError):  # the same
+        return None
+    return int(_TCP_BYTES_ACKED.unpack(known)[0])
+
+
+def unsent_mark(transport: asyncio.WriteTransport) -> object:
+    """Changes whenever the other end takes some of the waiting data."""
+    return transport.get_write_buffer_size(), bytes_taken(transport)
+
+
+_INT = struct.Struct("i")
+_TCP_BYTES_ACKED = struct.Struct("=120xQ")  # struct tcp_info in linux/tcp.h: tcpi_bytes_acked
+
+
+class SecurePort:
+    """A TLS listener on a socket that listens. Calls `make` for the protocol of each accepted connection.
+
+    Limits: `shaking_max` handshakes at once, `connections_max` open connections in all.
+    """
+
+    def __init__(
+        self,
+        listening: socket.socket,
+        credentials: Credentials,
+        make: Callable[[], asyncio.Protocol],
+        *,
+        handshake_seconds_max: float,
+        shutdown_seconds_max: float,
+        shaking_max: int,
+        connections_max: int,
+    ) -> None:
+        listening.setblocking(False)
+        self._listening = listening
+        self._credentials = credentials
+        self._make = make
+        self._handshake_seconds_max = handshake_seconds_max
+        self._shutdown_seconds_max = shutdown_seconds_max
+        self._shaking_max = shaking_max
+        self._connections_max = connections_max
+        self._open: set[socket.socket] = set()  # includes some that have closed since the last check
+        self._looked_s = 0.0
+        self._loop = asyncio.get_running_loop()
+        self._shaking: dict[asyncio.Task[None], str] = {}  # oldest first, with address and port
+        self._shaking_from: dict[str, dict[asyncio.Task[None], None]] = {}  # the same, by address
+        self._ready: dict[asyncio.Future[None], None] = {}  # of those that wait for their turn
+        self._has_turns = False  # `_next` will run
+        self._throttled_log = ThrottledLog(log)
+        self._resume: asyncio.TimerHandle | None = None
+        self._loop.add_reader(listening, self._accept)
+
+    @property
+    def address(self) -> tuple[str, int]:
+        host, port = self._listening.getsockname()[:2]
+        return host, port
+
+    @property
+    def shaking(self) -> int:
+        """How many connections are in their handshake."""
+        return len(self._shaking)
+
+    def close(self) -> None:
+        """Stops listening and ends handshakes. Established connections belong to their protocols."""
+        if self._listening.fileno() < 0:
+            return
+        self._loop.remove_reader(self._listening)
+        if self._resume is not None:
+            self._resume.cancel()
+        self._listening.close()
+        for task in list(self._shaking):
+            task.cancel()
+
+    async def wait_closed(self) -> None:
+        if self._shaking:
+            await asyncio.wait(list(self._shaking))
+
+    def _accept(self) -> None:
+        for _ in range(ACCEPTS_MAX):
+            try:
+                connection, peer = self._listening.accept()
+            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+                return
+            except OSError as error:
+                if error.errno not in OUT_OF_FILES:
+                    raise
+                log.error("accept_failed use=%s reason=%r", self._credentials.use, error.strerror)
+                self._loop.remove_reader(self._listening)
+                self._resume = self._loop.call_later(
+                    OUT_OF_FILES_PAUSE_S, self._loop.add_reader, self._listening, self._accept
+                )
+                return
+            self._begin(connection, f"{peer[0]}:{peer[1]}")
+
+    def _begin(self, connection: socket.socket, address: str) -> None:
+        connection.setblocking(False)
+        full = self._is_full()
+        if full or len(self._shaking) >= self._shaking_max:
+            oldest = self._oldest()
+            if oldest is None:
+                self._refused(address, "too many connections are open")
+                connection.close()
+                return
+            self._refused(self._shaking[oldest], "too many TLS handshakes at once; this is the oldest")
+            self._forget(oldest)
+            oldest.cancel()
+        self._open.add(connection)
+        task = self._loop.create_task(self._shake(connection, address))
+        self._shaking[task] = address
+        self._shaking_from.setdefault(_host(address), {})[task] = None
+        task.add_done_callback(partial(self._ended, connection))
+
+    def _oldest(self) -> asyncio.Task[None] | None:
+        """The handshake that gives way to a new one."""
+        some = islice(self._shaking_from.values(), ADDRESSES_COMPARED)
+        return next(iter(max(some, key=len, default=())), None)
+
+    def _forget(self, task: asyncio.Task[None]) -> None:
+        address = self._shaking.pop(task, None)
+        if address is not None:
+            others = self._shaking_from[_host(address)]
+            del others[task]
+            if not others:
+                del self._shaking_from[_host(address)]
+
+    def _is_full(self) -> bool:
+        """Whether the limit is reached. Closed connections count until the next check."""
+        now = self._loop.time()
+        waited = now - self._looked_s >= LOOK_SECONDS_A_SOCKET * (self._connections_max - SOCKETS_FEW)
+        if len(self._open) >= self._connections_max and waited:
+            self._looked_s = now
+            self._open = {each for each in self._open if each.fileno() >= 0}
+        return len(self._open) >= self._connections_max
+
+    def _ended(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
+        self._forget(task)
+        if task.cancelled():  # perhaps before `_shake` began
+            connection.close()
+
+    async def _shake(self, connection: socket.socket, address: str) -> None:
+        try:
+            left_s = await self._first_bytes(connection)
+            await self._turn()
+            await self._loop.connect_accepted_socket(
+                self._make,
+                connection,
+                ssl=self._credentials.server,
+                ssl_handshake_timeout=left_s,
+                ssl_shutdown_timeout=self._shutdown_seconds_max,
+            )
+        except OSError as error:  # ssl.SSLError and a missed deadline are OSErrors too
+            self._refused(address, reason_of(error))
+            connection.close()
+
+    async def _first_bytes(self, connection: socket.socket) -> float:
+        """Waits until the client has sent something. Returns the time that is left for its handshake. Raises
+        TimeoutError."""
+        until = self._loop.time() + self._handshake_seconds_max
+        sent: asyncio.Future[None] = self._loop.create_future()
+        self._loop.add_reader(connection, _end, sent)
+        try:
+            async with asyncio.timeout_at(until):
+                await sent
+        finally:
+            self._loop.remove_reader(connection)
+        return max(until - self._loop.time(), SHORTEST_S)
+
+    async def _turn(self) -> None:
+        """Returns when a handshake may begin."""
+        turn: asyncio.Future[None] = self._loop.create_future()
+        self._ready[turn] = None
+        if not self._has_turns:
+            self._has_turns = True
+            self._loop.call_soon(self._next)
+        try:
+            await turn
+        finally:
+            self._ready.pop(turn, None)  # whoever was closed meanwhile takes no turn
+
+    def _next(self) -> None:
+        for turn in list(islice(self._ready, HANDSHAKES_A_TURN)):
+            del self._ready[turn]
+            _end(turn)
+        self._has_turns = bool(self._ready)
+        if self._has_turns:
+            self._loop.call_soon(self._next)
+
+    def _refused(self, address: str, reason: str) -> None:
+        self._credentials.refused += 1
+        self._throttled_log.note(
+            _host(address),
+            'tls_refused use=%s address=%s reason="%s"',
+            self._credentials.use,
+            address,
+            reason,
+        )
+
+
+def _host(address: str) -> str:
+    """Without the port."""
+    return address.rpartition(":")[0]
+
+
+def _end(wait: asyncio.Future[None]) -> None:
+    if not wait.done():
+        wait.set_result(None)
+
+
+def listening_socket(host: str, port: int, backlog: int) -> socket.socket:
+    """On the first address of the host name; `::` means every address of the machine. Raises OSError."""
+    family, kind, protocol, _, address = socket.getaddrinfo(
+        host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+    )[0]
+    listening = socket.socket(family, kind, protocol)
+    try:
+        listening.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        if family == socket.AF_INET6:
+            listening.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, host != "::")
+        listening.bind(address)
+        listening.listen(backlog)
+    except BaseException:
+        listening.close()
+        raise
+    return listening
+
+
+def open_port(
+    host: str,
+    port: int,
+    credentials: Credentials,
+    make: Callable[[], asyncio.Protocol],
+    *,
+    backlog: int,
+    handshake_seconds_max: float,
+    shutdown_seconds_max: float = SHUTDOWN_S,
+    shaking_max: int,
+    connections_max: int,
+) -> SecurePort:
+    """Listens at once. `shutdown_seconds_max`: how long a closing connection waits for the other end to take
+    the remaining data and close TLS. Raises OSError, as `listening_socket` does."""
+    return SecurePort(
+        listening_socket(host, port, backlog),
+        credentials,
+        make,
+        handshake_seconds_max=handshake_seconds_max,
+        shutdown_seconds_max=shutdown_seconds_max,
+        shaking_max=shaking_max,
+        connections_max=connections_max,
+    )

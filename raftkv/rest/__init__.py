@@ -1,0 +1,12 @@
+"""raftkv's own HTTP API. `etcd/` is its sibling.
+
+**The problem.** Everything must be usable with curl: values are plain bodies, revisions are ETags, and errors
+are problem documents.
+
+Each family of routes has a file, with one handler for each row of `api/routes.py`. `keys.py` is the place to
+start. `bodies.py` decodes JSON request bodies, and `openapi.py` builds the OpenAPI document from the routes
+and `schemas.py`.
+
+Handlers raise errors, and `wire/problems.py` maps them to statuses. A handler rejects what it can before it
+reads the body, so that a large upload fails before it crosses the network.
+"""

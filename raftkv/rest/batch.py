@@ -1,0 +1,448 @@
+"""`/v1/batch`: reads one operation a line, and answers one line for each, in the same order.
+
+Lines are proposed in order without waiting for each other, up to a limit of lines and bytes. A `get` waits
+for the lines before it, and the lines after it wait for the `get`, so that it sees exactly the earlier ones.
+At the limit, or if the client doesn't read its answers, no more of the body is read. So neither side ever
+keeps everything in memory.
+
+Lines that arrive together are parsed, admitted and proposed together, because a single line would cost as
+much as a request. Each one still has its own status, code and outcome, and an error in one doesn't affect the
+others. They share one `timeout`, however often one of them waits for those before it. An `Idempotency-Key`
+for the whole batch becomes one for each line that has none. So does a lock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections import deque
+from collections.abc import AsyncIterator, Callable, Sequence
+from time import monotonic
+from typing import Any
+
+from msgspec.structs import replace
+
+from raftkv.api.request import Call, Streamed, refuse_media_type
+from raftkv.api.writes import check_history_and_leases, fence_of
+from raftkv.config.limits import Limits
+from raftkv.errors import BodyTooLarge, Overloaded, RaftkvError
+from raftkv.kv.operations import Command, Fenced, Get, KeyWrites, Put
+from raftkv.kv.operations.put import Written
+from raftkv.model import Applied
+from raftkv.rest.bodies import Line, parse_lines
+from raftkv.service.idempotency import keyed
+from raftkv.service.reads import LINEARIZABLE
+from raftkv.wire.parsing import idempotency_key_of, over_limit, shown
+from raftkv.wire.problems import InternalErrorOnWrite, KeyNotFound, problem, refusal, status_of
+from raftkv.wire.responses import JSON, NDJSON, Answer, encode_json, envelope, result_body
+
+log = logging.getLogger("raftkv.http")
+
+BYTES_IN_FLIGHT_MAX = 8 << 20  # of lines and answers in one batch; the number of lines has its own limit
+OUT_BYTES = 16 << 10  # answers are sent in pieces of about this size
+# Lines that are proposed together: enough to make their shared cost small, but few enough that other work
+# gets its turn and that several parts are in progress at once.
+PART_LINES_MAX = 256
+PART_BYTES_MAX = 256 << 10
+
+NO_WRITES = (Get, type(None))
+
+
+async def batch(call: Call) -> Streamed:
+    refuse_media_type(call, NDJSON, JSON, "application/jsonl", "application/octet-stream")
+    idempotency_key_of(call.headers)
+    call.service.check_leads()
+    call.body.ask()  # the answer begins before the body is read
+    return Streamed(Answer(200, content_type=NDJSON), Batch(call).answers())
+
+
+class TooLongLine:
+    """Takes the place of a line that was skipped because it was longer than allowed."""
+
+    def __len__(self) -> int:
+        return 0
+
+
+class Part:
+    """Lines that are handled together, until their answers are sent. `size` is what they hold in memory:
+    their own bytes, then those of their answers."""
+
+    __slots__ = ("answers", "first", "lines", "size")
+
+    def __init__(self, lines: Sequence[Line], first: int, size: int) -> None:
+        self.lines = lines
+        self.first = first  # the number of its first line, from 1
+        self.size = size
+        self.answers: bytes | None = None
+
+
+class Batch:
+    """A task reads lines and proposes them, callbacks bring the answers, and the generator `answers` yields
+    those in order."""
+
+    def __init__(self, call: Call) -> None:
+        self._call = call
+        self._service = call.service
+        self._key = idempotency_key_of(call.headers)
+        self._fence = fence_of(call)
+        self._lines_max = call.limits.batch_in_flight_max
+        self._number = 0  # of lines that were read so far
+        self._deadline = 0.0  # of the lines that are being taken
+        self._parts: deque[Part] = deque()  # in order; the first ones may have their answers already
+        self._lines = 0  # in all parts
+        self._bytes = 0
+        self._unfinished = 0  # bytes of a line whose end has not come
+        self._unanswered = 0  # parts without answers
+        self._ended = False  # no more will come
+        self._left = False  # nobody takes answers any more, though writes may go on
+        self._failure: RaftkvError | None = None
+        self._to_hand_out = asyncio.Event()  # there may be answers to send
+        self._to_go_on = asyncio.Event()  # there may be room again, or the last missing answer
+
+    async def answers(self) -> AsyncIterator[bytes]:
+        """An error in a line becomes that line's answer. An error in the body ends the stream with a last
+        line that says so, and closes the connection."""
+        gone = False
+        try:
+            async with asyncio.TaskGroup() as group:
+                group.create_task(self._read())
+                while not self._ended or self._parts:
+                    out = self._ready()
+                    if out:
+                        yield out
+                        continue
+                    self._to_hand_out.clear()
+                    await self._to_hand_out.wait()
+        except* GeneratorExit:  # closed at a yield: the client is gone, and the group has ended its task
+            gone = True
+        finally:
+            self._left = True
+        if self._failure is not None and not gone:
+            yield self._refused(self._failure)
+            raise self._failure
+
+    def _ready(self) -> bytes:
+        """The next answers in order, up to the first that is missing."""
+        parts, size = self._parts, 0
+        out: list[bytes] = []
+        while parts and (answers := parts[0].answers) is not None and size < OUT_BYTES:
+            part = parts.popleft()
+            self._lines -= len(part.lines)
+            self._bytes -= part.size
+            out.append(answers)
+            size += len(answers)
+        self._to_go_on.set()
+        return b"".join(out)
+
+    # --- taking lines ------------------------------------------------------------------------------
+
+    async def _read(self) -> None:
+        limits = self._call.limits
+        try:
+            async for lines in lines_of(self._pieces(), limits.batch_line_bytes_max):
+                for some in cut(lines, min(self._lines_max, PART_LINES_MAX)):
+                    await self._take(some)
+        except RaftkvError as error:
+            self._failure = error.bare()
+        except ConnectionError:
+            pass  # the client is gone; writes go on, and sending answers ends this batch
+        self._ended = True
+        self._to_hand_out.set()
+
+    async def _pieces(self) -> AsyncIterator[bytes]:
+        """The body. Reports what this batch keeps in memory of it."""
+        async for piece in self._call.body.pieces():
+            end = piece.rfind(b"\n") + 1
+            self._unfinished = len(piece) - end + (0 if end else self._unfinished)
+            self._weigh()
+            yield piece
+
+    def _weigh(self) -> None:
+        if self._left:  # the request is over, so nothing would ever give these bytes back
+            return
+        unfinished = min(self._unfinished, self._call.limits.batch_line_bytes_max)
+        self._call.body.keep(self._bytes + unfinished)
+
+    async def _take(self, lines: Sequence[bytes | TooLongLine]) -> None:
+        """Starts all these lines, once there is room."""
+        size = sum(map(len, lines))
+        await self._until(
+            lambda: (
+                not self._parts
+                or (self._lines + len(lines) <= self._lines_max and self._bytes + size <= BYTES_IN_FLIGHT_MAX)
+            )
+        )
+        self._deadline = monotonic() + self._call.timeout_s
+        together: list[Line] = []
+        for line in map(self._permitted, map(self._fenced, parsed(lines, self._call.limits))):
+            if isinstance(line, Line) and not isinstance(line.operation, NO_WRITES):
+                together.append(line)
+                if isinstance(line.operation, Fenced) and await self._is_long(line.operation):
+                    self._write(together)
+                    together = []
+                    await self._until(lambda: not self._unanswered)
+                continue
+            self._write(together)
+            together = []
+            await self._take_alone(line)
+        self._write(together)
+
+    async def _is_long(self, operation: Fenced) -> bool:
+        """Whether many keys begin with the lock's name. Every node looks at all of them, so such lines take
+        turns with others, and are done one by one."""
+        keys = await self._call.range_turn(operation)
+        self._call.wrote(0, keys)
+        return keys > 0
+
+    def _fenced(self, line: Line | RaftkvError) -> Line | RaftkvError:
+        """The line, limited to the holder of the batch's lock, unless it names one itself."""
+        if self._fence is None or isinstance(line, RaftkvError) or not isinstance(line.operation, KeyWrites):
+            return line
+        return replace(line, operation=Fenced(*self._fence, line.operation))
+
+    def _permitted(self, line: Line | RaftkvError) -> Line | RaftkvError:
+        """The line, or the error that refuses it."""
+        call = self._call
+        if isinstance(line, RaftkvError) or line.operation is None:
+            return line
+        if call.admission.guard is None and type(line.operation) is Put:
+            return line  # the most common line: there is nothing to check
+        try:
+            call.admission.line(call.caller, line.operation)
+            if not isinstance(line.operation, Get):
+                check_history_and_leases(call, line.operation)
+        except RaftkvError as error:
+            call.admission.denied(call.caller, call.what, error, call.request_id)
+            return error
+        return line
+
+    def _time_left_s(self) -> float:
+        """Raises Overloaded if there is none."""
+        left_s = round(self._deadline - monotonic(), 3)
+        if left_s <= 0:
+            raise Overloaded(
+                "the lines before it took all of its time; nothing was done for this one, send it again"
+            )
+        return left_s
+
+    async def _until(self, condition: Callable[[], bool]) -> None:
+        while not condition():
+            self._to_go_on.clear()
+            await self._to_go_on.wait()
+
+    async def _take_alone(self, line: Line | RaftkvError) -> None:
+        """Handles a line that is not a write."""
+        part = self._part((Line(None),))
+        if isinstance(line, RaftkvError):
+            self._settle(part, self._refused(line))
+        elif isinstance(line.operation, Get):
+            await self._until(lambda: self._unanswered == 1)
+            self._settle(part, await self._get(line.operation.key, part.first))
+        else:
+            self._settle(part, _line({"status": 200}))
+
+    async def _get(self, key: bytes, number: int) -> bytes:
+        service = self._service
+        try:
+            await service.reach(LINEARIZABLE, timeout_s=self._time_left_s())
+            self._call.admission.still(self._call.caller)
+            item = service.machine.get(key)
+            self._record(Get(key), 404 if item is None else 200)
+            if item is None:
+                raise KeyNotFound(f"no key {shown(key)} at revision {service.machine.revision}")
+            return _line({"status": 200, **envelope(item)})
+        except RaftkvError as error:
+            return self._refused(error)
+        except Exception as bug:  # noqa: BLE001  # the edge, as for a single call
+            return self._internal(bug, number)
+
+    # --- writing -----------------------------------------------------------------------------------
+
+    def _write(self, lines: list[Line]) -> None:
+        """Proposes the lines, all together if possible."""
+        commands = [self._command(line, number) for number, line in enumerate(lines, self._number + 1)]
+        while lines:
+            size = sum(command.size_bytes for command in commands)
+            part = self._part(lines, size)
+            try:
+                count = self._service.write_soon(
+                    commands,
+                    lambda outcome, part=part: self._written(part, outcome),  # type: ignore[misc]
+                    timeout_s=self._time_left_s(),
+                    size_bytes=size,
+                    owner=self._call.caller.id,
+                )
+                if count < len(lines):
+                    self._keep_first(part, count)
+            except RaftkvError as error:
+                self._keep_first(part, 1)
+                self._settle(part, self._refused(error))
+            except Exception as bug:  # noqa: BLE001  # the edge, as for a single call
+                self._keep_first(part, 1)
+                self._settle(part, self._internal(bug, part.first))
+            lines, commands = lines[len(part.lines) :], commands[len(part.lines) :]
+
+    def _command(self, line: Line, number: int) -> Command:
+        operation = line.operation
+        assert operation is not None
+        assert not isinstance(operation, Get)
+        key = line.idempotency_key
+        if key is None and self._key is not None:
+            text = b"%d %b" % (number, self._key)
+            key = b"batch-" + hashlib.blake2b(text, digest_size=16).hexdigest().encode()
+        return operation if key is None else keyed(operation, key, owner=self._call.owner)
+
+    def _written(self, part: Part, outcome: Sequence[Applied] | RaftkvError) -> None:
+        if not isinstance(outcome, RaftkvError):
+            self._keep_first(part, len(outcome))  # it was answered at once, before its part was split
+        if self._call.admission.audit.writes:
+            for number, line in enumerate(part.lines):
+                made = outcome if isinstance(outcome, RaftkvError) else refusal(outcome[number].result)
+                self._record(line.operation, 200 if made is None else status_of(made).status)
+        if isinstance(outcome, RaftkvError):
+            self._settle(part, self._refused(outcome) * len(part.lines))
+            return
+        try:
+            answers = b"".join(map(self._answer, part.lines, outcome))
+        except Exception as bug:  # noqa: BLE001  # the edge, as for a single call
+            answers = self._internal(bug, part.first) * len(part.lines)
+        self._settle(part, answers)
+
+    def _answer(self, line: Line, applied: Applied) -> bytes:
+        result = applied.result
+        if isinstance(result, Written) and not line.prev and not applied.replayed:
+            return b'{"status":%d,"revision":%d}\n' % (201 if result.created else 200, result.revision)
+        replayed = {"replayed": True} if applied.replayed else {}
+        error = refusal(result)
+        if error is not None:
+            return self._refused(error, **replayed)
+        status = 201 if isinstance(result, Written) and result.created else 200
+        body = result_body(result, prev=line.prev)
+        assert body is not None
+        return _line({"status": status, **body, **replayed})
+
+    def _record(self, operation: Command | Get | None, status: int) -> None:
+        """Each line is recorded by itself."""
+        call = self._call
+        call.touched = call.admission.touched(call.route, None, {})
+        if call.touched is not None and operation is not None:
+            operation.permit(call.touched)
+            call.record(status)
+
+    # --- parts -------------------------------------------------------------------------------------
+
+    def _part(self, lines: Sequence[Line], size: int = 0) -> Part:
+        part = Part(lines, self._number + 1, size)
+        self._number += len(lines)
+        self._lines += len(lines)
+        self._bytes += size
+        self._unanswered += 1
+        self._parts.append(part)
+        return part
+
+    def _keep_first(self, part: Part, count: int) -> None:
+        """Splits the newest part after `count` lines. The others go on in another part."""
+        rest = len(part.lines) - count
+        part.lines = part.lines[:count]
+        self._number -= rest
+        self._lines -= rest
+
+    def _settle(self, part: Part, answers: bytes) -> None:
+        part.answers = answers
+        self._bytes += len(answers) - part.size
+        part.size = len(answers)
+        self._weigh()
+        self._unanswered -= 1
+        self._to_hand_out.set()
+        self._to_go_on.set()
+
+    # --- errors ------------------------------------------------------------------------------------
+
+    def _internal(self, bug: Exception, number: int) -> bytes:
+        request_id = self._call.request_id
+        log.error("internal_error request_id=%s route=/v1/batch line=%d", request_id, number, exc_info=bug)
+        return self._refused(
+            InternalErrorOnWrite(f"something went wrong on this node; its log has it under {request_id}")
+        )
+
+    def _refused(self, error: RaftkvError, **more: Any) -> bytes:
+        made = problem(
+            error,
+            request_id=self._call.request_id,
+            leader_url=self._service.leadership.leader_url,
+            write=True,
+        )
+        told: dict[str, Any] = {
+            "status": status_of(error).status,
+            "code": made.code,
+            "outcome": made.outcome,
+            "retryable": made.retryable,
+            "detail": made.detail,
+        }
+        for name in ("settled", "limit", "size", "flag", "current", "token"):
+            if getattr(made, name) is not None:
+                told[name] = getattr(made, name)
+        return _line({**told, **more})
+
+
+def _line(body: dict[str, Any]) -> bytes:
+    return encode_json(body) + b"\n"
+
+
+# --- lines -----------------------------------------------------------------------------------------------
+
+
+async def lines_of(
+    pieces: AsyncIterator[bytes], line_bytes_max: int
+) -> AsyncIterator[list[bytes | TooLongLine]]:
+    """The lines of a body that are not blank, as they arrive. The last one may lack its line end."""
+    tail = b""
+    too_long = False
+    async for piece in pieces:
+        *whole, rest = piece.split(b"\n")
+        if whole:
+            whole[0] = tail + whole[0]
+            tail = b""
+            lines: list[bytes | TooLongLine] = []
+            for line in whole:
+                if too_long or len(line) > line_bytes_max:
+                    too_long = False
+                    lines.append(TooLongLine())
+                elif line and not line.isspace():
+                    lines.append(line)
+            yield lines
+        tail += rest
+        if too_long or len(tail) > line_bytes_max:
+            too_long = True
+            tail = b""
+    if too_long:
+        yield [TooLongLine()]
+    elif tail.strip():
+        yield [tail]
+
+
+def cut(lines: Sequence[bytes | TooLongLine], lines_max: int) -> Sequence[Sequence[bytes | TooLongLine]]:
+    """Splits the lines into pieces of at most `lines_max` lines and about `PART_BYTES_MAX` bytes."""
+    if len(lines) <= lines_max and sum(map(len, lines)) <= PART_BYTES_MAX:
+        return (lines,) if lines else ()
+    parts: list[list[bytes | TooLongLine]] = [[]]
+    size = 0
+    for line in lines:
+        if parts[-1] and (len(parts[-1]) >= lines_max or size + len(line) > PART_BYTES_MAX):
+            parts.append([])
+            size = 0
+        parts[-1].append(line)
+        size += len(line)
+    return parts
+
+
+def parsed(lines: Sequence[bytes | TooLongLine], limits: Limits) -> Sequence[Line | RaftkvError]:
+    """Each line, or the error in it."""
+    good = [line for line in lines if isinstance(line, bytes)]
+    found = parse_lines(good, limits)
+    if len(good) == len(lines):
+        return found
+    too_long = over_limit(BodyTooLarge, "line: it has", None, limits, "batch_line_bytes_max")
+    rest = iter(found)
+    return [next(rest) if isinstance(line, bytes) else too_long for line in lines]

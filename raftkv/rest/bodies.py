@@ -1,0 +1,532 @@
+"""JSON bodies: a transaction, and a line of a batch. PURE.
+
+Each operation in `kv/operations/` says what it takes, and the schemas here are made from that. They refuse
+unknown members. Otherwise, a misspelt condition would be ignored, and the write would happen without it.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Sequence
+from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args
+
+import msgspec
+from msgspec import UNSET, UnsetType, defstruct
+
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest, BodyTooLarge, RaftkvError
+from raftkv.kv.machine import prefix_end
+from raftkv.kv.operations import Fenced, Get, KeyWrites, LeasedPut, Put, RangeTransaction, Step, Transaction
+from raftkv.kv.operations.operation import Condition, KeyOperation, KeyWrite, RangeOperation
+from raftkv.kv.operations.parameter import INTEGER_MAX, Parameter
+from raftkv.kv.operations.transaction import Compare, CompareOperator, RangeCompare, RangeTarget
+from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.service.coordination import lock_prefix
+from raftkv.wire.parsing import (
+    check_idempotency_key,
+    check_key,
+    check_value,
+    decode_base64,
+    lease_of,
+    over_limit,
+    shown,
+    stored_content_type,
+    ttl_ms_of,
+)
+
+T = TypeVar("T")
+Text = str | UnsetType
+Number = int | UnsetType
+Ttl = str | int | float | UnsetType  # a text with a unit, or seconds
+
+TRANSACTION_DEPTH_MAX = 8  # of nested transactions
+
+# The operations that requests can name: on a key, and on a range where there is one.
+ON_KEY: Final[dict[str, Any]] = {
+    kind.name: kind for kind in get_args(Step) if kind.name and issubclass(kind, KeyOperation)
+}
+ON_RANGE: Final[dict[str, Any]] = {
+    kind.name: kind for kind in get_args(Step) if kind.name and issubclass(kind, RangeOperation)
+}
+
+
+class _Body(msgspec.Struct, forbid_unknown_fields=True):
+    pass
+
+
+class _KeyBody(_Body):
+    """One key: as text, or in base64, since keys that came through etcd's API may be any bytes."""
+
+    key: Text = UNSET
+    key_base64: Text = UNSET
+
+
+class _RangeBody(_KeyBody):
+    """One key, all keys with a prefix, or those from `start` on and below `end`."""
+
+    prefix: Text = UNSET
+    prefix_base64: Text = UNSET
+    start: Text = UNSET
+    start_base64: Text = UNSET
+    end: Text = UNSET
+    end_base64: Text = UNSET
+
+
+# --- the parameters of operations, as members of JSON ----------------------------------------------------
+
+
+def _members(takes: Iterable[Parameter]) -> dict[str, tuple[str, Any, Any]]:
+    """Name, type and default of each member."""
+    made: dict[str, tuple[str, Any, Any]] = {}
+    for each in takes:
+        kind: Any = Text
+        default: Any = UNSET
+        match each.kind:
+            case "value":
+                made |= {name: (name, Text, UNSET) for name in ("value", "base64")}
+                made["json"] = ("json", msgspec.Raw | UnsetType, UNSET)
+                made["content_type"] = ("content_type", str | None, None)
+                continue
+            case "boolean":
+                kind, default = bool, False
+            case "integer":
+                kind = Number
+            case "choice":
+                kind, default = Literal[each.choices], each.default
+            case "ttl":
+                kind = Ttl
+        made[each.name] = (each.name, kind, default)
+    return made
+
+
+def _given(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> dict[str, Any]:
+    """What the body says, as arguments for the operation."""
+    given: dict[str, Any] = {}
+    for each in takes:
+        if each.kind == "value":
+            said = (body.value, body.base64, body.json, body.content_type)
+            given["value"], given["content_type"] = _value(*said, at, limits)
+            continue
+        found = getattr(body, each.name)
+        most = getattr(limits, each.limit) if each.limit else each.most
+        if found is UNSET:
+            found = most if each.limit else each.missing
+        elif each.kind == "ttl":
+            found = ttl_ms_of(found, f"{at}.{each.name}")
+        elif each.kind == "lease":
+            found = lease_of(found, f"{at}.{each.name}")
+        elif each.kind == "integer" and not each.least <= found <= most:
+            raise BadRequest(
+                f"{at}.{each.name}: {found} is not allowed; "
+                f"allowed is a whole number from {each.least} to {most}"
+            )
+        given[each.name] = found
+    return given
+
+
+def _value(
+    value: Text,
+    encoded: Text,
+    document: msgspec.Raw | UnsetType,
+    content_type: str | None,
+    at: str,
+    limits: Limits,
+) -> tuple[bytes, str]:
+    """`(value, content type)`. A document is stored as it was written, as JSON unless another type is
+    given."""
+    if (value is UNSET) + (encoded is UNSET) + (document is UNSET) != 2:
+        what = "missing" if value is encoded is document else "there twice"
+        raise BadRequest(f"{at}: the value is {what}; allowed is one of value, base64 and json")
+    if not isinstance(value, UnsetType):
+        place = f"{at}.value"
+        found = _text(value, place)
+    elif not isinstance(encoded, UnsetType):
+        place = f"{at}.base64"
+        found = decode_base64(encoded, place)
+    else:
+        assert not isinstance(document, UnsetType)
+        place, found = f"{at}.json", bytes(document)
+        content_type = content_type or "application/json"
+    kind = DEFAULT_CONTENT_TYPE
+    if content_type is not None:
+        kind = stored_content_type(content_type, f"{at}.content_type", limits)
+    return check_value(found, place, limits), kind
+
+
+# --- a transaction ---------------------------------------------------------------------------------------
+
+
+class CompareBody(_RangeBody, kw_only=True):
+    target: RangeTarget
+    op: CompareOperator = "=="
+    value: str | int | bool | UnsetType = UNSET
+    base64: Text = UNSET
+
+
+def _operation_body(name: str) -> type[msgspec.Struct]:
+    """The shape of the operation's member in the body."""
+    key = ON_KEY[name]
+    if name not in ON_RANGE:
+        return defstruct(f"{key.__name__}Body", _members(key.takes).values(), bases=(_KeyBody,))
+    members = _members(ON_RANGE[name].takes) | _members(key.takes)
+    return defstruct(f"{key.__name__}Body", members.values(), bases=(_RangeBody,))
+
+
+_OPERATION_BODIES = {name: _operation_body(name) for name in ON_KEY}
+
+if TYPE_CHECKING:
+    OperationBody = Any
+else:
+    OperationBody = defstruct(
+        "OperationBody",
+        [
+            *((name, body | UnsetType, UNSET) for name, body in _OPERATION_BODIES.items()),
+            ("txn", "TransactionBody | UnsetType", UNSET),
+        ],
+        bases=(_Body,),
+        module=__name__,
+    )
+
+
+class TransactionBody(_Body):
+    compare: list[CompareBody] = []
+    success: list[OperationBody] = []
+    failure: list[OperationBody] = []
+
+
+_transaction_decoder = msgspec.json.Decoder(TransactionBody)
+
+_RANGE = "key, prefix, or start and end, each as text or as NAME_base64"
+_OPERATIONS = f"one of {', '.join(OperationBody.__struct_fields__)}"
+# What is allowed at the place of a schema error, by the last name in its path.
+_ALLOWED = {
+    "": "compare, success, failure",
+    "compare": f"{_RANGE}; target, op, value, base64",
+    "success": _OPERATIONS,
+    "failure": _OPERATIONS,
+    "target": ", ".join(get_args(RangeTarget)),
+    "op": "==, !=, < or >",
+    **{name: ", ".join(body.__struct_fields__) for name, body in _OPERATION_BODIES.items()},
+}
+
+
+def parse_transaction(body: bytes, limits: Limits) -> Transaction:
+    """Raises BadRequest, KeyTooLarge, ValueTooLarge, BodyTooLarge."""
+    _check_utf8(body, "body")
+    parsed = _decoded(_transaction_decoder, body, "body", _ALLOWED)
+    count = _count(parsed, 1)
+    if count > limits.transaction_operations_max:
+        what, name = "body: the transaction has", "transaction_operations_max"
+        raise over_limit(BodyTooLarge, what, count, limits, name, "compares and operations")
+    if not count:
+        raise BadRequest("body: the transaction is empty; allowed are lists compare, success and failure")
+    return _transaction(parsed, "", limits)
+
+
+def _count(body: TransactionBody, depth: int) -> int:
+    """Counts compares and operations, including those of nested transactions."""
+    if depth > TRANSACTION_DEPTH_MAX:
+        raise BadRequest(f"body: transactions are nested more than {TRANSACTION_DEPTH_MAX} deep")
+    operations = [*body.success, *body.failure]
+    within = (each.txn for each in operations if not isinstance(each.txn, UnsetType))
+    return len(body.compare) + len(operations) + sum(_count(each, depth + 1) for each in within)
+
+
+def _transaction(body: TransactionBody, at: str, limits: Limits, *, within: bool = False) -> Transaction:
+    """`within`: it is nested in another transaction, so it must have the type that an operation can have."""
+    success = tuple(_operation(each, f"{at}success[{n}]", limits) for n, each in enumerate(body.success))
+    failure = tuple(_operation(each, f"{at}failure[{n}]", limits) for n, each in enumerate(body.failure))
+    compares = [_compare(each, f"{at}compare[{n}]", limits) for n, each in enumerate(body.compare)]
+    plain = tuple(each for each in compares if isinstance(each, Compare))
+    ranges = tuple(each for each in compares if isinstance(each, RangeCompare))
+    if ranges or within:
+        return RangeTransaction(plain, success, failure, ranges=ranges)
+    return Transaction(plain, success, failure)
+
+
+def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
+    given = [name for name in OperationBody.__struct_fields__ if getattr(body, name) is not UNSET]
+    if len(given) != 1:
+        raise BadRequest(f"{at}: it has {len(given)} operations; allowed is {_OPERATIONS}")
+    (name,) = given
+    said, at = getattr(body, name), f"{at}.{name}"
+    if isinstance(said, TransactionBody):
+        return _transaction(said, f"{at}.", limits, within=True)
+    if name in ON_RANGE and _named(said, "key", at) is None:
+        start, end = _range(said, at, limits)
+        ranged = ON_RANGE[name]
+        return ranged.of(start, end, _given(said, ranged.takes, at, limits), limits)
+    for each in ON_RANGE[name].takes if name in ON_RANGE else ():
+        if each not in ON_KEY[name].takes and getattr(said, each.name) not in (UNSET, False, each.default):
+            raise BadRequest(f"{at}.{each.name}: it is for ranges; allowed with prefix, or start and end")
+    return _on_key(name, said, None, at, limits)
+
+
+def _on_key(name: str, said: Any, condition: Condition | None, at: str, limits: Limits) -> Any:
+    kind = ON_KEY[name]
+    return kind.of(_key(said, at, limits), condition, _given(said, kind.takes, at, limits), limits)
+
+
+def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | None]:
+    """`start <= key < end`; if `end` is None, there is no upper bound."""
+    if _named(body, "key", at) is not None:
+        key = _key(body, at, limits)
+        return key, key + b"\0"
+    prefix, start = _named(body, "prefix", at), _named(body, "start", at)
+    if prefix is not None:
+        return prefix, prefix_end(prefix)
+    if start is None:
+        raise BadRequest(f"{at}: it names no key; allowed is one of {_RANGE}")
+    return start, _named(body, "end", at) or None
+
+
+def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompare:
+    target, value = _compared(body, at)
+    if _named(body, "key", at) is not None and target != "lease":
+        return Compare(_key(body, at, limits), target, body.op, value)
+    start, end = _range(body, at, limits)
+    return RangeCompare(start, end, target, body.op, value)
+
+
+def _compared(body: CompareBody, at: str) -> tuple[RangeTarget, bytes | bool | int]:
+    expected: object = body.value
+    if not isinstance(body.base64, UnsetType):
+        if body.target != "value" or not isinstance(body.value, UnsetType):
+            raise BadRequest(f"{at}.base64: it stands in the place of value, and only for target value")
+        return "value", decode_base64(body.base64, at + ".base64")
+    if body.target in ("value", "lease"):
+        if not isinstance(expected, str):
+            raise BadRequest(f"{at}.value: {_json_type(expected)} is not allowed; allowed is text, or base64")
+        if body.target == "lease":
+            return "lease", lease_of(expected, at + ".value") if expected.strip("0") else 0
+        return "value", _text(expected, at + ".value")
+    if body.target == "exists":
+        if not isinstance(expected, bool):
+            raise BadRequest(f"{at}.value: {_json_type(expected)} is not allowed; allowed is true or false")
+        if body.op not in ("==", "!="):
+            raise BadRequest(f"{at}.op: {body.op} is not allowed for target exists; allowed is == or !=")
+        return "exists", expected
+    if isinstance(expected, bool) or not isinstance(expected, int) or not 0 <= expected <= INTEGER_MAX:
+        raise BadRequest(
+            f"{at}.value: {_json_type(expected)} is not allowed for target {body.target}; "
+            f"allowed is a whole number from 0 to {INTEGER_MAX}"
+        )
+    return body.target, expected
+
+
+# --- a line of a batch -----------------------------------------------------------------------------------
+
+
+class Line(msgspec.Struct, frozen=True, gc=False):
+    """`operation` is None for the last line of an export, which asks for nothing."""
+
+    operation: KeyWrites | Fenced | Get | None
+    idempotency_key: bytes | None = None
+    prev: bool = False
+
+
+class PlainPut(_Body, gc=False):
+    """The most common line: a put without special cases. Many of these are decoded in one call."""
+
+    key: str
+    value: Text = UNSET
+    base64: Text = UNSET
+    op: Literal["put"] = "put"
+    content_type: str | None = None
+    if_revision: Number = UNSET
+    idempotency_key: Text = UNSET
+    prev: bool = False
+    create_revision: Number = UNSET
+    mod_revision: Number = UNSET
+    version: Number = UNSET
+    lease: Text = UNSET
+
+
+class _Head(msgspec.Struct):
+    """Reads only which kind of line it is, and ignores the rest."""
+
+    op: str = "put"
+    end: bool = msgspec.field(name="_end", default=False)
+
+
+def _line_body(name: str) -> type[msgspec.Struct]:
+    """The members that the operation takes, and those that a single call has in its headers and its query."""
+    kind = ON_KEY[name]
+    members = list(_members(kind.takes).values())
+    if issubclass(kind, KeyWrite):
+        members += [("if_revision", Number, UNSET), ("idempotency_key", Text, UNSET)]
+        members += [("lock", Text, UNSET), ("token", Number, UNSET)]
+    if kind is Put:  # lines of an export are puts as well, with more members
+        members += [(each, Number, UNSET) for each in ("create_revision", "mod_revision", "version")]
+        return defstruct("PutLine", [("op", Literal["put"], "put"), *members], bases=(_KeyBody,))
+    op = ("op", Literal[name])
+    return defstruct(f"{kind.__name__}Line", [op, *members], bases=(_KeyBody,), kw_only=True)
+
+
+LINE_BODIES = {name: _line_body(name) for name in ON_KEY}
+_head_decoder = msgspec.json.Decoder(_Head)
+_line_decoders = {name: msgspec.json.Decoder(body) for name, body in LINE_BODIES.items()}
+_plain_decoder = msgspec.json.Decoder(PlainPut)
+
+
+def parse_lines(lines: Sequence[bytes], limits: Limits) -> list[Line | RaftkvError]:
+    """The result of `parse_line` for each line, or the error that it raises. Much faster if all are plain
+    puts. No line may be longer than allowed, or hold a line end."""
+    plain = _plain_puts(lines)
+    made: list[Line | RaftkvError] = []
+    for line in lines if plain is None else plain:
+        try:
+            made.append(parse_line(line, limits) if isinstance(line, bytes) else _plain_line(line, limits))
+        except RaftkvError as error:
+            made.append(error.bare())
+    return made
+
+
+def _plain_puts(lines: Sequence[bytes]) -> Sequence[PlainPut] | None:
+    """None unless each line is one JSON object that is a plain put.
+
+    The decoder reads one value after another and ignores line ends. But each line begins with { and ends with
+    }, and no value can go on with a { after that }. So each line holds whole values only. If there are as
+    many values as lines, each line holds one.
+    """
+    whole = b"\n".join(lines)
+    if whole[:1] != b"{" or whole[-1:] != b"}" or whole.count(b"}\n{") != len(lines) - 1:
+        return None
+    try:
+        _check_utf8(whole, "lines")
+        found = _plain_decoder.decode_lines(whole)
+    except (BadRequest, msgspec.MsgspecError, RecursionError):
+        return None
+    return found if len(found) == len(lines) else None
+
+
+def _plain_line(body: PlainPut, limits: Limits) -> Line:
+    """The second half of `parse_line`, for a line that is decoded."""
+    key = check_key(_text(body.key, "line.key"), "line.key", limits)
+    condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
+    value, kind = _value(body.value, body.base64, UNSET, body.content_type, "line", limits)
+    operation = Put(key, value, kind, condition, body.prev)
+    if body.lease is not UNSET and body.mod_revision is UNSET:
+        lease = lease_of(body.lease, "line.lease")
+        operation = LeasedPut(key, value, kind, condition, body.prev, lease=lease)
+    name = None if body.idempotency_key is UNSET else _idempotency_key(body.idempotency_key)
+    return Line(operation, name, body.prev)
+
+
+def parse_line(line: bytes, limits: Limits) -> Line:
+    """Raises BadRequest, KeyTooLarge, ValueTooLarge."""
+    _check_utf8(line, "line")
+    head = _decoded(_head_decoder, line, "line", {"": "op and key"})
+    if head.end:
+        return Line(None)
+    if head.op not in LINE_BODIES:
+        raise BadRequest(
+            f"line.op: {shown(head.op)} is not allowed; allowed is one of {', '.join(LINE_BODIES)}"
+        )
+    allowed = ", ".join(LINE_BODIES[head.op].__struct_fields__)
+    body: Any = _decoded(_line_decoders[head.op], line, "line", {"": allowed})
+    if not issubclass(ON_KEY[head.op], KeyWrite):
+        return Line(_on_key(head.op, body, None, "line", limits))
+    if getattr(body, "mod_revision", UNSET) is not UNSET:
+        body.lease = UNSET  # an export names a lease of the cluster that it came from
+    condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
+    operation = _fenced(_on_key(head.op, body, condition, "line", limits), body, limits)
+    name = None if body.idempotency_key is UNSET else _idempotency_key(body.idempotency_key)
+    return Line(operation, name, getattr(body, "prev", False))
+
+
+def _fenced(operation: KeyWrites, body: Any, limits: Limits) -> KeyWrites | Fenced:
+    """Limits the write to the holder of a lock, if the line asks for that."""
+    if body.lock is UNSET and body.token is UNSET:
+        return operation
+    if body.lock is UNSET or body.token is UNSET:
+        raise BadRequest("line: one of lock and token is missing; allowed are both, or none")
+    if not 0 <= body.token <= INTEGER_MAX:
+        raise BadRequest(f"line.token: {body.token} is not allowed; allowed is a whole number from 0")
+    lock = check_key(_text(body.lock, "line.lock"), "line.lock", limits)
+    return Fenced(lock_prefix(lock), body.token, operation)
+
+
+def _revision_condition(revision: int) -> Condition:
+    if not 0 <= revision <= INTEGER_MAX:
+        raise BadRequest(f"line.if_revision: {revision} is not allowed; allowed is a whole number from 0")
+    return Condition(revision)
+
+
+def _idempotency_key(key: str) -> bytes:
+    return check_idempotency_key(key, "line.idempotency_key")
+
+
+# --- members ---------------------------------------------------------------------------------------------
+
+
+def _key(body: _KeyBody, at: str, limits: Limits) -> bytes:
+    key = _named(body, "key", at)
+    if key is None:
+        raise BadRequest(f"{at}: it names no key; allowed is key, or key_base64")
+    return check_key(key, f"{at}.key", limits)
+
+
+def _named(body: _KeyBody, name: str, at: str) -> bytes | None:
+    """A key, or the beginning of one. None if the body doesn't have it."""
+    text, encoded = getattr(body, name), getattr(body, f"{name}_base64")
+    if encoded is UNSET:
+        return None if text is UNSET else _text(text, f"{at}.{name}")
+    if text is not UNSET:
+        raise BadRequest(f"{at}.{name}: it is there twice; allowed is one of {name} and {name}_base64")
+    return decode_base64(encoded, f"{at}.{name}_base64")
+
+
+def _decoded(decoder: msgspec.json.Decoder[T], body: bytes, what: str, allowed: dict[str, str]) -> T:
+    """Raises BadRequest."""
+    try:
+        return decoder.decode(body)
+    except (msgspec.MsgspecError, RecursionError) as error:
+        raise BadRequest(_explain(error, what, body, allowed)) from error
+
+
+def _text(text: str, at: str) -> bytes:
+    try:
+        return text.encode()
+    except UnicodeEncodeError as error:
+        raise BadRequest(f"{at}: it holds half a surrogate pair; allowed is any Unicode text") from error
+
+
+def _json_type(value: object) -> str:
+    if isinstance(value, UnsetType):
+        return "nothing"
+    return f"{'true' if value is True else 'false' if value is False else shown(str(value))}"
+
+
+def _check_utf8(body: bytes, what: str) -> None:
+    if body.isascii():
+        return
+    try:
+        body.decode()
+    except UnicodeDecodeError as error:
+        raise BadRequest(
+            f"{what}: byte {error.start} of it is not UTF-8; allowed is JSON in UTF-8 (bytes go as base64)"
+        ) from error
+
+
+_PLACE = re.compile(r" - at `\$([^`]*)`$")
+_LAST_NAME = re.compile(r"\.([a-z_]+)(?:\[(?:\d+|\.\.\.)\])?$")
+
+
+def _explain(error: Exception, what: str, body: bytes, allowed_at: dict[str, str]) -> str:
+    """The decoder's message, the place in the body, and what is allowed there."""
+    if isinstance(error, RecursionError):
+        return f"{what}: it is nested too deeply; allowed are a few hundred levels"
+    if not body.strip():
+        return f"{what}: it is empty; allowed is a JSON object with {allowed_at['']}"
+    text = str(error)
+    place = _PLACE.search(text)
+    path = place[1] if place else ""
+    if place:
+        text = text[: place.start()]
+    last = _LAST_NAME.search(path)
+    allowed = allowed_at.get(last[1] if last else "", "")
+    told = f"; allowed: {allowed}" if allowed else ""
+    if not text.startswith("JSON"):
+        text = text[:1].lower() + text[1:]
+    return f"{what}{path}: {text}{told}"

@@ -1,0 +1,83 @@
+"""The console: the page at `/`, and its files. They hold no data, so they need no token; what the page shows
+comes from the API, with the token of the person who looks at it."""
+
+from __future__ import annotations
+
+import gzip
+import hashlib
+from functools import cache
+from importlib import resources
+
+from raftkv.api.request import Call, no_body
+from raftkv.wire.parsing import decoded, shown
+from raftkv.wire.problems import NoSuchRoute
+from raftkv.wire.responses import Answer
+
+PAGE = "index.html"
+TYPES = {
+    "css": "text/css; charset=utf-8",
+    "html": "text/html; charset=utf-8",
+    "js": "text/javascript; charset=utf-8",
+    "svg": "image/svg+xml",
+}
+# The page runs only its own files, and talks only to the node that it came from.
+POLICY = "; ".join(
+    (
+        "default-src 'none'",
+        "script-src 'self'",
+        "style-src 'self'",
+        "connect-src 'self'",
+        "img-src 'self'",
+        "base-uri 'none'",
+        "form-action 'none'",
+        "frame-ancestors 'none'",
+    )
+)
+
+
+async def console(call: Call) -> Answer:
+    return await _answer(call, PAGE)
+
+
+async def console_file(call: Call) -> Answer:
+    assert call.rest is not None
+    return await _answer(call, decoded(call.rest, "path: name").decode())
+
+
+async def _answer(call: Call, name: str) -> Answer:
+    await no_body(call)
+    packed = "gzip" in call.headers.get("Accept-Encoding", "")
+    body, tag = _file(name, packed=packed)
+    headers = (
+        ("ETag", tag),
+        ("Vary", "Accept-Encoding"),
+        ("Content-Security-Policy", POLICY),
+        ("X-Content-Type-Options", "nosniff"),
+        ("Referrer-Policy", "no-referrer"),
+    )
+    if tag in call.headers.get("If-None-Match", ""):
+        return Answer(304, headers=headers)
+    encoding = (("Content-Encoding", "gzip"),) if packed else ()
+    return Answer(200, body, TYPES[name.rpartition(".")[2]], headers + encoding)
+
+
+def _file(name: str, *, packed: bool) -> tuple[bytes, str]:
+    """The file's bytes and their ETag. Raises NoSuchRoute."""
+    if name not in _names():
+        raise NoSuchRoute(f"the console has no file {shown(name)}; the page is at /")
+    return _read(name, packed)
+
+
+@cache
+def _names() -> frozenset[str]:
+    """Those that exist, so that no name leads out of the folder."""
+    files = (resources.files("raftkv") / "console").iterdir()
+    return frozenset(each.name for each in files if each.name.rpartition(".")[2] in TYPES)
+
+
+@cache
+def _read(name: str, packed: bool) -> tuple[bytes, str]:
+    body = (resources.files("raftkv") / "console" / name).read_bytes()
+    if packed:
+        body = gzip.compress(body, mtime=0)
+    return body, f'"{hashlib.sha256(body).hexdigest()[:16]}"'

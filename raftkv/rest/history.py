@@ -1,0 +1,79 @@
+"""`/v1/history`: the latest changes, how to remove them, and their form in JSON."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Any
+
+from raftkv.api.reads import reach
+from raftkv.api.request import Call, bounded, no_body
+from raftkv.api.writes import write
+from raftkv.errors import BadRequest
+from raftkv.kv import record
+from raftkv.kv.history import EXPIRED, Change, is_gone
+from raftkv.kv.machine import prefix_end
+from raftkv.kv.operations import Compact
+from raftkv.kv.operations.history import HistoryKept
+from raftkv.model import key_fields
+from raftkv.service.past import check_revision, latest_changes
+from raftkv.wire.responses import Answer, envelope, json_answer
+
+
+def range_of(call: Call) -> tuple[bytes, bytes | None]:
+    """`start <= key < end` for a request that names one key, a prefix or a range; all keys if it names
+    none."""
+    query = call.query
+    given = [name for name in ("key", "prefix", "start") if name in query]
+    if len(given) > 1 or ("end" in query and "start" not in query):
+        raise BadRequest("query parameters: allowed is one of key=, prefix=, and start= with or without end=")
+    if "key" in query:
+        return query["key"], query["key"] + b"\0"
+    if "start" in query:
+        return query["start"], query.get("end") or None
+    prefix: bytes = query.get("prefix", b"")
+    return prefix, prefix_end(prefix)
+
+
+def change_body(change: Change, *, previous: bool = False) -> dict[str, Any]:
+    """`previous`: include the item that was replaced."""
+    if is_gone(change.new):
+        cause = "expired" if change.new == EXPIRED else "deleted"
+        made: dict[str, Any] = {"type": "delete", **key_fields(change.key), "cause": cause}
+    else:
+        made = {"type": "put", **envelope(record.item(change.key, change.new))}
+    if previous:
+        old = change.old
+        made["previous"] = None if old is None else envelope(record.item(change.key, old))
+    return made
+
+
+async def get_history(call: Call) -> Answer:
+    start, end = range_of(call)
+    limit = bounded(call, "limit", "list_items_max")
+    previous = call.query.get("previous", False)
+    await no_body(call)
+    await reach(call)
+    machine = call.service.machine
+    check_revision(machine, machine.revision)
+    revision, oldest = machine.revision, machine.history.floor
+    found = await latest_changes(machine, start, end, limit, call.service.list_bytes_max)
+    changes = [
+        {"revision": change.revision, "time": _time(unix_ms), **change_body(change, previous=previous)}
+        for unix_ms, change in found
+    ]
+    return json_answer(200, {"revision": revision, "oldest_revision": oldest, "changes": changes})
+
+
+async def compact_history(call: Call) -> Answer:
+    before = call.query.get("before")
+    if before is None:
+        raise BadRequest("query parameter before: it is missing; allowed is the oldest revision to keep")
+    await no_body(call)
+    result = await write(call, Compact(before))
+    assert isinstance(result, HistoryKept)
+    return json_answer(200, {"oldest_revision": result.oldest})
+
+
+def _time(unix_ms: int) -> str:
+    moment = datetime.fromtimestamp(unix_ms / 1000, UTC)
+    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")

@@ -1,0 +1,286 @@
+"""`/v1/leases`, `/v1/locks` and `/v1/elections`. `raftkv/service/coordination.py` does the work.
+
+Only the leader knows how much time a lease has left, so everything except the lists goes to the leader.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import secrets
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+from msgspec import UNSET, UnsetType
+
+from raftkv.api.reads import reach
+from raftkv.api.request import Call, bounded, no_body, read_body
+from raftkv.api.writes import permit_lease, write
+from raftkv.errors import BadRequest, LockHeld, NoSuchLease
+from raftkv.kv import record
+from raftkv.kv.leases import Lease
+from raftkv.kv.operations import Condition, Delete, EndLease, Fenced, GrantLease, Put
+from raftkv.kv.operations.delete import Deleted
+from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
+from raftkv.service.coordination import (
+    Claim,
+    acquire,
+    claim_of,
+    claims,
+    keep_alive,
+    lock_prefix,
+    was_released,
+)
+from raftkv.service.past import check_kept
+from raftkv.service.reads import LINEARIZABLE
+from raftkv.wire.parsing import check_key, check_value, decoded, lease_of, shown, ttl_ms_of, wait_s_of
+from raftkv.wire.problems import idempotency_mismatch
+from raftkv.wire.responses import Answer, json_answer, key_lists
+
+LOOKED_AT_ONCE: Final = 1_000  # leases of a list, in one turn
+LEASE_DIGITS_MAX: Final = 16  # of the id that a lock's keys end with
+
+
+class LeaseBody(msgspec.Struct, forbid_unknown_fields=True):
+    ttl: str | int | float
+    id: str | UnsetType = UNSET
+
+
+class LockBody(msgspec.Struct, forbid_unknown_fields=True):
+    """`ttl`: time to live of the lock's lease. `wait`: how long to wait for the lock at most. `value`: what
+    others see. `lease`: an id that the caller chooses. A caller that asks again with the same id keeps its
+    place, for as long as `ttl`."""
+
+    ttl: str | int | float = "10s"
+    wait: str | int | float = 0
+    value: str = ""
+    lease: str | UnsetType = UNSET
+
+
+# --- leases ----------------------------------------------------------------------------------------------
+
+
+async def grant_lease(call: Call) -> Answer:
+    call.permit(GrantLease(0))  # before the body is read
+    body = await read_body(call, LeaseBody, '{"ttl": "30s"}')
+    ttl_ms = ttl_ms_of(body.ttl, "body.ttl")
+    named = 0 if isinstance(body.id, UnsetType) else lease_of(body.id, "body.id")
+    # Random, not counted: anyone who guesses the id of a lease without keys could end it.
+    drawn = named or secrets.randbits(63) or 1
+    result = await write(call, GrantLease(ttl_ms, drawn), asked=GrantLease(ttl_ms, named))
+    assert isinstance(result, LeaseGranted)
+    return json_answer(201, {"id": f"{result.lease:x}", "ttl_ms": result.ttl_ms})
+
+
+async def keep_lease(call: Call) -> Answer:
+    await no_body(call)
+    lease = _lease_of(call)
+    call.service.check_leads()
+    permit_lease(call, lease)
+    return json_answer(200, {"ttl_ms": await keep_alive(call.service, lease, timeout_s=call.timeout_s)})
+
+
+async def end_lease(call: Call) -> Answer:
+    await no_body(call)
+    lease = _lease_of(call)
+    call.permit(EndLease(lease))  # a first check; the leader knows which keys the lease has
+    call.service.check_leads()
+    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    permit_lease(call, lease, ends=True)
+    result = await write(call, EndLease(lease))
+    assert isinstance(result, LeaseEnded)
+    return json_answer(200, {"revision": result.revision, "deleted": result.deleted})
+
+
+async def get_lease(call: Call) -> Answer:
+    """Shows only those keys that the caller may read."""
+    await no_body(call)
+    lease = _lease_of(call)
+    call.service.check_leads()
+    await reach(call)
+    found = call.service.machine.leases.get(lease)
+    if found is None:
+        raise NoSuchLease(f"there is no lease {lease:x}, or no more")
+    keys = call.service.machine.leases.keys_of(lease, found.keys)
+    shown_keys = key_lists((key for key in keys if call.caller.may("read", key)), "keys")
+    return json_answer(200, {**_described(call, found), **shown_keys})
+
+
+async def list_leases(call: Call) -> Answer:
+    """In order of id, in pages."""
+    limit = bounded(call, "limit", "list_items_max")
+    await no_body(call)
+    call.service.check_leads()
+    await reach(call)
+    found = await shown_leases(call, call.query.get("cursor", 0), limit)
+    following = f"{found[-1].id:x}" if len(found) == limit else None
+    return json_answer(200, {"leases": [_described(call, each) for each in found], "next_cursor": following})
+
+
+async def shown_leases(call: Call, after: int, count: int) -> Sequence[Lease]:
+    """The next leases after that id, of those that the caller may know.
+
+    Anyone who knows a lease without keys can end it, or attach keys to it, and then its owner could no longer
+    keep it. So only callers that may read everything see leases without keys. That includes the id in a
+    page's cursor."""
+    found: list[Lease] = []
+    while len(found) < count:
+        leases = call.service.machine.leases
+        some = leases.after(after, LOOKED_AT_ONCE)
+        if not some:
+            break
+        for lease in some:
+            keys = leases.keys_of(lease.id, 1)
+            if call.caller.may("read", keys[0] if keys else b""):
+                found.append(lease)
+        after = some[-1].id
+        await call.turn()
+        call.admission.still(call.caller)
+    return found[:count]
+
+
+def _described(call: Call, lease: Lease) -> dict[str, Any]:
+    left_ms = call.service.consensus.lease_left_ms(lease.id)
+    return {
+        "id": f"{lease.id:x}",
+        "ttl_ms": lease.ttl_ms,
+        "expires_in_ms": left_ms or 0,
+        "keys_total": lease.keys,
+    }
+
+
+def _lease_of(call: Call) -> int:
+    assert call.rest is not None
+    return lease_of(call.rest.decode("ascii", "replace"), "path: id")
+
+
+# --- locks and elections ---------------------------------------------------------------------------------
+
+
+async def take_lock(call: Call) -> Answer:
+    prefix = _prefix_of(call)
+    call.permit(Put(prefix, b""))
+    body = await read_body(call, LockBody, '{"ttl": "10s", "wait": "30s", "value": "who I am"}')
+    ttl_ms = ttl_ms_of(body.ttl, "body.ttl")
+    wait_s = wait_s_of(body.wait, "body.wait", call.limits)
+    value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", call.limits)
+    own = not isinstance(body.lease, UnsetType)
+    repeats = own or "Idempotency-Key" in call.headers
+    # If another node leads meanwhile, the request goes on there and finds its place by this key.
+    if "Idempotency-Key" not in call.headers:
+        call.head = call.head.under_key(secrets.token_hex(16))
+    lease = lease_of(str(body.lease), "body.lease") if own else _own_lease(call, prefix)
+    if not repeats:  # nobody comes back for the place
+        call.lease = lease
+    await _check_present(call)
+    timeout_s = call.timeout_s
+    call.timeout_s = wait_s + timeout_s  # leaves time for the answer if the request is passed on
+    call.service.check_leads()
+    check_kept(call.service.machine)
+    permit_lease(call, lease)
+    await _lock_turn(call, prefix)
+    before = None if own else call.service.machine.lookup(prefix + b"%x" % lease)
+    if before is not None:  # from an earlier request under this idempotency key
+        if record.value(before) != value:
+            raise idempotency_mismatch()
+        call.add_header("Raftkv-Replayed", "true")
+    try:
+        token, ttl_ms = await acquire(
+            call.service,
+            prefix,
+            lease=lease,
+            ttl_ms=ttl_ms,
+            value=value,
+            wait_s=wait_s,
+            timeout_s=timeout_s,
+            gone=call.body.abandoned,
+            check=partial(call.admission.still, call.caller),
+            waited=call.waited,
+            returns=own,
+            repeats=repeats,
+        )
+    except LockHeld as error:
+        if not call.caller.may("read", prefix):
+            error.holder = ""
+        raise
+    return json_answer(200, {"token": token, "lease": f"{lease:x}", "ttl_ms": ttl_ms})
+
+
+async def _check_present(call: Call) -> None:
+    """Raises ConnectionResetError if the client is gone. After a pause of this node, it may long have had the
+    lock from another one, and released it. It would get it once more, and keep others waiting."""
+    for _ in range(2):  # the loop hears of the connection's end after the request
+        await asyncio.sleep(0)
+    if call.body.abandoned():
+        raise ConnectionResetError("the client is gone")
+
+
+async def _lock_turn(call: Call, prefix: bytes) -> None:
+    """What follows looks at all keys that begin with the lock's name, as a write for its holder does."""
+    call.wrote(0, await call.range_turn(Fenced(prefix, 0, Put(prefix, b""))))
+
+
+def _own_lease(call: Call, prefix: bytes) -> int:
+    """Made from the idempotency key, so that a repeated request finds its place."""
+    key = call.headers["Idempotency-Key"]
+    asked = b"\0".join((call.caller.id.encode(), key.encode(), prefix))
+    return int.from_bytes(hashlib.blake2b(asked, digest_size=8).digest(), "big") >> 1 or 1
+
+
+async def get_lock(call: Call) -> Answer:
+    prefix = _prefix_of(call)
+    await no_body(call)
+    await reach(call)
+    order = claims(call.service.machine, prefix)
+    holder, waiting = (order[0], order[1:]) if order else (None, [])
+    told = {"token": None, "value": None, "lease": None} if holder is None else _claim(holder)
+    return json_answer(200, {**told, "waiting": [_claim(each) for each in waiting]})
+
+
+async def release_lock(call: Call) -> Answer:
+    """Removes the claim with this token, whether it holds the lock or waits for it."""
+    prefix = _prefix_of(call)
+    token = call.query.get("token")
+    if token is None:
+        raise BadRequest("query parameter token: it is missing; allowed is the one that the lock came with")
+    # Before it tells whether there is such a claim, and which lease it has.
+    call.admission.operation(call.caller, Put(prefix, b""))
+    await no_body(call)
+    call.service.check_leads()
+    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    await _lock_turn(call, prefix)
+    machine = call.service.machine
+    claim = claim_of(machine, prefix, token)
+    if claim is None:  # perhaps a repeated request, whose first answer was lost
+        released = was_released(machine, prefix, token)
+        return json_answer(200, {"revision": machine.revision, "released": released})
+    item = claim.item
+    lease = machine.leases.get(item.lease)
+    call.permit(Put(item.key, b""))
+    alone = lease is not None and lease.keys == 1 and item.key == prefix + b"%x" % item.lease
+    result = await write(
+        call, EndLease(item.lease) if alone else Delete(item.key, Condition(revision=item.mod_revision))
+    )
+    assert isinstance(result, LeaseEnded | Deleted)
+    return json_answer(200, {"revision": result.revision, "released": True})
+
+
+def _claim(claim: Claim) -> dict[str, Any]:
+    item = claim.item
+    return {
+        "token": claim.token,
+        "value": item.value.decode(errors="replace"),
+        "lease": f"{item.lease:x}" if item.lease else None,
+    }
+
+
+def _prefix_of(call: Call) -> bytes:
+    assert call.rest is not None
+    name = decoded(call.rest, "path: name")
+    if name.endswith(b"/"):
+        raise BadRequest(f"path: name: {shown(name)} ends with a slash; allowed is a name without")
+    prefix = lock_prefix(check_key(name, "path: name", call.limits))
+    check_key(prefix + b"f" * LEASE_DIGITS_MAX, "path: name, with the id of a lease after it", call.limits)
+    return prefix

@@ -1,0 +1,167 @@
+"""Many keys: lists, deletes of a prefix or range, exports."""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections.abc import AsyncIterator, Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from raftkv.api.reads import has_changed, not_changed, reach
+from raftkv.api.request import Call, Streamed, bounded, no_body
+from raftkv.api.writes import write
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest
+from raftkv.kv.operations import DeletePrefix, DeleteRange
+from raftkv.kv.operations.delete import Deleted, RangeDeleted
+from raftkv.model import Item, key_fields
+from raftkv.service.ranges import Folded, Range, RangePage, bounds_of
+from raftkv.wire.parsing import wants_ndjson
+from raftkv.wire.responses import NDJSON, Answer, encode_json, envelope, json_answer, key_lists
+
+EXPORT_ITEMS = 250  # of one page, which holds the loop for 0.7 ms
+STREAMED_BYTES_MIN = 256 << 10  # a list with as many is made while it is sent
+PART_BYTES = 64 << 10  # of such a list
+
+DEFAULT_LIMITS = Limits()
+
+
+async def list_keys(call: Call) -> Answer | Streamed:
+    query = call.query
+    limit = bounded(call, "limit", "list_items_max")
+    wanted = Range(
+        query.get("prefix", b""),
+        query.get("start", b""),
+        query.get("end") or None,
+        query.get("delimiter", b""),
+    )
+    await no_body(call)
+    await reach(call)
+    if not await has_changed(call, *bounds_of(wanted)):
+        return not_changed(query["after"])
+    cursor, revision = query.get("cursor"), query.get("revision")
+    if revision is None:
+        page = call.service.page(wanted, limit=limit, cursor=cursor)
+    else:
+        page = await call.service.page_then(revision, wanted, limit=limit, cursor=cursor)
+    keys_only = query.get("keys_only", False)
+    if wants_ndjson(call.headers):
+        headers = () if page.cursor is None else (("Raftkv-Next-Cursor", page.cursor),)
+        head, parts = Answer(200, content_type=NDJSON, headers=headers), _lines(page, keys_only)
+    else:
+        head, parts = Answer(200), _object(page, keys_only, folds=bool(wanted.delimiter))
+    if page.size >= STREAMED_BYTES_MIN:
+        return Streamed(head, _in_turns(call, parts), holds=page.size)
+    return msgspec.structs.replace(head, body=b"".join(parts))
+
+
+def _object(page: RangePage, keys_only: bool, *, folds: bool) -> Iterator[bytes]:
+    yield b'{"revision":%d,"items":[' % page.revision
+    prefixes: list[bytes] = []
+    between = b""
+    for rows in _parts(page.rows):
+        items = [envelope(row, keys_only=keys_only) for row in rows if isinstance(row, Item)]
+        prefixes += [row.prefix for row in rows if isinstance(row, Folded)]
+        if items:
+            yield between + encode_json(items)[1:-1]
+            between = b","
+    folded: dict[str, Any] = key_lists(prefixes, "prefixes") if folds else {}
+    yield b"]," + encode_json({**folded, "next_cursor": page.cursor})[1:]
+
+
+def _lines(page: RangePage, keys_only: bool) -> Iterator[bytes]:
+    """A line for each item or folded prefix, in key order; then one with `next_cursor` if there is more."""
+    for rows in _parts(page.rows):
+        lines = [
+            encode_json(
+                key_fields(row.prefix, "prefix")
+                if isinstance(row, Folded)
+                else envelope(row, keys_only=keys_only)
+            )
+            for row in rows
+        ]
+        yield b"".join(line + b"\n" for line in lines)
+    if page.cursor is not None:
+        yield encode_json({"next_cursor": page.cursor}) + b"\n"
+
+
+def _parts(rows: Iterable[Item | Folded]) -> Iterator[list[Item | Folded]]:
+    """Each with values of `PART_BYTES` or one that is larger."""
+    part: list[Item | Folded] = []
+    size = 0
+    for row in rows:
+        part.append(row)
+        size += len(row.value) if isinstance(row, Item) else 0
+        if size >= PART_BYTES:
+            yield part
+            part, size = [], 0
+    yield part
+
+
+async def _in_turns(call: Call, parts: Iterator[bytes]) -> AsyncIterator[bytes]:
+    """A client that reads slowly, or not at all, costs no more than it takes."""
+    for part in parts:
+        yield part
+        await call.next_turn()
+
+
+async def delete_prefix(call: Call) -> Answer:
+    query = call.query
+    if "start" in query or "end" in query:
+        return await delete_range(call)
+    prefix: bytes = query.get("prefix", b"")
+    everything = query.get("all", False)
+    if not prefix and not everything:
+        raise BadRequest(
+            "query parameter prefix: it is empty, which means every key; allowed is a prefix, or all=true"
+        )
+    if prefix and everything:
+        raise BadRequest("query parameter all: it stands beside a prefix; allowed is one of them")
+    limit = bounded(call, "limit", "delete_keys_max")
+    await no_body(call)
+    asked = DeletePrefix(prefix, call.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
+    result = await write(call, DeletePrefix(prefix, limit), asked=asked)
+    assert isinstance(result, Deleted)
+    return json_answer(200, {"revision": result.revision, "deleted": result.deleted, "more": result.more})
+
+
+async def delete_range(call: Call) -> Answer:
+    query = call.query
+    if "prefix" in query or "all" in query:
+        raise BadRequest("query parameters: start and end stand beside prefix or all; allowed is one of them")
+    start, end = query.get("start", b""), query.get("end") or None
+    if not start and end is None:
+        raise BadRequest(
+            "query parameters start and end: both are empty, which means every key; allowed is one that is "
+            "not, or all=true"
+        )
+    limit = bounded(call, "limit", "delete_keys_max")
+    await no_body(call)
+    result = await write(call, DeleteRange(start, end, limit))
+    assert isinstance(result, RangeDeleted)
+    return json_answer(200, {"revision": result.revision, "deleted": result.deleted, "more": result.more})
+
+
+async def export(call: Call) -> Streamed:
+    await no_body(call)
+    await reach(call)
+    call.service.exports.check_count(call.connection.who, call.connection)
+    return Streamed(Answer(200, content_type=NDJSON), export_lines(call, call.query.get("prefix", b"")))
+
+
+async def export_lines(call: Call, prefix: bytes) -> AsyncIterator[bytes]:
+    """All items as they were when the first line was asked for, page by page."""
+    digest = hashlib.sha256()
+    count = 0
+    with call.service.exports.image(prefix, call.connection.who, call.connection) as image:
+        while page := image.next_page(EXPORT_ITEMS):
+            call.admission.still(call.caller)
+            lines = b"".join(encode_json(envelope(item)) + b"\n" for item in page.items())
+            digest.update(lines)
+            count += len(page)
+            yield lines
+            await asyncio.sleep(0)  # lets other requests run: an export may take long
+        end = {"_end": True, "count": count, "revision": image.state.revision, "sha256": digest.hexdigest()}
+        yield encode_json(end) + b"\n"

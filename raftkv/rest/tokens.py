@@ -1,0 +1,215 @@
+"""Creates, lists and revokes tokens.
+
+A token is shown only in the answer that creates it. This node hashes it before it proposes it, so the log and
+the other nodes get only the hash. Therefore the request takes no idempotency key: no stored outcome could
+return the token again. If the outcome is unknown, look at the list, and revoke a token that nobody received.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import secrets
+import time
+from datetime import UTC, datetime
+from typing import Any
+
+import msgspec
+
+from raftkv.access.caller import NEVER
+from raftkv.access.guard import Hasher
+from raftkv.access.secret import COST_OF_RANDOM, new_token, split
+from raftkv.api.request import Call, no_body, read_body
+from raftkv.api.writes import write
+from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
+from raftkv.kv.operations import CreateIdentityToken, CreateToken, RevokeToken
+from raftkv.kv.operations.parameter import INTEGER_MAX
+from raftkv.kv.operations.tokens import TokenCreated, TokenRefused, TokenRevoked
+from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token
+from raftkv.rest.roles import GrantBody, check_roles, described_grants, grants_of
+from raftkv.service.reads import LINEARIZABLE
+from raftkv.wire.parsing import decoded, shown
+from raftkv.wire.problems import refusal
+from raftkv.wire.responses import Answer, json_answer
+
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}", re.ASCII)
+RATE_MAX = 1_000_000
+EXPIRES_SECONDS_MAX = 100 * 366 * 86_400
+SALT_BYTES = 16
+# Of `TOKENS_MAX`, for administrators of every key: those of a prefix could use up all places.
+TOKENS_KEPT = TOKENS_MAX // 4
+IDENTITY_CHARACTERS_MAX = 255  # OpenID Connect Core 1.0, section 2
+_ALLOWED = (
+    '{"name": NAME, "grants": [{"role": "read|write|admin", "prefix": PREFIX}, {"role": ROLE}, …], "rate": '
+    'OPERATIONS A SECOND, "expires_in_seconds": SECONDS, "identity": {"issuer": URL, "subject": NAME}}'
+)
+
+
+class IdentityBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Who has the token, as an identity provider calls them."""
+
+    issuer: str
+    subject: str
+
+
+class CreateBody(msgspec.Struct, forbid_unknown_fields=True):
+    name: str
+    grants: list[GrantBody]
+    rate: int = 0
+    expires_in_seconds: int = 0
+    identity: IdentityBody | None = None
+
+
+class Creator:
+    def __init__(self, hasher: Hasher) -> None:
+        self._hasher = hasher
+
+    async def create_token(self, call: Call) -> Answer:
+        if "Idempotency-Key" in call.headers:
+            raise BadRequest(
+                "header Idempotency-Key: a new token is answered once and can't be answered again; leave the "
+                "key out, and look at the list where an outcome is unknown"
+            )
+        body = await read_body(call, CreateBody, _ALLOWED)
+        name, text = new_token()
+        token = self._token(body, name, call)
+        call.target_id = name
+        if body.identity is not None:
+            return await _create_for(body.identity, token, call)
+        call.permit(CreateToken(token))
+        call.service.check_leads()
+        _check_place(call)
+        await check_roles(call, token.grants)
+        parts = split(text)
+        assert parts is not None
+        token = msgspec.structs.replace(
+            token, hash=await self._hasher.hash(parts[1], token, call.connection.who)
+        )
+        result = await write(call, CreateToken(token))
+        assert isinstance(result, TokenCreated)
+        return json_answer(201, {**described(token), "token": text, "revision": result.revision})
+
+    def _token(self, body: CreateBody, name: str, call: Call) -> Token:
+        if not NAME.fullmatch(body.name):
+            raise BadRequest(
+                f"body.name: {shown(body.name)} is not allowed; allowed are 1 to 64 of A-Z a-z 0-9 _ . @ -, "
+                "a letter or digit first"
+            )
+        for what, value, most in (
+            ("rate", body.rate, RATE_MAX),
+            ("expires_in_seconds", body.expires_in_seconds, EXPIRES_SECONDS_MAX),
+        ):
+            if not 0 <= value <= most:
+                raise BadRequest(
+                    f"body.{what}: {value} is not allowed; allowed is a whole number from 0 to {most}"
+                )
+        now_ms = int(time.time() * 1000)
+        caller = call.caller
+        expires_ms = now_ms + 1000 * body.expires_in_seconds if body.expires_in_seconds else 0
+        if caller.expires_s is not NEVER:
+            expires_ms = min(expires_ms or INTEGER_MAX, int(caller.expires_s * 1000))
+        return Token(
+            name,
+            body.name,
+            grants_of(body.grants, call),
+            secrets.token_bytes(SALT_BYTES),
+            b"",
+            COST_OF_RANDOM,
+            now_ms,
+            expires_ms,
+            body.rate,
+            caller.id if caller.token.rules_everything else caller.id + ENDS_WITH_MAKER,
+        )
+
+
+def _check_place(call: Call) -> None:
+    count = call.service.machine.tokens.count
+    if count >= TOKENS_MAX - TOKENS_KEPT and b"" not in call.caller.admins:
+        raise TooManyTokens(
+            f"there are {count} tokens already, and the last {TOKENS_KEPT} of {TOKENS_MAX} are for "
+            "administrators of every key; revoke some first"
+        )
+
+
+async def _create_for(identity: IdentityBody, token: Token, call: Call) -> Answer:
+    for what, text in (("issuer", identity.issuer), ("subject", identity.subject)):
+        if not (0 < len(text) <= IDENTITY_CHARACTERS_MAX and text.isascii() and text.isprintable()):
+            raise BadRequest(
+                f"body.identity.{what}: {shown(text)} is not allowed; allowed are 1 to "
+                f"{IDENTITY_CHARACTERS_MAX} printable ASCII characters"
+            )
+    fields = msgspec.structs.asdict(token)
+    record = IdentityToken(**fields, issuer=identity.issuer, subject=identity.subject)
+    record = msgspec.structs.replace(record, salt=b"", cost=(0, 0, 0))
+    call.permit(CreateIdentityToken(record))
+    call.service.check_leads()
+    await check_roles(call, record.grants)
+    result = await write(call, CreateIdentityToken(record))
+    assert isinstance(result, TokenCreated)
+    return json_answer(201, {**described(record), "revision": result.revision})
+
+
+async def list_tokens(call: Call) -> Answer:
+    await no_body(call)
+    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    call.admission.still(call.caller)
+    machine = call.service.machine
+    found = [described(token) for token in machine.tokens if call.caller.rules(token)]
+    return json_answer(200, {"revision": machine.revision, "tokens": found})
+
+
+async def get_own_token(call: Call) -> Answer:
+    await no_body(call)
+    own = {**described(call.caller.token), "grants": described_grants(call.caller.grants)}
+    return json_answer(200, own)
+
+
+async def revoke_token(call: Call) -> Answer:
+    assert call.rest is not None
+    name = decoded(call.rest, "path: id").decode()
+    await no_body(call)
+    call.service.check_leads()
+    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    token = call.service.machine.tokens.get(name)
+    if token is not None:
+        call.target_id = token.id
+        if call.admission.guard is not None:
+            call.caller.check_token(token)
+        tokens = call.service.machine.tokens
+        if token.rules_everything and sum(each.rules_everything for each in tokens) == 1:
+            refused = refusal(TokenRefused("last_admin"))
+            assert refused is not None
+            raise refused
+    elif "Idempotency-Key" not in call.headers:  # with a key, this may be a repeated request
+        raise NoSuchToken(f"there is no token with the id {shown(name)}")
+    result = await write(call, RevokeToken(name))
+    assert isinstance(result, TokenRevoked)
+    # Nobody can use these any more. The caller's may be one of them, so they go last.
+    made = call.service.machine.tokens.made_from(name)
+    await asyncio.gather(
+        *(call.service.write(RevokeToken(each.id), timeout_s=call.timeout_s) for each in made),
+        return_exceptions=True,
+    )
+    return json_answer(200, {"revision": result.revision, "revoked": name})
+
+
+def described(token: Token) -> dict[str, Any]:
+    """The public part of a token: neither its hash nor its salt."""
+    identity = (
+        {"issuer": token.issuer, "subject": token.subject} if isinstance(token, IdentityToken) else None
+    )
+    return {
+        "id": token.id,
+        "name": token.name,
+        "grants": described_grants(token.grants),
+        "rate": token.rate,
+        "created": _time(token.created_ms),
+        "created_by": token.maker or None,
+        "expires": _time(token.expires_ms) if token.expires_ms else None,
+        "identity": identity,
+        "expired": bool(token.expires_ms) and time.time() * 1000 >= token.expires_ms,
+    }
+
+
+def _time(ms: int) -> str:
+    return datetime.fromtimestamp(ms / 1000, UTC).isoformat(timespec="seconds").replace("+00:00", "Z")

@@ -1,0 +1,377 @@
+"""`GET /v1/watch`: a stream of changes.
+
+The request is answered as any other: who asks, which range, how fresh. Then its connection leaves the request
+loop for a `Follower`, which has no task, no parser and no timer: ten thousand idle ones are ten thousand
+sockets. `raftkv/service/watches.py` says when there is something to take.
+
+    text/event-stream                        application/x-ndjson: the same objects, one a line
+      id: 58
+      event: change
+      data: {"revision":58,"changes":[…]}    {"revision":58,"changes":[…]}
+
+`items` (what there was at first, in pages), `ready`, `progress` and `compacted` are the other events. An id
+is a revision: everything up to it has been sent, so it is what to resume after, at any node.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import re
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import chain
+from typing import Any, Final, Protocol, cast
+
+from raftkv.api.reads import reach
+from raftkv.api.request import Call, Streamed, no_body
+from raftkv.budget import Budget, Part
+from raftkv.errors import BadRequest, Compacted, RaftkvError
+from raftkv.kv import record
+from raftkv.kv.history import is_gone
+from raftkv.kv.machine import Machine
+from raftkv.net.tls.port import secured
+from raftkv.rest.history import change_body, range_of
+from raftkv.service.kv_service import KVService
+from raftkv.service.past import check_after, check_kept
+from raftkv.service.watches import Range, Revision
+from raftkv.wire.parsing import shown, wants_ndjson
+from raftkv.wire.responses import EVENTS, NDJSON, Answer, encode_json, envelope
+
+log = logging.getLogger("raftkv.http")
+
+PROGRESS_S: Final = 9  # between messages to a client that is up to date; 10 s are promised
+PAGE_ITEMS: Final = 250  # of the items at the start; a page takes half a millisecond
+PAGE_BYTES: Final = 256 << 10
+BEATS_AT_ONCE: Final = 100
+_REVISION = re.compile(r"0|[1-9][0-9]{0,18}")
+_LAST = b"0\r\n\r\n"
+
+
+@dataclass(frozen=True, slots=True)
+class Form:
+    """The format of one client's messages. `chunked`: each in a chunk of HTTP/1.1. `only`: only changes of
+    that type."""
+
+    events: bool
+    chunked: bool
+    previous: bool = False
+    only: str | None = None
+
+    def changes(self, revisions: Sequence[Revision]) -> bytes:
+        made = []
+        for revision, changes in revisions:
+            bodies = [
+                change_body(change, previous=self.previous)
+                for change in changes
+                if self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
+            ]
+            if bodies:
+                made.append(self._message("change", {"revision": revision, "changes": bodies}))
+        return self._framed(b"".join(made))
+
+    def progress(self, revision: int) -> bytes:
+        """Tells a client that it is up to date and that this node lives."""
+        return self.message("progress", {"revision": revision})
+
+    def message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
+        """`resumable`: a client that has this message has everything up to its revision."""
+        return self._framed(self._message(event, body, resumable=resumable))
+
+    def _message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
+        if not self.events:
+            return encode_json(body) + b"\n"
+        place = b"id: %d\n" % body["revision"] if resumable else b""
+        return b"%bevent: %b\ndata: %b\n\n" % (place, event.encode(), encode_json(body))
+
+    def _framed(self, data: bytes) -> bytes:
+        return b"%x\r\n%b\r\n" % (len(data), data) if self.chunked and data else data
+
+
+class Server(Protocol):
+    """What a follower needs of its server."""
+
+    service: KVService
+    places: Budget
+    memory: Budget
+    bytes_sent: int
+    followers: Followers
+
+
+class Follower(asyncio.Protocol):
+    """The connection of one watch, from its first change on. `check` raises if the caller may no longer
+    read. `who`: whose share of the connections it takes up."""
+
+    __slots__ = (
+        "_check",
+        "_feed",
+        "_memory",
+        "_over",
+        "_paused",
+        "_place",
+        "_server",
+        "_transport",
+        "_written_bytes",
+        "form",
+        "position",
+        "ranges",
+    )
+    is_idle = False
+
+    def __init__(
+        self,
+        server: Server,
+        ranges: tuple[Range, ...],
+        form: Form,
+        position: int,
+        check: Callable[[], None],
+        who: str,
+    ) -> None:
+        self.position = position
+        self._server = server
+        self.ranges = ranges
+        self.form = form
+        self._check = check
+        self._place = Part(server.places, who, self)
+        self._memory = Part(server.memory, who, self)  # while the client takes nothing
+        self._written_bytes = 0  # of the last message, this watch's share: others may have the same one
+        self._paused = False
+        self._over = False
+        self._transport: asyncio.Transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        server = self._server
+        self._place.resize(1)  # the one that the request had
+        server.followers.add(self)
+        self._feed = server.service.watches.follow(self, self.ranges, self.form)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._end()
+
+    def data_received(self, data: bytes) -> None:
+        """Ignores all data: this answer has no end, so no request can follow."""
+
+    def eof_received(self) -> bool:
+        """The client will send nothing more, but may still read. If it doesn't, the second of these two
+        messages fails. With TLS, both directions have ended."""
+        self.beat()
+        asyncio.get_running_loop().call_later(1.0, self.beat)
+        return not secured(self._transport)
+
+    def pause_writing(self) -> None:
+        self._paused = True
+        # One large message must get through, also where there is little memory.
+        size = min(self._written_bytes, self._server.memory.most // 2)
+        if not self._over and not self._memory.resize(size):
+            asyncio.get_running_loop().call_soon(self.abort)
+
+    def resume_writing(self) -> None:
+        self._paused = False
+        self._memory.release()
+        if not self._over:
+            self._server.service.watches.resume(self._feed, self)
+
+    def take(self, *, last: bool) -> bool | None:
+        """See `watches.Watcher`."""
+        if self._over or self._paused:
+            return None
+        try:
+            self._check()
+            piece = self._feed.after(self.position)
+        except RaftkvError as error:
+            self._finish(self._refusal(error))
+            return None
+        except Exception:  # the edge: the client will come again, and the other watches must go on
+            log.exception("watch_failed position=%d", self.position)
+            self.abort()
+            return None
+        self.position = piece.position
+        if piece.message:
+            self._write(piece.message)
+        if self._paused:
+            return None
+        whole = self._feed.is_whole(piece.position)
+        if last and whole:
+            self._finish(b"")
+            return None
+        return not whole
+
+    def beat(self) -> None:
+        """Sends progress, if the client is up to date."""
+        revision = None if self._over or self._paused else self._feed.reached(self)
+        if revision is None:
+            return
+        try:
+            self._check()
+        except RaftkvError as error:
+            self._finish(self._refusal(error))
+            return
+        self._write(self.form.progress(revision))
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    def give_way(self) -> bool:
+        """The client can go on at another node, without missing anything."""
+        self.abort()
+        return True
+
+    def _refusal(self, error: RaftkvError) -> bytes:
+        body: dict[str, Any] = {"code": error.code, "detail": str(error)}
+        if isinstance(error, Compacted):
+            body["oldest_revision"] = error.oldest_revision
+        return self.form.message(error.code, body, resumable=False)
+
+    def _write(self, data: bytes) -> None:
+        self._server.bytes_sent += len(data)
+        self._written_bytes = len(data) // max(1, self._feed.watchers)
+        self._transport.write(data)
+
+    def _finish(self, last: bytes) -> None:
+        self._write(last + (_LAST if self.form.chunked else b""))
+        self._transport.close()
+        self._end()
+
+    def _end(self) -> None:
+        if self._over:
+            return
+        self._over = True
+        server = self._server
+        self._place.release()
+        self._memory.release()
+        server.followers.discard(self)
+        server.service.watches.leave(self._feed, self)
+
+
+class AnyFollower(Protocol):
+    """A `Follower`, or what stands for those of another process."""
+
+    def beat(self) -> None: ...
+    def abort(self) -> None: ...
+
+
+class Followers:
+    """All watches, in as many parts as there are seconds between two messages to an idle client."""
+
+    def __init__(self) -> None:
+        self._parts: list[dict[AnyFollower, None]] = [{} for _ in range(PROGRESS_S)]
+        self._next = 0
+
+    def __len__(self) -> int:
+        return sum(map(len, self._parts))
+
+    def add(self, follower: AnyFollower) -> None:
+        min(self._parts, key=len)[follower] = None
+
+    def __iter__(self) -> Iterator[AnyFollower]:
+        return chain.from_iterable(self._parts)
+
+    def discard(self, follower: AnyFollower) -> None:
+        for part in self._parts:
+            part.pop(follower, None)
+
+    def look(self) -> None:
+        """Called once a second. Sends a message to the idle clients of one part."""
+        part = self._parts[self._next]
+        self._next = (self._next + 1) % PROGRESS_S
+        if part:
+            self._beat(iter(list(part)))
+
+    def _beat(self, left: Iterator[AnyFollower]) -> None:
+        """Serves some clients, then lets other work on the loop come in between."""
+        for _ in range(BEATS_AT_ONCE):
+            follower = next(left, None)
+            if follower is None:
+                return
+            follower.beat()
+        asyncio.get_running_loop().call_soon(self._beat, left)
+
+
+# --- the requests ----------------------------------------------------------------------------------------
+
+
+class Watching:
+    def __init__(self, server: Server) -> None:
+        self._server = server
+
+    async def watch(self, call: Call) -> Streamed:
+        """Sends the changes from now on, those after a revision, or first the current items."""
+        query = call.query
+        start, end = range_of(call)
+        after = _resume_after(call)
+        initial = query.get("initial", False)
+        events = not wants_ndjson(call.headers)
+        await no_body(call)
+        await reach(call)
+        machine = call.service.machine
+        check_kept(machine)
+        if initial and after is not None and not (machine.history.has(after) and after <= machine.revision):
+            after = None  # too long ago: the current items replace the changes that were missed
+        if after is not None:
+            after = check_after(machine, after, linearizable=call.freshness().consistency == "linearizable")
+        listed = initial and after is None
+        is_long = listed and _is_long(machine, start, end)
+        if is_long:
+            call.service.exports.check_count(call.connection.who, call.connection)
+        position = machine.revision if after is None else after
+        check = partial(call.admission.still, call.caller)
+
+        def follower(chunked: bool) -> Follower:
+            form = Form(events, chunked, query.get("previous", False), query.get("types"))
+            return Follower(self._server, ((start, end),), form, position, check, call.connection.who)
+
+        form = Form(events, chunked=False)
+        first = _first(call, start, end, form, position, listed=listed, is_long=is_long)
+        kind = EVENTS if events else NDJSON
+        answer = Answer(200, content_type=kind)
+        return Streamed(answer, first, follower)
+
+
+def _resume_after(call: Call) -> int | None:
+    """The revision that the client has. Browsers say it in a header when they reconnect."""
+    after: int | None = call.query.get("after")
+    last = call.headers.get("Last-Event-ID")
+    if last is None:
+        return after
+    if not _REVISION.fullmatch(last):
+        raise BadRequest(
+            f"header Last-Event-ID: {shown(last)} is not allowed; allowed is a revision, such as 57"
+        )
+    return int(last)
+
+
+def _is_long(machine: Machine, start: bytes, end: bytes | None) -> bool:
+    """Whether the items fill more than a page. If so, a view keeps them unchanged while they are sent."""
+    page = machine.scan_page(start, end, PAGE_ITEMS, PAGE_BYTES)
+    return len(page) > 0 and len(machine.scan_page(page.keys[-1] + b"\0", end, 1)) > 0
+
+
+async def _first(
+    call: Call, start: bytes, end: bytes | None, form: Form, position: int, *, listed: bool, is_long: bool
+) -> AsyncIterator[bytes]:
+    """What comes before the changes: the revision where they begin, or all current items."""
+    if not listed:
+        # Browsers don't deliver an event without data, but remember its id to resume from.
+        yield b": changes follow\nid: %d\n\n" % position if form.events else b""
+        return
+    if form.events:
+        yield b": changes follow\n\n"
+
+    def page(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
+        call.admission.still(call.caller)
+        items = [envelope(item) for item in map(record.item, keys, records)]
+        return form.message("items", {"revision": revision, "items": items}, resumable=False)
+
+    service, client = call.service, call.connection
+    with service.exports.view(start, end, client.who, client, is_long=is_long) as view:
+        revision = service.machine.revision
+        keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
+        while not view.is_over:
+            yield page(keys, records)
+            await asyncio.sleep(0)
+            keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
+    if keys:
+        yield page(keys, records)
+    yield form.message("ready", {"revision": revision, "ready": True})

@@ -1,0 +1,183 @@
+"""The parts of a node, each made from the plain values that a `Config` has for it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+from urllib.parse import urlsplit
+
+from raftkv.access.certificates import Notes
+from raftkv.backup.bucket_url import open_bucket
+from raftkv.backup.catalogue import Window
+from raftkv.backup.snapshot_shipper import ArchivePolicy
+from raftkv.backup.store import BackupStore
+from raftkv.config.load import Config, read_secrets
+from raftkv.encryption import DiskKeys
+from raftkv.errors import ConfigError
+from raftkv.kv import history
+from raftkv.net.tls.credentials import ApiFiles, Credentials, PeerFiles, Security
+from raftkv.node.drill_schedule import DrillSettings
+from raftkv.node.raft_node import NodeSettings, RaftNode
+from raftkv.peers.transport import Limits as TransportLimits
+from raftkv.raft.compaction import CompactionLimits
+from raftkv.raft.core import Timing
+from raftkv.rest.node import VERSION
+from raftkv.service import resources
+from raftkv.service.capacity import Capacity
+from raftkv.service.kv_service import KVService
+from raftkv.watched_files import Keys
+
+if TYPE_CHECKING:
+    from raftkv.access.guard import Verifier
+    from raftkv.api.telemetry.spans import OtlpSpans
+
+
+def node_settings(config: Config) -> NodeSettings:
+    return NodeSettings(
+        name=config.name,
+        data_dir=config.data_dir,
+        members=config.members,
+        joining=config.join,
+        disk_keys=disk_keys(config),
+        secrets=config.secrets,
+        listen=config.raft,
+        timing=Timing(
+            election_timeout_s_min=config.election_timeout_ms_min / 1000,
+            election_timeout_s_max=config.election_timeout_ms_max / 1000,
+            heartbeat_s=config.heartbeat_ms / 1000,
+            read_lease=config.read_lease,
+        ),
+        compaction=CompactionLimits(
+            log_entries_max=config.snapshot_entries_max,
+            log_bytes_max=config.snapshot_log_bytes_max,
+            backlog_bytes_max=config.archive_backlog_bytes_max,
+        ),
+        transport=TransportLimits(
+            handshake_seconds_max=config.limits.raft_handshake_seconds_max,
+            # Several election timeouts: a peer that says nothing for so long is not coming back on this link.
+            peer_timeout_ms=2 * config.election_timeout_ms_max,
+        ),
+        history=history.Window(
+            config.limits.history_changes_max,
+            config.limits.history_bytes_max,
+            1000 * config.limits.history_seconds_max,
+        ),
+        archive_interval_s=config.archive_interval,
+        archive=ArchivePolicy(
+            interval_s=config.snapshot_interval_seconds,
+            spacing_s=config.snapshot_spacing_seconds,
+            keep=Window(config.backup_window),
+        ),
+        drill=DrillSettings(
+            config.drill_interval,
+            config.snapshots,
+            store_environment(config),
+            config.backup_keys,
+            resources.memory_available,
+        )
+        if config.drill_interval and config.snapshots is not None
+        else None,
+    )
+
+
+def disk_keys(config: Config) -> DiskKeys:
+    return DiskKeys(config.backup_keys, config.encrypt_data_dir)
+
+
+def security_of(config: Config) -> Security:
+    """Reads certificates and keys. Raises ConfigError."""
+    security = Security(auth=config.auth)
+    if config.secret_file is not None:
+        security.keys = (
+            Keys("secret", config.secret_file, config.secrets, lambda path: read_secrets(path, {})[0]),
+        )
+    if config.tls_cert is not None and config.tls_key is not None:
+        host = urlsplit(config.client_url).hostname
+        files = ApiFiles(config.tls_cert, config.tls_key, config.tls_client_ca, config.tls_ca, host)
+        security.api = Credentials("api", files)
+    if config.peer_tls_cert and config.peer_tls_key and config.peer_tls_ca:
+        peer = PeerFiles(config.name, config.peer_tls_cert, config.peer_tls_key, config.peer_tls_ca)
+        security.peer = Credentials("peer", peer)
+    return security
+
+
+def open_store(config: Config) -> BackupStore | None:
+    """The store that the cluster's snapshots are published to, None without one. What the journal is
+    compacted behind is local in any case: a store that is away must not stop that. Raises ConfigError."""
+    if config.snapshots is None:
+        return None
+    return BackupStore(open_bucket(config.snapshots, store_environment(config), config.backup_keys))
+
+
+def store_environment(config: Config) -> dict[str, str]:
+    """What `open_bucket` takes besides the URL."""
+    settings = {"CONF": config.ceph_conf, "KEYRING": config.ceph_keyring, "USER": config.ceph_user}
+    return {f"RAFTKV_CEPH_{name}": str(value) for name, value in settings.items() if value is not None}
+
+
+def spans_of(config: Config, situation: Callable[[], tuple[str, int]]) -> OtlpSpans | None:
+    """Where a collector is told of requests; `situation`: this node's role and the index that it has applied.
+
+    The libraries are loaded only where they are used, since they cost memory on every node. Raises
+    ConfigError where they are not installed.
+    """
+    if config.otlp_endpoint is None:
+        return None
+    try:
+        from raftkv.api.telemetry.spans import OtlpSpans as Sender
+    except ImportError as error:
+        raise ConfigError(
+            f"--otlp-endpoint {config.otlp_endpoint}: {error.name} is not installed; "
+            "run: pip install 'raftkv[otel]'"
+        ) from error
+    return Sender(config.otlp_endpoint, node=config.name, version=VERSION, situation=situation)
+
+
+def issuers_of(config: Config) -> Verifier | None:
+    """Who vouches for clients. The library is loaded only where it is used. Raises ConfigError."""
+    if not config.issuer:
+        return None
+    from raftkv.access.issuers import Issuers
+
+    try:
+        return Issuers(
+            dict(config.issuer),
+            audience=config.issuer_audience,
+            ca_file=config.issuer_ca,
+            token_file=config.issuer_token_file,
+        )
+    except OSError as error:
+        raise ConfigError(f"--issuer-ca {config.issuer_ca}: no certificates in PEM: {error}") from error
+
+
+def notes_of(config: Config) -> Notes | None:
+    """None if no client has to show a certificate."""
+    return None if config.tls_client_ca is None else Notes(config.secrets)
+
+
+def make_service(config: Config, node: RaftNode) -> KVService:
+    limits = config.limits
+    return KVService(
+        node,
+        name=config.name,
+        writes_in_flight_max=limits.writes_in_flight_max,
+        write_bytes_in_flight_max=limits.write_bytes_in_flight_max,
+        reads_in_flight_max=limits.reads_in_flight_max,
+        idempotency_bytes_max=limits.idempotency_bytes_max,
+        list_bytes_max=limits.list_bytes_max,
+        answer_bytes_max=limits.list_bytes_max + limits.value_bytes_max,  # a page, and the value that ends it
+        exports_max=limits.exports_max,
+        brings_token=config.auth == "tokens" and config.bootstrap_token is not None,
+        capacity=Capacity(
+            quota_bytes=limits.quota_bytes,
+            disk_free_bytes_min=limits.disk_free_bytes_min,
+            memory_available_bytes_min=limits.memory_available_bytes_min,
+        ),
+    )
+
+
+def secrets_of(config: Config) -> list[bytes]:
+    """What must never be in a log line."""
+    token = [config.bootstrap_token.encode()] if config.bootstrap_token else []
+    audit = [config.audit_key] if config.audit_key else []
+    return [*config.secrets, *token, *config.backup_keys, *audit]

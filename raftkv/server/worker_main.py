@@ -1,0 +1,138 @@
+"""One worker process of a node. `workers/processes.py` starts it and sends its configuration on stdin.
+
+It ends with the node, and only with the node: a signal for both of them is the node's business.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import ctypes
+import math
+import os
+import signal
+import socket
+import sys
+from dataclasses import replace
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+import msgspec
+import uvloop
+
+from raftkv.api.telemetry.request_log import RequestLog
+from raftkv.config.limits import Limits
+from raftkv.config.load import Config
+from raftkv.http.app import connections_within, raise_open_files_limit
+from raftkv.kv import collector
+from raftkv.server.log_setup import configure_log, hide_in_log
+from raftkv.server.wiring import notes_of, secrets_of, security_of, spans_of
+from raftkv.watched_files import Watcher
+from raftkv.workers.server import FrontServer, start_front
+
+KILLED_EARLY: Final = "500"  # /proc/self/oom_score_adj: clients can come again, and the node's data can't
+SIGNAL_AT_PARENTS_DEATH: Final = 1  # prctl(2)
+
+
+class Start(msgspec.Struct, frozen=True):
+    """`address`: where the node listens for its workers. `sockets`: the numbers of this one's files."""
+
+    config: Config
+    address: bytes
+    sockets: list[int]
+    workers: int
+
+
+def encoded(config: Config, address: bytes, sockets: list[int]) -> bytes:
+    """Without the secrets that a worker has no use for."""
+    told = replace(
+        config,
+        bootstrap_token=None,
+        backup_keys=(),
+        audit_key=None,
+        peer_tls_cert=None,
+        peer_tls_key=None,
+        peer_tls_ca=None,
+    )
+    if config.tls_client_ca is None:  # otherwise it has to vouch for certificates
+        told = replace(told, secrets=(), secret_file=None)
+    return msgspec.msgpack.encode(Start(told, address, sockets, config.workers), enc_hook=str)
+
+
+def decoded(data: bytes) -> Start:
+    return msgspec.msgpack.decode(data, type=Start, dec_hook=lambda kind, text: kind(text))
+
+
+def share_of(limits: Limits, workers: int, open_files: int) -> Limits:
+    """The node's limits on what its clients hold, for one of so many workers. Each may have `open_files`, and
+    a connection takes two while the node has it."""
+    share = replace(
+        limits,
+        connections_max=max(1, limits.connections_max // workers),
+        buffered_body_bytes_max=limits.buffered_body_bytes_max // workers,
+    )
+    return connections_within(share, open_files // 2)
+
+
+def main() -> None:
+    start = decoded(sys.stdin.buffer.read())
+    config = start.config
+    configure_log(config.log_format, config.log_level, config.name, sys.stderr, secrets_of(config))
+    with contextlib.suppress(OSError):
+        Path("/proc/self/oom_score_adj").write_text(KILLED_EARLY)
+    # If this process is stopped then, it must go on, and end: while it has the port, the next node can't.
+    ctypes.CDLL(None).prctl(SIGNAL_AT_PARENTS_DEATH, signal.SIGCONT)
+    with (
+        contextlib.suppress(ConnectionError),  # the node has ended meanwhile
+        asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
+    ):
+        runner.run(run(start))
+
+
+async def run(start: Start) -> None:
+    """Until the node closes this worker, or is gone."""
+    config, loop = start.config, asyncio.get_running_loop()
+    for number in (signal.SIGTERM, signal.SIGINT):
+        loop.add_signal_handler(number, lambda: None)
+    security = security_of(config)
+    watcher = Watcher(security.watched)
+    watcher.start()
+    loop.add_signal_handler(signal.SIGHUP, watcher.look_now)
+    notes = notes_of(config)
+    for keys in security.keys:
+        keys.on_change.append(hide_in_log)
+        if notes is not None:
+            keys.on_change.append(notes.set_secrets)
+    spans = spans_of(config, lambda: (server.service.leadership.role, server.service.machine.revision))
+    server: FrontServer = await start_front(
+        start.address,
+        [socket.socket(fileno=each) for each in start.sockets],
+        name=config.name,
+        on_lost=_leave_at_once,
+        limits=share_of(config.limits, start.workers, raise_open_files_limit()),
+        route=config.route,
+        security=security,
+        notes=notes,
+        requests=RequestLog(
+            slow_s=config.slow_request_ms / 1000 if config.slow_request_ms else math.inf, spans=spans
+        ),
+        hosts=(urlsplit(config.client_url).hostname or "", *config.allow_host),
+        tasks_only=config.audit != "admin",  # only the node records who used which keys
+    )
+    collector.freeze_startup_objects()
+    await server.closed.wait()
+    if spans is not None:
+        spans.close()
+
+
+def _leave_at_once(server: FrontServer) -> None:
+    """The node is gone, and with it every answer that clients wait for. A reset tells them that they have
+    none."""
+    for connection in list(server.connections):
+        connection.drop()
+    os._exit(0 if server.closing else 1)
+
+
+if __name__ == "__main__":
+    main()

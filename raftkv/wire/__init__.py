@@ -1,0 +1,14 @@
+"""The wire formats of HTTP/1.1 and HTTP/2. Nothing here opens a socket or knows a route.
+
+**The problem.** Clients may be slow, broken or hostile. So every header, body and queue has a limit, and each
+rejection names the limit that was exceeded.
+
+    request_head.py    parses request lines and headers, and caches what repeated headers mean
+    body.py            receives request bodies within the memory budget
+    parsing.py         parses paths, query parameters and header values
+    origins.py         decides which browser origins and host names are accepted
+    responses.py       renders responses
+    problems.py        is the only table from errors to HTTP statuses
+    pause_detector.py  tells a stalled process from a slow client, so that timeouts blame the right side
+    http2/             frames, header compression and streams
+"""

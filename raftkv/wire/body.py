@@ -1,0 +1,351 @@
+"""The body of a request, read by one handler while it arrives.
+
+The reader names a limit, and no more is kept in memory. If nobody reads a body yet, its client has to wait
+after `AHEAD_BYTES_MAX`. A body that arrives too slowly ends the connection. The memory comes from a budget
+that all callers share (`raftkv/budget.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from collections.abc import AsyncIterator, Callable
+from math import inf
+from time import monotonic
+from typing import Protocol
+
+from raftkv.budget import Budget, Part
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest, Overloaded, RaftkvError
+from raftkv.wire.parsing import shown
+from raftkv.wire.problems import RequestTimeout
+from raftkv.wire.request_head import HEADER
+
+AHEAD_BYTES_MAX = 128 << 10
+LINE_BYTES_MAX = 4096  # of the line with a chunk's size, or of a trailer
+FREE_BYTES = 4096  # of a body that are not counted
+# How long a connection waits for its client before it counts as idle. Idle ones give way first.
+PATIENCE_S = 2.0
+
+_CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?")
+
+TooLarge = Callable[[int | None], RaftkvError]
+
+
+class Chunks:
+    """The chunked coding (RFC 9112 §7.1).
+
+    5\r\nvalue\r\n      size in hexadecimal, and so many bytes
+    0\r\n               the last one has none
+    Name: value\r\n     trailers, which nobody reads
+    \r\n
+    """
+
+    def __init__(self) -> None:
+        self.ended = False
+        self._left = 0  # bytes that are still to come of this chunk and its line end
+        self._last = False  # the last chunk came: trailers follow
+        self._kept = b""  # a line that is not complete
+
+    def take(self, data: bytes) -> tuple[list[bytes], bytes]:
+        """The pieces of the body, and the bytes after its end. Raises BadRequest."""
+        data, self._kept = self._kept + data, b""
+        pieces: list[bytes] = []
+        at = 0
+        while at < len(data) and not self.ended:
+            if self._left > 2:
+                piece = data[at : at + self._left - 2]
+                pieces.append(piece)
+                self._left -= len(piece)
+                at += len(piece)
+                continue
+            end = data.find(b"\r\n", at)
+            if end < 0 or (self._left and end > at):
+                self._keep(data[at:])
+                return pieces, b""
+            self._take_line(data[at:end])
+            at = end + 2
+        return pieces, data[at:]
+
+    def _keep(self, line: bytes) -> None:
+        if len(line) > LINE_BYTES_MAX or (self._left and not b"\r\n".startswith(line)):
+            raise _broken(line)
+        self._kept = line
+
+    def _take_line(self, line: bytes) -> None:
+        if self._left:
+            self._left = 0
+        elif self._last:
+            self.ended = not line
+            if line and not HEADER.fullmatch(line):
+                raise _broken(line)
+        else:
+            size = _CHUNK_SIZE.fullmatch(line)
+            if size is None:
+                raise _broken(line)
+            self._left = int(size[1], 16) + 2
+            self._last = self._left == 2
+            if self._last:
+                self._left = 0
+
+
+def _broken(line: bytes) -> BadRequest:
+    return BadRequest(
+        f"body: its chunked encoding is broken at {shown(line[:20])}; allowed is what RFC 9112 §7.1 has"
+    )
+
+
+class BodyServer(Protocol):
+    """What a body needs of `app.ApiServer`."""
+
+    limits: Limits
+    memory: Budget  # of unfinished requests and unread answers
+
+
+def no_room(server: BodyServer) -> Overloaded:
+    """What a client is told that has to give way, or for which there is no memory."""
+    memory, limits = server.memory, server.limits
+    return Overloaded(
+        f"unfinished requests and unread answers take up {memory.taken} of {memory.most} bytes "
+        f"({limits.flag('buffered_body_bytes_max')}), or {limits.connections_max} connections are open "
+        f"({limits.flag('connections_max')}), and this client has most of them; try again shortly"
+    )
+
+
+class Carrier(Protocol):
+    """What a body needs of its connection."""
+
+    who: str
+
+    @property
+    def server(self) -> BodyServer: ...
+    @property
+    def gone(self) -> bool: ...
+    @property
+    def is_idle(self) -> bool: ...
+    def give_way(self) -> bool: ...
+    def no_room(self) -> Overloaded: ...
+    def ask_for_body(self) -> None:
+        """Sends 100 Continue."""
+        ...
+
+    def go_on_reading(self) -> None: ...
+
+
+class Body:
+    """`length`: None if the body comes in chunks. `read` keeps the bytes, so that the request can be
+    forwarded afterwards. `waits_since`: when the reader began to wait for the client."""
+
+    def __init__(self, length: int | None, carrier: Carrier, *, awaits_continue: bool = False) -> None:
+        self.length = length
+        self.ended = length == 0
+        self.awaits_continue = awaits_continue
+        self._carrier = carrier
+        self._kept = 0  # bytes that the reader still has in memory
+        self.waits_since = inf
+        self._part: Part | None = None
+        self._chunks = Chunks() if length is None else None
+        self._left = length or 0
+        self._ahead: list[bytes] = []  # pieces that the reader has not taken yet
+        self._ahead_bytes = 0
+        self._taken = 0  # bytes that the reader has taken
+        self._skipped = False
+        self.failed = False  # then it is unknown where the next request begins
+        self._failure: Exception | None = None
+        self._client_ended = False
+        self._waiter: asyncio.Future[None] | None = None
+        self._read: bytes | None = b"" if length == 0 else None
+
+    @classmethod
+    def whole(cls, data: bytes, carrier: Carrier) -> Body:
+        """A body that was already read."""
+        body = cls(0, carrier)
+        body._read = data
+        return body
+
+    # --- the connection's side ---------------------------------------------------------------------
+
+    def feed(self, data: bytes) -> bytes:
+        """Takes the bytes that belong to the body, and returns the rest."""
+        if self.ended:
+            return data
+        if self._chunks is None:
+            piece, rest = data[: self._left], data[self._left :]
+            self._left -= len(piece)
+            self.ended = not self._left
+            pieces = [piece]
+        else:
+            try:
+                pieces, rest = self._chunks.take(data)
+            except BadRequest as error:
+                self.fail(error)
+                return b""
+            self.ended = self._chunks.ended
+        self._add(pieces)
+        return rest
+
+    def feed_frame(self, data: bytes, *, ends: bool) -> None:
+        """Takes a part of a body whose bytes and end HTTP/2 tells apart."""
+        self.ended = self.ended or ends
+        self._add([data])
+
+    def _add(self, pieces: list[bytes]) -> None:
+        if not self._skipped:
+            self._ahead += pieces
+            self._ahead_bytes += sum(map(len, pieces))
+            self._weigh()
+            self._wake()
+
+    @property
+    def is_awaited(self) -> bool:
+        """The client still waits for 100 Continue before it sends the body."""
+        return self.awaits_continue and not self.ended
+
+    @property
+    def is_full(self) -> bool:
+        """The reader must take some bytes before more may come."""
+        return self._ahead_bytes > AHEAD_BYTES_MAX
+
+    def cut(self) -> None:
+        """The client will send nothing more, also if the body is not complete yet."""
+        self._client_ended = True
+        whole = "the chunk that ends it" if self.length is None else f"all of its {self.length} bytes"
+        came = self._taken + self._ahead_bytes
+        self.fail(BadRequest(f"body: it ends after {came} bytes, before {whole}; allowed is a complete body"))
+
+    def fail(self, error: Exception) -> None:
+        if not self.ended:
+            self.ended = True
+            self.failed, self._failure = True, error
+        self._wake()
+
+    def skip(self) -> None:
+        """Nobody will read the rest."""
+        self._skipped = True
+        self._ahead.clear()
+        self._ahead_bytes = 0
+
+    def release(self) -> None:
+        """The request is over, so its bytes no longer count. They go at once: other objects may refer to this
+        one until the garbage collector runs."""
+        if self._part is not None:
+            self._part.release()
+        self._part = self._failure = self._read = None
+
+    # --- its share of the memory -------------------------------------------------------------------
+
+    def keep(self, size: int) -> None:
+        """The reader of `pieces` has so many bytes in memory for this request."""
+        self._kept = size
+        self._weigh()
+
+    def _weigh(self) -> None:
+        """Counts its bytes in memory. If there is no room for them, it is refused."""
+        size = self._ahead_bytes + self._kept
+        if self._part is None:
+            if size <= FREE_BYTES:
+                return
+            self._part = Part(self._carrier.server.memory, self._carrier.who, self)
+        if not self._part.resize(size):
+            self.give_way()
+
+    @property
+    def is_idle(self) -> bool:
+        return self._carrier.is_idle
+
+    def give_way(self) -> bool:
+        """False: all of it was read, and the request is being carried out."""
+        return self.refuse(self._carrier.no_room()) or (self.is_idle and self._carrier.give_way())
+
+    def refuse(self, error: RaftkvError) -> bool:
+        """The reader gets the error in place of the rest. False: it has everything already."""
+        if self._read is not None or self._skipped or self._failure is not None:
+            return False
+        if self.ended and not self._ahead:
+            return False
+        self.failed = self.failed or not self.ended
+        self.ended, self._failure = True, error
+        self._ahead.clear()
+        self._ahead_bytes = 0
+        self._wake()
+        return True
+
+    def _wake(self) -> None:
+        if self._waiter is not None and not self._waiter.done():
+            self._waiter.set_result(None)
+
+    # --- the reader's side -------------------------------------------------------------------------
+
+    def abandoned(self) -> bool:
+        """The client no longer waits for the answer, as far as this node can tell. Over HTTP/1.1, a client
+        that hangs up looks like one that only has nothing more to send. If it counted as waiting, it would
+        even get the lock that it had queued for."""
+        return self._client_ended or self._carrier.gone
+
+    async def abandonment(self) -> None:
+        """Returns once the client no longer waits for the answer. Call this after `read`."""
+        while not self.abandoned():
+            self._waiter = asyncio.get_running_loop().create_future()
+            await self._waiter
+
+    def check_length(self, limit: int, too_large: TooLarge) -> None:
+        """Refuses a body at once if its Content-Length is too large."""
+        if self.length is not None and self.length > limit:
+            raise too_large(self.length)
+
+    def ask(self) -> None:
+        """Sends 100 Continue if the client waits for it. Call this before the answer begins."""
+        if self.is_awaited:
+            self.awaits_continue = False
+            self._carrier.ask_for_body()
+
+    async def read(self, limit: int, too_large: TooLarge) -> bytes:
+        """The whole body. Raises the error that `too_large` makes, RequestTimeout, BadRequest, Overloaded."""
+        if self._read is None:
+            self.check_length(limit, too_large)
+            parts: list[bytes] = []
+            size = 0
+            async for piece in self.pieces():
+                size += len(piece)
+                if size > limit:
+                    raise too_large(None)
+                self._kept = size
+                parts.append(piece)
+            self._read = parts[0] if len(parts) == 1 else b"".join(parts)
+        return self._read
+
+    async def pieces(self) -> AsyncIterator[bytes]:
+        """The body in pieces, as it comes. Raises RequestTimeout if it comes too slowly, BadRequest, and
+        ConnectionResetError if the client is gone."""
+        loop, limits = asyncio.get_running_loop(), self._carrier.server.limits
+        deadline = loop.time() + limits.header_seconds_max
+        self.ask()
+        while True:
+            self.waits_since = inf
+            if self._ahead:
+                yield self._take()
+            elif self._failure is not None:
+                raise self._failure
+            elif self.ended:
+                return
+            else:
+                self._waiter = loop.create_future()
+                self.waits_since = monotonic()
+                try:
+                    async with asyncio.timeout_at(deadline + self._taken / limits.body_bytes_per_second_min):
+                        await self._waiter
+                except TimeoutError:
+                    least, flag = limits.body_bytes_per_second_min, limits.flag("body_bytes_per_second_min")
+                    self.fail(
+                        RequestTimeout(
+                            f"body: {self._taken} bytes came, at less than {least} a second ({flag})"
+                        )
+                    )
+
+    def _take(self) -> bytes:
+        piece = self._ahead[0] if len(self._ahead) == 1 else b"".join(self._ahead)
+        self._ahead.clear()
+        self._ahead_bytes = 0
+        self._taken += len(piece)
+        self._carrier.go_on_reading()
+        return piece

@@ -1,0 +1,6 @@
+"""The HTTP/2 wire format (RFC 9113). `raftkv/http/http2_connection.py` runs a connection with it.
+
+frames.py         the format of frames
+header_blocks.py  header compression (HPACK); `huffman.py` decodes its strings
+streams.py        one request stream, and the functions that send gRPC responses on it
+"""

@@ -1,0 +1,445 @@
+"""One request on an HTTP/2 connection, as its handler sees it, and what answers gRPC requests.
+
+The server's `Grpc` gets every request whose content type begins with `application/grpc`:
+
+    unary     by path. Such a function is called with the stream and the whole body, once that is there. It
+              must not block. It calls `stream.respond(…)`, at once or later. This makes no task, and all
+              answers of one turn of the loop leave in one write. So it is the way for what is asked often.
+    serve     for all other paths. It runs in a task, which is cancelled if the client resets the stream or
+              leaves. It reads with `read`, and answers with `begin`, `write` and `end`. A slow reader holds
+              up its own stream only.
+
+Bodies are HTTP's: gRPC's five bytes before each message are the business of these functions.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, field
+from time import monotonic
+from types import MappingProxyType
+from typing import Final, Protocol
+
+from raftkv.access.certificates import Certificate
+from raftkv.budget import Budget, Part
+from raftkv.config.limits import Limits
+from raftkv.errors import RaftkvError
+from raftkv.wire.body import PATIENCE_S, no_room
+from raftkv.wire.http2.frames import (
+    CANCEL,
+    DATA,
+    END_HEADERS,
+    END_STREAM,
+    ENHANCE_YOUR_CALM,
+    HEADERS,
+    PAYLOAD_BYTES_MAX,
+    frame,
+    header_frames,
+)
+from raftkv.wire.http2.header_blocks import Headers, Request, encoded, encoded_once
+from raftkv.wire.parsing import body_too_large
+
+GRPC_HEADERS: Final[Headers] = ((":status", "200"), ("content-type", "application/grpc"))
+GRPC_OK: Final[Headers] = (("grpc-status", "0"),)
+GRPC_UNIMPLEMENTED: Final[Headers] = (("grpc-status", "12"),)
+GRPC_INTERNAL: Final[Headers] = (("grpc-status", "13"),)
+
+ROOM_BYTES: Final = 128 << 10  # of a body that nobody has read yet
+
+log = logging.getLogger("raftkv.http")
+
+Unary = Callable[["Stream", bytes], None]
+
+
+@dataclass(frozen=True, slots=True)
+class Grpc:
+    """What answers gRPC requests. Paths are such as `/etcdserverpb.KV/Range`."""
+
+    unary: Mapping[str, Unary] = field(default_factory=lambda: MappingProxyType({}))
+    serve: Callable[[Stream], Awaitable[None]] | None = None
+
+
+class StreamEnded(ConnectionError):
+    """The stream was reset, or its connection is lost."""
+
+
+class Link(Protocol):
+    """What a stream needs of its connection. `window`: how much the client takes now, on all streams;
+    `first_window`: on a new one. `who`: the client's address."""
+
+    who: str
+    certificate: Certificate | None
+    memory: Budget
+    active_at: float
+    window: int
+    first_window: int
+    paused: bool
+
+    def send(self, frames: bytes) -> None: ...
+    def wait_for_window(self, stream: Stream) -> None: ...
+    def taken(self, stream: Stream, size: int) -> None:
+        """The client may send as many bytes again."""
+        ...
+
+    def leave(self) -> None:
+        """Tells the client to send further requests elsewhere."""
+        ...
+
+    def reset(self, number: int, code: int) -> None: ...
+    def finished(self, stream: Stream) -> None:
+        """The stream needs nothing more from its connection, except for what the client still sends."""
+        ...
+
+
+class Stream:
+    """One request. Header names are in lower case.
+
+    `ended`: nothing more can be sent, since the answer is complete, or the client has reset the stream or
+    left. `on_lost` is called at once in the second case.
+    """
+
+    __slots__ = (
+        "_begun",
+        "_incoming",
+        "_memory",
+        "_reader",
+        "_sent",
+        "_trailers",
+        "_unsent",
+        "_writer",
+        "began",
+        "client_ended",
+        "ended",
+        "holds",
+        "link",
+        "lost",
+        "moved_at",
+        "number",
+        "on_lost",
+        "on_sent",
+        "owed",
+        "place",
+        "request",
+        "room",
+        "task",
+        "who",
+        "window",
+    )
+
+    def __init__(self, link: Link, number: int, request: Request) -> None:
+        self.link = link
+        self.number = number
+        self.request = request
+        self.began = link.active_at
+        self.window = link.first_window  # bytes that may be sent
+        self.room = ROOM_BYTES  # bytes that may come
+        self.owed = 0  # bytes that were taken, and that the client does not know of yet
+        self.client_ended = False  # the whole request is here
+        self.ended = False
+        self.lost = False
+        self.on_lost: Callable[[], object] | None = None
+        self.on_sent: Callable[[], None] | None = None  # called once nothing of the answer waits any more
+        self.task: asyncio.Task[None] | None = None  # it answers the request
+        self.moved_at = 0.0  # when something of `_unsent` left
+        self.who = link.who  # whose share it takes up: see `raftkv/budget.py`
+        self.place: Part | None = None  # of its task
+        self.holds = 0  # bytes that the rest of the answer is made from
+        self._memory: Part | None = None
+        self._begun = False
+        self._incoming: list[bytes] = []
+        self._unsent = b""  # from `_sent` on: a client may take a byte at a time, so the rest is not copied
+        self._sent = 0
+        self._trailers: Headers | None = None  # they follow after `_unsent`
+        self._reader: asyncio.Future[None] | None = None
+        self._writer: asyncio.Future[None] | None = None
+
+    # --- for handlers ------------------------------------------------------------------------------
+
+    @property
+    def method(self) -> str:
+        return self.request.method.decode("latin-1")
+
+    @property
+    def path(self) -> str:
+        return self.request.path.decode("latin-1")
+
+    @property
+    def headers(self) -> Mapping[str, str]:
+        return self.request.headers
+
+    async def read(self) -> bytes:
+        """The next bytes of the body, as soon as there are some; b"" at its end. Raises StreamEnded."""
+        while not self._incoming and not self.client_ended and not self.ended:
+            self._reader = asyncio.get_running_loop().create_future()
+            await self._reader
+        self._check_lost()
+        data = b"".join(self._incoming)
+        self._incoming.clear()
+        if data:
+            self.link.taken(self, len(data))
+        return data
+
+    def begin(self, status: int, headers: Iterable[tuple[str, str]]) -> None:
+        """Sends the head of the answer, if the client is still there."""
+        if not self.ended:
+            self._begun = True
+            block = encoded(((":status", str(status)), *headers))
+            self.link.send(header_frames(self.number, block, ends=False))
+
+    async def write(self, data: bytes) -> None:
+        """Sends a part of the answer's body. Returns once the client's windows and its connection have taken
+        it. Raises StreamEnded."""
+        self._check_lost()
+        self.send(data)
+        await self.drain()
+
+    def end(self, trailers: Iterable[tuple[str, str]] = ()) -> None:
+        """Ends the answer, after all that was written. Its head is gRPC's usual one, unless it has begun."""
+        if self._trailers is None:
+            if not self._begun:
+                self.begin(200, GRPC_HEADERS[1:])
+            self._trailers = tuple(trailers)
+            if not self._unsent:
+                self._finish()
+
+    def reset(self, code: int = CANCEL) -> None:
+        """Cuts the answer off, so that the client can't take a part for the whole."""
+        self.on_lost = None  # the handler knows
+        self.cut(code)
+
+    def respond(self, data: bytes, trailers: Headers = GRPC_OK) -> None:
+        """Sends a whole answer to gRPC. Cheap if it fits into a frame. Does nothing if the
+        client is gone."""
+        if self.ended:
+            return
+        link, size = self.link, len(data)
+        head, tail = encoded(GRPC_HEADERS), encoded(trailers)
+        if (
+            max(size, len(head), len(tail)) <= min(self.window, link.window, PAYLOAD_BYTES_MAX)
+            and not link.paused
+        ):
+            link.window -= size
+            link.send(
+                frame(HEADERS, END_HEADERS, self.number, head)
+                + frame(DATA, 0, self.number, data)
+                + frame(HEADERS, END_HEADERS | END_STREAM, self.number, tail)
+            )
+            self._over()
+        else:
+            self._begun = True
+            link.send(header_frames(self.number, head, ends=False))
+            self.send(data)
+            self.end(trailers)
+
+    # --- sending -----------------------------------------------------------------------------------
+
+    def send(self, data: bytes, *, last: bool = False) -> None:
+        """Sends what the windows allow now, and the rest as they open. `last`: the answer ends with it."""
+        if self.ended or not data:
+            return
+        if last:
+            self._trailers = ()
+        if not self._unsent:
+            self.moved_at = monotonic()
+        self._unsent = self._unsent[self._sent :] + data if self._unsent else data
+        self._sent = 0
+        self.push()
+        if self._unsent and not self._hold(len(self._unsent) + self.holds):
+            self.cut(ENHANCE_YOUR_CALM)
+
+    async def drain(self) -> None:
+        """Returns once everything is on its way. Raises StreamEnded."""
+        while self._unsent and not self.lost:
+            self._writer = asyncio.get_running_loop().create_future()
+            await self._writer
+        self._check_lost()
+
+    def push(self) -> None:
+        """Called whenever the client takes more."""
+        link, unsent, at = self.link, self._unsent, self._sent
+        while at < len(unsent):
+            size = min(len(unsent) - at, self.window, link.window, PAYLOAD_BYTES_MAX)
+            if size <= 0 or link.paused:
+                if self.window > 0:
+                    link.wait_for_window(self)
+                break
+            link.window -= size
+            self.window -= size
+            ends = self._trailers == () and at + size == len(unsent)
+            link.send(frame(DATA, END_STREAM if ends else 0, self.number, unsent[at : at + size]))
+            at += size
+        moved = at > self._sent
+        if moved:
+            self._sent = at
+            self.moved_at = monotonic()
+        if at == len(unsent):
+            self._unsent = b""
+            self._sent = 0
+            if self._memory is not None:
+                self._memory.resize(0)
+            _wake(self._writer)
+            if self._trailers == () and moved:
+                self._over()
+            elif self._trailers is not None:
+                self._finish()
+            elif self.on_sent is not None:
+                self.on_sent()
+
+    # --- the share of its caller -------------------------------------------------------------------
+
+    def _hold(self, size: int) -> bool:
+        """Counts the memory that it takes up. False: there is no room."""
+        if self._memory is None:
+            self._memory = Part(self.link.memory, self.who, self)
+        return self._memory.resize(size)
+
+    @property
+    def is_idle(self) -> bool:
+        """Its client takes nothing of the answer."""
+        return bool(self._unsent) and monotonic() - self.moved_at > PATIENCE_S
+
+    def give_way(self) -> bool:
+        """Makes room for another caller."""
+        self.cut(ENHANCE_YOUR_CALM)
+        return True
+
+    @property
+    def waits(self) -> bool:
+        """Some of the answer waits for the client."""
+        return bool(self._unsent)
+
+    def _finish(self) -> None:
+        if self.ended:
+            return
+        if self._trailers:
+            self.link.send(header_frames(self.number, encoded_once(self._trailers), ends=True))
+        else:
+            self.link.send(frame(DATA, END_STREAM, self.number))
+        self._over()
+
+    def _over(self) -> None:
+        self.ended = True
+        if self._memory is not None:
+            self._memory.release()
+        if self._incoming:
+            unread = sum(map(len, self._incoming))
+            self._incoming.clear()
+            self.link.taken(self, unread)
+        _wake(self._reader)
+        self.link.finished(self)
+
+    # --- called by the connection ------------------------------------------------------------------
+
+    def receive(self, data: bytes, *, ends: bool) -> None:
+        """A part of the body came, perhaps its last. What nobody will read is thrown away."""
+        self.client_ended = ends
+        if self.ended:
+            self.link.taken(self, len(data))
+            return
+        if data:
+            self._incoming.append(data)
+        _wake(self._reader)
+
+    def cut(self, code: int) -> None:
+        """Resets the stream, and tells its handler."""
+        if not self.ended:
+            self.lose()
+            self.link.reset(self.number, code)
+
+    def lose(self) -> None:
+        """The stream was reset, or the client is gone."""
+        if self.ended:
+            return
+        self.lost = True
+        self._unsent = b""
+        self._sent = 0
+        _wake(self._writer)
+        self._over()
+        if self.on_lost is not None:
+            self.on_lost()
+
+    def look(self, now: float, limits: Limits) -> None:
+        """Called once a second. Ends the stream if something is overdue."""
+        if self._unsent and now - self.moved_at > limits.write_stall_seconds_max:
+            self.cut(CANCEL)
+
+    def _check_lost(self) -> None:
+        if self.lost:
+            raise StreamEnded("the stream was reset, or the client is gone")
+
+
+class UnaryServer(Protocol):
+    """What such a stream needs of its server."""
+
+    limits: Limits
+    memory: Budget
+    requests_in_flight: int
+
+
+class UnaryStream(Stream):
+    """A gRPC request that `handler` answers once its body is there."""
+
+    __slots__ = ("_handler", "_server", "_size")
+
+    def __init__(
+        self, link: Link, number: int, request: Request, handler: Unary, server: UnaryServer
+    ) -> None:
+        super().__init__(link, number, request)
+        self._handler = handler
+        self._server = server
+        server.requests_in_flight += 1
+        self._size = 0  # of the pieces so far
+
+    def receive(self, data: bytes, *, ends: bool) -> None:
+        self.link.taken(self, len(data))
+        if self.ended:
+            self.client_ended = ends
+            return
+        if not ends or self._size:
+            if not self._keep(data):
+                return
+            data = b"".join(self._incoming) if ends else b""
+        self.client_ended = ends
+        if ends:
+            self._answer(data)
+
+    def _keep(self, data: bytes) -> bool:
+        """Keeps a part of the body. False: it was too much, and the client knows."""
+        limits = self._server.limits
+        try:
+            if self._size + len(data) > limits.body_bytes_max:
+                raise body_too_large(limits, None)
+            if not self._hold(self._size + len(data)):
+                raise no_room(self._server)
+        except RaftkvError as error:
+            self.respond(b"", (("grpc-status", "8"), ("grpc-message", str(error))))
+            return False
+        self._size += len(data)
+        self._incoming.append(data)
+        return True
+
+    def _answer(self, body: bytes) -> None:
+        try:
+            self._handler(self, body)
+        except Exception:  # the edge: whatever it is, the client is told
+            log.exception("internal_error path=%s", self.path)
+            self.respond(b"", GRPC_INTERNAL)
+
+    def _over(self) -> None:
+        self._incoming.clear()  # these bytes count as taken already
+        self._server.requests_in_flight -= 1
+        super()._over()
+
+    def look(self, now: float, limits: Limits) -> None:
+        if not self.client_ended:
+            allowed_s = limits.header_seconds_max + self._size / limits.body_bytes_per_second_min
+            if now - self.began > allowed_s:
+                self.cut(CANCEL)
+        super().look(now, limits)
+
+
+def _wake(waiting: asyncio.Future[None] | None) -> None:
+    if waiting is not None and not waiting.done():
+        waiting.set_result(None)

@@ -1,0 +1,537 @@
+"""Request targets, headers, conditions and JSON: from bytes to values. PURE.
+
+It works on the raw bytes of the request target. URL libraries fold `//`, resolve `..` and decode `%2F` at the
+wrong moment, and each of these would turn two keys into one. Sources: RFC 3986 §2.1 (percent-encoding), RFC
+9110 §8.8.3 and §13 (entity tags, conditions), and the WHATWG form encoding for queries, where `+` is a space.
+
+Anything invalid raises `BadRequest` with the part, the value and what is allowed.
+"""
+
+from __future__ import annotations
+
+import base64
+import binascii
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any, TypeVar
+from urllib.parse import unquote_to_bytes
+
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest, BodyTooLarge, KeyTooLarge, LimitExceeded, ValueTooLarge
+from raftkv.kv.operations.operation import Condition
+from raftkv.kv.operations.parameter import INTEGER_MAX, Parameter
+from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.wire.problems import ConditionFailed
+from raftkv.wire.responses import NDJSON
+
+TooMuch = TypeVar("TooMuch", bound=LimitExceeded)
+
+FORM = "application/x-www-form-urlencoded"
+
+SHOWN_MAX = 80  # characters of a refused value that an error repeats
+
+
+# --- the request target ----------------------------------------------------------------------------------
+
+_BAD_PERCENT = re.compile(rb"%(?![0-9A-Fa-f]{2})")
+_ABSOLUTE_FORM = re.compile(rb"https?://[^/?]*", re.IGNORECASE)
+
+
+def split_target(target: bytes) -> tuple[bytes, bytes | None]:
+    """`(path, query)`, still encoded; `query` is None without a question mark. Takes absolute URLs too."""
+    if not target.startswith(b"/"):
+        match = _ABSOLUTE_FORM.match(target)
+        if match is None:
+            raise BadRequest(
+                f"request target: {shown(target)} is not a path; "
+                "allowed is a path from the root, such as /v1/kv/KEY"
+            )
+        target = target[match.end() :] or b"/"
+    if b"#" in target:
+        raise BadRequest("request target: it holds a # as it stands; allowed is %23")
+    path, mark, query = target.partition(b"?")
+    return path, query if mark else None
+
+
+def decoded(raw: bytes, what: str, *, form: bool = False) -> bytes:
+    """Percent-decoded, and checked to be UTF-8. `form`: a plus sign is a space."""
+    if form and b"+" in raw:
+        raw = raw.replace(b"+", b" ")
+    if b"%" in raw:
+        bad = _BAD_PERCENT.search(raw)
+        if bad is not None:
+            found = raw[bad.start() : bad.start() + 3]
+            raise BadRequest(
+                f"{what}: bad percent-encoding {shown(found)} at byte {bad.start()} of it; "
+                "allowed is % and two hexadecimal digits (a percent sign itself is %25)"
+            )
+        raw = unquote_to_bytes(raw)
+    if not raw.isascii():
+        try:
+            raw.decode()
+        except UnicodeDecodeError as error:
+            raise BadRequest(
+                f"{what}: {raw[error.start : error.end].hex()} at byte {error.start} of it is not UTF-8; "
+                "allowed is any UTF-8 text"
+            ) from error
+    return raw
+
+
+def check_key(key: bytes, what: str, limits: Limits) -> bytes:
+    """Returns the key if it is valid."""
+    if not key:
+        raise BadRequest(f"{what}: the key is empty; allowed are 1 to {limits.key_bytes_max} bytes of UTF-8")
+    if len(key) > limits.key_bytes_max:
+        raise over_limit(KeyTooLarge, f"{what}: the key has", len(key), limits, "key_bytes_max")
+    return key
+
+
+def check_value(value: bytes, what: str, limits: Limits) -> bytes:
+    """Returns the value if it is not too large."""
+    if len(value) > limits.value_bytes_max:
+        raise value_too_large(limits, len(value), what)
+    return value
+
+
+def value_too_large(limits: Limits, size: int | None, what: str = "body") -> ValueTooLarge:
+    return over_limit(ValueTooLarge, f"{what}: the value has", size, limits, "value_bytes_max")
+
+
+def body_too_large(limits: Limits, size: int | None) -> BodyTooLarge:
+    """The error for a JSON body."""
+    return over_limit(BodyTooLarge, "body: it has", size, limits, "body_bytes_max")
+
+
+def over_limit(
+    kind: type[TooMuch], what: str, size: int | None, limits: Limits, name: str, unit: str = "bytes"
+) -> TooMuch:
+    """The error for something above the limit `name`. `size` is None if the end was not seen."""
+    most, flag = getattr(limits, name), limits.flag(name)
+    has = f"more than {most}" if size is None else size
+    return kind(f"{what} {has} {unit}; at most {most} are allowed ({flag})", limit=most, size=size, flag=flag)
+
+
+def shown(value: bytes | str) -> str:
+    """A refused value as an error repeats it: quoted, printable, short."""
+    text = value if isinstance(value, str) else value.decode("utf-8", "backslashreplace")
+    cut = text if len(text) <= SHOWN_MAX else text[:SHOWN_MAX] + "…"
+    return ascii(cut) if not cut.isprintable() or "'" in cut else f"'{cut}'"
+
+
+# --- query parameters ------------------------------------------------------------------------------------
+
+# What `model.key_fields` calls keys that are not UTF-8.
+IN_BASE64 = {f"{name}_base64": name for name in ("key", "prefix", "start", "end")}
+
+_INTEGER = re.compile(r"-?[0-9]{1,19}")
+_SECONDS = re.compile(r"([0-9]{1,9}(?:\.[0-9]{1,20})?)(ms|s)?")
+_BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
+
+
+def query_names(query: bytes | None) -> list[bytes]:
+    """The names of the parameters, still encoded: enough to tell which operation is meant."""
+    return [pair.partition(b"=")[0] for pair in query.split(b"&") if pair] if query else []
+
+
+def parse_query(query: bytes | None, allowed: Mapping[str, Parameter], limits: Limits) -> dict[str, Any]:
+    """The typed values of the parameters in the query. Refuses unknown and repeated ones."""
+    values: dict[str, Any] = {}
+    if not query:
+        return values
+    for pair in query.split(b"&"):
+        if not pair:
+            continue
+        raw_name, equals, raw_value = pair.partition(b"=")
+        said = decoded(raw_name, "query parameter name", form=True).decode()
+        name = IN_BASE64.get(said, said)
+        parameter = allowed.get(name)
+        if parameter is None:
+            names = ", ".join(sorted(allowed)) or "none"
+            raise BadRequest(f"query parameter {shown(said)}: unknown here; allowed: {names}")
+        if name in values:
+            raise BadRequest(f"query parameter {name}: it stands there more than once; allowed is once")
+        # Base64 has plus signs, and no spaces.
+        value = decoded(raw_value, f"query parameter {said}", form=said == name) if equals else None
+        if value is not None and said != name:
+            value = decode_base64(value.decode(), f"query parameter {said}")
+        values[name] = _parse_parameter(parameter, value, limits)
+    return values
+
+
+def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) -> Any:
+    what = f"query parameter {parameter.name}"
+    if parameter.kind == "boolean" and value is None:
+        return True
+    if value is None:
+        raise BadRequest(
+            f"{what}: it has no value; allowed is {parameter.name}={_allowed(parameter, limits)}"
+        )
+    if parameter.kind == "key":
+        return check_key(value, what, limits)
+    if parameter.kind == "bytes":
+        return check_key(value, what, limits) if value else b""
+    text = value.decode()
+    if parameter.kind == "ttl":
+        return ttl_ms_of(text, what)
+    if parameter.kind == "lease":
+        return lease_of(text, what)
+    parsed: Any = None
+    match parameter.kind:
+        case "integer":
+            parsed = int(text) if _INTEGER.fullmatch(text) else None
+            if parsed is not None and not parameter.least <= parsed <= _most(parameter, limits):
+                parsed = None
+        case "boolean":
+            parsed = _BOOLEANS.get(text)
+        case "choice":
+            parsed = text if text in parameter.choices else None
+        case "seconds":
+            parsed = _parse_seconds(text, limits.timeout_seconds_max)
+        case _:
+            parsed = text
+    if parsed is None:
+        raise BadRequest(f"{what}: {shown(text)} is not allowed; allowed is {_allowed(parameter, limits)}")
+    return parsed
+
+
+def timeout_of(query: bytes | None, limits: Limits) -> float:
+    """How long the request may take, in seconds. Works before anything else in the request is checked."""
+    for pair in query.split(b"&") if query else ():
+        name, _, text = pair.partition(b"=")
+        if name == b"timeout":
+            return (
+                _parse_seconds(text.decode("latin-1"), limits.timeout_seconds_max) or limits.timeout_seconds
+            )
+    return limits.timeout_seconds
+
+
+def _parse_seconds(text: str, most: int) -> float | None:
+    seconds = _seconds_of(text)
+    return seconds if 0 < seconds <= most else None
+
+
+def _seconds_of(text: str) -> float:
+    """-1 for any other text."""
+    match = _SECONDS.fullmatch(text)
+    return -1.0 if match is None else float(match[1]) / (1000 if match[2] == "ms" else 1)
+
+
+def _most(parameter: Parameter, limits: Limits) -> int:
+    return getattr(limits, parameter.limit) if parameter.limit else parameter.most
+
+
+def _allowed(parameter: Parameter, limits: Limits) -> str:
+    match parameter.kind:
+        case "integer":
+            flag = f" ({limits.flag(parameter.limit)})" if parameter.limit else ""
+            return f"a whole number from {parameter.least} to {_most(parameter, limits)}{flag}"
+        case "boolean":
+            return "true or false"
+        case "choice":
+            return " or ".join(parameter.choices)
+        case "seconds":
+            return f"seconds above 0 and up to {limits.timeout_seconds_max}, such as 2.5, 2s or 500ms"
+        case "key":
+            return f"1 to {limits.key_bytes_max} bytes of UTF-8"
+        case _:
+            return f"up to {limits.key_bytes_max} bytes of UTF-8"
+
+
+# --- leases and times to live ----------------------------------------------------------------------------
+
+TTL_MS_MIN = 100
+TTL_MS_MAX = 10 * 365 * 86_400_000
+_TTL = re.compile(r"([0-9]{1,12}(?:\.[0-9]{1,20})?)(ms|s|m|h|d)?")
+_TTL_UNITS = {None: 1_000, "ms": 1, "s": 1_000, "m": 60_000, "h": 3_600_000, "d": 86_400_000}
+_LEASE = re.compile(r"[0-9A-Fa-f]{1,16}")
+
+
+def _written(time: str | float) -> str:
+    """A time in JSON. Numbers are seconds: computed ones have up to 17 digits, or an exponent."""
+    return f"{time:f}" if isinstance(time, float) else str(time)
+
+
+def ttl_ms_of(ttl: str | float, what: str) -> int:
+    """A time to live: a number of seconds, or one with its unit."""
+    match = _TTL.fullmatch(_written(ttl))
+    ttl_ms = round(float(match[1]) * _TTL_UNITS[match[2]]) if match else 0
+    if not TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
+        raise BadRequest(
+            f"{what}: {shown(str(ttl))} is not allowed; allowed is a time from 100ms to 3650d, such as 30s, "
+            "5m or 12h"
+        )
+    return ttl_ms
+
+
+def wait_s_of(wait: str | float, what: str, limits: Limits) -> float:
+    """How long to wait at most; 0 for not at all."""
+    most = limits.timeout_seconds_max
+    seconds = _seconds_of(_written(wait))
+    if not 0 <= seconds <= most:
+        said = shown(str(wait))
+        raise BadRequest(f"{what}: {said} is not allowed; allowed is 0, or up to {most}s, such as 30s")
+    return seconds
+
+
+def lease_of(text: str, what: str) -> int:
+    """A lease's id, which is written in hexadecimal digits, as etcd's clients do it."""
+    lease = int(text, 16) if _LEASE.fullmatch(text) else 0
+    if not lease:
+        raise BadRequest(
+            f"{what}: {shown(text)} is no lease's id; allowed are 1 to 16 hexadecimal digits, not 0"
+        )
+    return lease
+
+
+# --- headers ---------------------------------------------------------------------------------------------
+
+# The headers that the service reads, by lower-case name. Only lists may be repeated.
+HEADERS = {
+    name.lower().encode(): name
+    for name in (
+        "Accept",
+        "Accept-Encoding",
+        "Authorization",
+        "Content-Encoding",
+        "Content-Type",
+        "Expect",
+        "Idempotency-Key",
+        "If-Match",
+        "If-None-Match",
+        "Last-Event-ID",
+        "Origin",
+        "Raftkv-Forwarded-By",
+        "Raftkv-Route",
+        "Request-Id",
+        "Sec-Fetch-Site",
+        "Traceparent",
+        "Tracestate",
+    )
+}
+# Traceparent is not a list. But joined, a repeated one is merely invalid, and the request is not refused.
+LIST_HEADERS = {"Accept", "Accept-Encoding", "Traceparent", "Tracestate"}
+TRACE_HEADERS = {"Traceparent", "Tracestate"}
+
+
+def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
+    """The headers that the service reads, under their canonical names."""
+    found: dict[str, str] = {}
+    for raw_name, raw_value in raw:
+        name = HEADERS.get(raw_name.lower())
+        if name is None:
+            continue
+        if not raw_value.isascii():
+            if name in TRACE_HEADERS:
+                continue
+            value = "its value" if name == "Authorization" else shown(raw_value)
+            raise BadRequest(f"header {name}: {value} is not ASCII; allowed is printable ASCII")
+        value = raw_value.decode("ascii").strip()
+        if name not in found:
+            found[name] = value
+        elif name in LIST_HEADERS:
+            found[name] += ", " + value
+        else:
+            raise BadRequest(f"header {name}: it stands there more than once; allowed is once")
+    return found
+
+
+_REQUEST_ID = re.compile(r"[\x21-\x7e]{1,128}")
+_IDEMPOTENCY_KEY = re.compile(r"[\x20-\x7e]{1,128}")
+_CONTENT_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]{1,127}/[A-Za-z0-9!#$&^_.+-]{1,127}(?:[ \t]*;[\x20-\x7e]*)?")
+
+
+def usable_request_id(headers: Mapping[str, str]) -> str | None:
+    """The client's own request id, if it sent one that is allowed."""
+    value = headers.get("Request-Id")
+    return value if value is not None and _REQUEST_ID.fullmatch(value) else None
+
+
+def request_id_of(headers: Mapping[str, str]) -> str | None:
+    """The client's own request id, if it sent one. Raises BadRequest for one that is not allowed."""
+    value = headers.get("Request-Id")
+    if value is None or _REQUEST_ID.fullmatch(value):
+        return value
+    raise BadRequest(
+        f"header Request-Id: {shown(value)} is not allowed; allowed are 1 to 128 printable ASCII characters "
+        "without spaces"
+    )
+
+
+def idempotency_key_of(headers: Mapping[str, str]) -> bytes | None:
+    value = headers.get("Idempotency-Key")
+    return None if value is None else check_idempotency_key(value, "header Idempotency-Key")
+
+
+def check_idempotency_key(value: str, what: str) -> bytes:
+    if not _IDEMPOTENCY_KEY.fullmatch(value):
+        raise BadRequest(
+            f"{what}: {shown(value)} ({len(value)} characters) is not allowed; "
+            "allowed are 1 to 128 printable ASCII characters"
+        )
+    return value.encode()
+
+
+def stored_content_type(value: str | None, what: str, limits: Limits) -> str:
+    """The content type to store: as sent, or the default if there is none or it is curl's form type."""
+    if value is None or value.partition(";")[0].strip().lower() == FORM:
+        return DEFAULT_CONTENT_TYPE
+    if len(value) > limits.content_type_bytes_max or not _CONTENT_TYPE.fullmatch(value):
+        raise BadRequest(
+            f"{what}: {shown(value)} is not a media type; allowed is type/subtype with parameters, such as "
+            f"text/plain; charset=utf-8, in at most {limits.content_type_bytes_max} bytes"
+        )
+    return value
+
+
+def media_type(value: str | None) -> str | None:
+    """The type without parameters, in lower case; None if there is none or it is curl's form type."""
+    kind = None if value is None else value.partition(";")[0].strip().lower()
+    return None if kind == FORM else kind
+
+
+def wants_ndjson(headers: Mapping[str, str]) -> bool:
+    accept = headers.get("Accept")
+    return accept is not None and NDJSON in accept.lower()
+
+
+def check_expect(headers: Mapping[str, str]) -> None:
+    expect = headers.get("Expect")
+    if expect is not None and expect.lower() != "100-continue":
+        raise BadRequest(f"header Expect: {shown(expect)} is not allowed; allowed is 100-continue")
+
+
+def route_of(headers: Mapping[str, str], default: str) -> str:
+    """`forward`, `redirect` or `local`. A request that was passed on once is never passed on again."""
+    value = headers.get("Raftkv-Route", default)
+    if value not in ("forward", "redirect", "local"):
+        raise BadRequest(
+            f"header Raftkv-Route: {shown(value)} is not allowed; allowed is forward, redirect or local"
+        )
+    return "local" if "Raftkv-Forwarded-By" in headers else value
+
+
+# --- conditions ------------------------------------------------------------------------------------------
+
+_ENTITY_TAG = re.compile(r'(W/)?"([\x21\x23-\x7e\x80-\xff]*)"')
+_ENTITY_TAGS = re.compile(rf"{_ENTITY_TAG.pattern}(?:[ \t]*,[ \t]*{_ENTITY_TAG.pattern})*")
+_REVISION = re.compile(r"0|[1-9][0-9]{0,18}")
+ENTITY_TAGS_MAX = 64
+
+
+@dataclass(frozen=True, slots=True)
+class WriteConditions:
+    """`condition` goes into the command. `revisions` holds more than one where If-Match names several: the
+    key's mod_revision must be one of them."""
+
+    condition: Condition | None
+    revisions: tuple[int, ...] = ()
+
+
+NO_CONDITIONS = WriteConditions(None)
+
+
+def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> WriteConditions:
+    """If-Match, If-None-Match and `if_revision`. All that are given must hold."""
+    if_match, if_none_match = headers.get("If-Match"), headers.get("If-None-Match")
+    revision: int | None = query.get("if_revision")
+    if if_match is None and if_none_match is None and revision is None:
+        return NO_CONDITIONS
+    exists: bool | None = None
+    revisions: tuple[int, ...] = ()
+    if if_none_match is not None:
+        if if_none_match != "*":
+            raise BadRequest(
+                f"header If-None-Match: {shown(if_none_match)} is not allowed on a write; allowed is * "
+                '(only if absent); If-Match: "57" or ?if_revision=57 writes over one revision'
+            )
+        exists = False
+    if if_match is not None:
+        if exists is False:
+            raise BadRequest(
+                "headers If-Match and If-None-Match: together they never hold; allowed is one of them"
+            )
+        if if_match == "*":
+            exists = True
+        else:
+            revisions = _revisions_of(if_match)
+    if revision is not None and revisions:
+        if revisions != (revision,):
+            raise BadRequest(
+                f"query parameter if_revision: {revision} and header If-Match: {shown(if_match or '')} "
+                "differ; allowed is one of them"
+            )
+        revisions = ()
+    if len(revisions) == 1:
+        revision, revisions = revisions[0], ()
+    return WriteConditions(Condition(revision, exists), revisions)
+
+
+def _revisions_of(if_match: str) -> tuple[int, ...]:
+    """The revisions that If-Match names. Refuses weak tags, which never match (RFC 9110 §13.1.1), and tags
+    that are not revisions."""
+    revisions: list[int] = []
+    for weak, tag in entity_tags("If-Match", if_match):
+        if weak or not _REVISION.fullmatch(tag) or int(tag) > INTEGER_MAX:
+            raise BadRequest(
+                f"header If-Match: {shown(if_match)} is not allowed; "
+                'allowed is * or ETags as they came, such as "57" '
+                "(a weak one, W/…, was changed by a proxy: ?if_revision=57 says the same)"
+            )
+        revisions.append(int(tag))
+    return tuple(dict.fromkeys(revisions))
+
+
+def entity_tags(name: str, value: str) -> Sequence[tuple[bool, str]]:
+    """`(weak, tag)` of each entity tag in a list."""
+    if not _ENTITY_TAGS.fullmatch(value):
+        raise BadRequest(
+            f"header {name}: {shown(value)} is no list of entity tags; "
+            'allowed is * or quoted ones, such as "57"'
+        )
+    tags = [(bool(weak), tag) for weak, tag in _ENTITY_TAG.findall(value)]
+    if len(tags) > ENTITY_TAGS_MAX:
+        raise BadRequest(f"header {name}: it names {len(tags)} entity tags; allowed are {ENTITY_TAGS_MAX}")
+    return tags
+
+
+@dataclass(frozen=True, slots=True)
+class ReadConditions:
+    """None: there is no such condition, or any revision meets it. `none_match_any`: If-None-Match is *."""
+
+    match: tuple[int, ...] | None = None
+    none_match: tuple[str, ...] = ()
+    none_match_any: bool = False
+
+    def is_not_modified(self, mod_revision: int) -> bool:
+        """Whether a read of a key at that revision is answered 304 (weak comparison). Raises ConditionFailed
+        if If-Match does not hold."""
+        if self.match is not None and mod_revision not in self.match:
+            raise ConditionFailed(
+                f"the key's mod_revision is {mod_revision}, which If-Match does not name",
+                current=mod_revision,
+            )
+        return self.none_match_any or str(mod_revision) in self.none_match
+
+
+NO_READ_CONDITIONS = ReadConditions()
+
+
+def read_conditions(headers: Mapping[str, str]) -> ReadConditions:
+    """If-Match and If-None-Match of a read. In If-None-Match, a tag that is not a revision never matches."""
+    if_match, if_none_match = headers.get("If-Match"), headers.get("If-None-Match")
+    if if_match is None and if_none_match is None:
+        return NO_READ_CONDITIONS
+    match = None if if_match in (None, "*") else _revisions_of(if_match)
+    if if_none_match is None or if_none_match == "*":
+        return ReadConditions(match, (), if_none_match is not None)
+    return ReadConditions(match, tuple(tag for _, tag in entity_tags("If-None-Match", if_none_match)))
+
+
+def decode_base64(text: str, what: str) -> bytes:
+    try:
+        return base64.b64decode(text, validate=True)
+    except (binascii.Error, ValueError) as error:
+        raise BadRequest(
+            f"{what}: {shown(text)} is not base64 ({error}); allowed is the standard alphabet with padding"
+        ) from error

@@ -1,0 +1,295 @@
+"""The head of a request: its first line, and its headers with what they mean. PURE.
+
+    GET /v1/kv/a?prev HTTP/1.1\r\n      method, target, version
+    Host: n1\r\n                        headers: a name, a colon, a value
+    \r\n                                and the empty line
+
+This follows RFC 9112 strictly. If a proxy and a node read the same bytes differently, one client can send
+requests in the name of another. So a bare line feed, a folded line, a space before a colon, a second Host or
+a second length is an error, and it ends the connection.
+
+A parser in C is not faster here. httptools takes 0.55 µs, and then the headers still have to be read. The
+regular expression takes 0.3 µs, and the headers are known by their bytes from the request before.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from copy import copy
+from typing import TypeVar, cast
+
+from raftkv.access.caller import Caller
+from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest, RaftkvError
+from raftkv.wire.origins import Sites
+from raftkv.wire.parsing import (
+    WriteConditions,
+    check_expect,
+    collect_headers,
+    idempotency_key_of,
+    over_limit,
+    read_conditions,
+    request_id_of,
+    route_of,
+    shown,
+    split_target,
+    stored_content_type,
+    usable_request_id,
+    write_conditions,
+)
+from raftkv.wire.problems import (
+    HeadersTooLarge,
+    HttpVersionNotSupported,
+    NotImplementedHere,
+    RequestLineTooLarge,
+)
+
+T = TypeVar("T")
+
+# Groups: method, target, key (where the target has one), query, minor version.
+REQUEST_LINE = re.compile(
+    rb"([A-Z]+) "
+    rb"((?:/v1/kv/([!-\"$->@-~]+)|[!-\"$->@-~]*)(?:\?([!-\"$-~]*))?)"
+    rb" HTTP/1\.([01])\r\n"
+)
+_LINE_SO_FAR = re.compile(rb"[A-Z]+(?: [!-~]*(?: [!-~]*\r?)?)?")
+_LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+) ([^ ]+)(?: (HTTP/[0-9]\.[0-9]))?")
+HEADER = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+:[\t\x20-\x7e\x80-\xff]*")
+_HEADERS = re.compile(rb"(?:%b\r\n)*" % HEADER.pattern)
+_LENGTH = re.compile(rb"[0-9]{1,19}")
+
+# How the head of an answer ends, depending on what the request says about its connection.
+GOES_ON = "\r\n"
+CLOSES = "Connection: close\r\n\r\n"
+KEPT_ALIVE = "Connection: keep-alive\r\n\r\n"  # HTTP/1.0 clients need this header
+
+
+class Head:
+    """The headers of a request. `length` is the body's; None if it comes in chunks. `refusal`: the error if
+    the headers are well-formed but can't be accepted; then ignore the other fields.
+
+    `plain`: a request for one key may be answered without a task. The fields for reads and writes of one key
+    are None if the headers are not valid for them.
+    """
+
+    __slots__ = (
+        "caller",
+        "content_type",
+        "ending",
+        "expects_continue",
+        "headers",
+        "host",
+        "idempotency_key",
+        "length",
+        "plain",
+        "read_conditions",
+        "refusal",
+        "request_id",
+        "write_conditions",
+    )
+
+    def __init__(
+        self,
+        headers: dict[str, str],
+        length: int | None,
+        ending: str,
+        refusal: RaftkvError | None,
+        limits: Limits,
+        host: str = "",
+    ) -> None:
+        self.headers = headers
+        self.host = host
+        self.length = length
+        self.ending = ending
+        self.refusal = refusal
+        self.request_id = usable_request_id(headers)
+        self.expects_continue = length != 0 and "Expect" in headers
+        self.caller: Caller | None = None  # the owner of its token, set by `api/admission.py`
+        self.read_conditions = or_none(lambda: read_conditions(headers))
+        self.write_conditions: WriteConditions | None = or_none(lambda: write_conditions(headers, {}))
+        self.content_type: str | None = or_none(
+            lambda: stored_content_type(headers.get("Content-Type"), "header Content-Type", limits)
+        )
+        self.idempotency_key = or_none(lambda: idempotency_key_of(headers))
+        self.plain = (
+            refusal is None
+            and ending is GOES_ON
+            and length is not None
+            and not self.expects_continue
+            and "Content-Encoding" not in headers
+            and (self.idempotency_key is not None or "Idempotency-Key" not in headers)
+        )
+
+    def under_key(self, key: str) -> Head:
+        """A copy with an idempotency key that the client did not send."""
+        made = copy(self)
+        made.headers = {**self.headers, "Idempotency-Key": key}
+        return made
+
+
+def or_none(parse: Callable[[], T]) -> T | None:
+    try:
+        return parse()
+    except RaftkvError:
+        return None
+
+
+class Heads:
+    """A cache of heads by their bytes, since a client repeats the same one. Heads with headers that name a
+    single request are not kept."""
+
+    HEADS_MAX = 1024
+    HEAD_BYTES_MAX = 512
+    ONCE = frozenset({"Idempotency-Key", "Traceparent", "Request-Id"})
+
+    def __init__(self, limits: Limits, sites: Sites) -> None:
+        self._limits = limits
+        self._sites = sites
+        self._known: dict[bytes, Head] = {}
+        self.find = self._known.get
+
+    def read(self, lines: bytes) -> Head:
+        """`lines`: from the minor version at the end of the first line on, to the last line end. Raises what
+        `read_headers` does."""
+        head = read_headers(lines[3:], self._limits, old_version=lines.startswith(b"0"))
+        head.plain = head.plain and self._sites.knows(head.host, head.headers)
+        if len(lines) <= self.HEAD_BYTES_MAX and head.refusal is None and self.ONCE.isdisjoint(head.headers):
+            if len(self._known) >= self.HEADS_MAX:
+                self._known.clear()
+            self._known[lines] = head
+        return head
+
+
+def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
+    """The header lines, each with its line end. Raises BadRequest, HeadersTooLarge, NotImplementedHere."""
+    if not _HEADERS.fullmatch(lines):
+        raise _malformed_header(lines)
+    hosts: list[bytes] = []
+    about_body: list[tuple[bytes, bytes]] = []
+    options: list[bytes] = []
+    pairs: list[tuple[bytes, bytes]] = []
+    for line in lines.split(b"\r\n")[:-1]:
+        name, _, value = line.partition(b":")
+        name, value = name.lower(), value.strip(b" \t")
+        if name == b"host":
+            hosts.append(value)
+        elif name == b"content-length" or name == b"transfer-encoding":
+            about_body.append((name, value))
+        elif name == b"connection":
+            options.append(value)
+        else:
+            pairs.append((name, value))
+    count = len(hosts) + len(about_body) + len(options) + len(pairs)
+    if count > limits.headers_max:
+        raise over_limit(HeadersTooLarge, "the request has", count, limits, "headers_max", "headers")
+    if len(hosts) != 1 and (hosts or not old_version):
+        raise BadRequest(f"header Host: it stands there {len(hosts)} times; allowed is once")
+    length = _length_of(about_body) if about_body else 0
+    if length is None and old_version:
+        raise BadRequest(
+            "header Transfer-Encoding: HTTP/1.0 has none; allowed is Content-Length, or HTTP/1.1"
+        )
+    ending = _ending(options, old_version=old_version) if options or old_version else GOES_ON
+    headers: dict[str, str] = {}
+    refusal: RaftkvError | None = None
+    try:
+        headers = collect_headers(pairs)
+        if old_version:
+            headers.pop("Expect", None)  # an HTTP/1.0 client knows no 100 Continue (RFC 9110 §10.1.1)
+        request_id_of(headers)
+        check_expect(headers)
+        route_of(headers, "local")
+    except RaftkvError as error:
+        refusal = error
+    host = hosts[0].decode("latin-1") if hosts else ""
+    return Head(headers, length, ending, refusal, limits, host)
+
+
+def _malformed_header(lines: bytes) -> BadRequest:
+    for line in lines.split(b"\r\n"):
+        if not HEADER.fullmatch(line):
+            name = line.partition(b":")[0]  # the value may be a secret
+            return BadRequest(
+                f"headers: the one that begins with {shown(name)} is malformed; allowed is a line such as "
+                "`Name: value`, without control characters, and with \\r\\n at its end"
+            )
+    raise AssertionError("every line is one")
+
+
+def _length_of(about_body: list[tuple[bytes, bytes]]) -> int | None:
+    """The length of the body; None if it comes in chunks."""
+    lengths = [value for name, value in about_body if name == b"content-length"]
+    codings = [value for name, value in about_body if name == b"transfer-encoding"]
+    if lengths and codings:
+        raise BadRequest("headers Content-Length and Transfer-Encoding: allowed is one of them")
+    if codings:
+        if len(codings) > 1 or codings[0].lower() != b"chunked":
+            raise NotImplementedHere(
+                f"header Transfer-Encoding: {shown(b', '.join(codings))} is not implemented; "
+                "allowed is chunked"
+            )
+        return None
+    if len(lengths) > 1 or not _LENGTH.fullmatch(lengths[0]):
+        raise BadRequest(
+            f"header Content-Length: {shown(b', '.join(lengths))} is not allowed; "
+            "allowed is one number of bytes"
+        )
+    return int(lengths[0])
+
+
+def _ending(options: list[bytes], *, old_version: bool) -> str:
+    asked = {option.strip(b" \t") for option in b",".join(options).lower().split(b",")}
+    if b"close" in asked or (old_version and b"keep-alive" not in asked):
+        return CLOSES
+    return KEPT_ALIVE if old_version else GOES_ON
+
+
+# For calls whose bytes never became a request.
+NO_LINE = cast(re.Match[bytes], REQUEST_LINE.match(b"NONE  HTTP/1.1\r\n"))
+NO_HEAD = Head({}, 0, CLOSES, None, Limits())
+
+
+# --- incomplete heads and other bytes --------------------------------------------------------------------
+
+
+def check_unfinished(data: bytes, limits: Limits) -> None:
+    """Returns if these bytes may still become a head. Otherwise raises what is wrong with them."""
+    end = data.find(b"\n")
+    line = data if end < 0 else data[: end + 1]
+    if len(line) > limits.request_line_bytes_max + len(b"\r\n"):
+        raise over_limit(RequestLineTooLarge, "the request line has", None, limits, "request_line_bytes_max")
+    if not (_LINE_SO_FAR if end < 0 else REQUEST_LINE).fullmatch(line):
+        raise _malformed_line(line.rstrip(b"\r\n"))
+    if len(data) - len(line) > limits.header_bytes_max:
+        raise over_limit(HeadersTooLarge, "the header lines have", None, limits, "header_bytes_max")
+
+
+def _malformed_line(line: bytes) -> RaftkvError:
+    if line.startswith(b"\x16\x03"):
+        return BadRequest(
+            "the connection began with a TLS handshake; this port speaks plain HTTP: use http://"
+        )
+    match = _LINE.fullmatch(line)
+    if match is not None:
+        method, target, version = match.groups()
+        if version not in (b"HTTP/1.1", b"HTTP/1.0"):
+            said = "a request without a version" if version is None else version.decode()
+            return HttpVersionNotSupported(f"{said} is not supported; allowed is HTTP/1.1, or HTTP/1.0")
+        if not method.isalpha():
+            return NotImplementedHere(
+                f"method {shown(method)} is not implemented; allowed: GET, HEAD, PUT, POST, DELETE"
+            )
+        if not target.isascii():
+            return BadRequest(
+                f"request target: {shown(target)} holds bytes that are not ASCII; "
+                "allowed are UTF-8 bytes, each percent-encoded"
+            )
+        try:
+            split_target(target)
+        except BadRequest as error:
+            return error
+    return BadRequest(
+        f"the request does not begin as HTTP/1.1 does: its first line is {shown(line)}; "
+        "allowed is a line such as `GET /v1/kv/KEY HTTP/1.1`, with \\r\\n at its end"
+    )

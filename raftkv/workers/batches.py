@@ -1,0 +1,424 @@
+"""The node's end of a link: carries out what a front asks for.
+
+Requests of one turn of the front's loop arrive as one message. Those with the same timeout and the same
+caller go to the service together, as the lines of a batch do. Their answers leave in one message as well.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections import deque
+from collections.abc import Sequence
+from itertools import groupby
+from operator import itemgetter
+from time import monotonic
+
+import msgspec
+
+from raftkv.access.guard import Guard
+from raftkv.errors import Overloaded, RaftkvError
+from raftkv.http.app import ApiServer
+from raftkv.kv.operations import Command, Get
+from raftkv.kv.operations.put import Written
+from raftkv.kv.record import lease
+from raftkv.kv.tokens import ROLES_MAX, TOKENS_MAX
+from raftkv.model import Applied
+from raftkv.raft.proposals import Done
+from raftkv.raft.status import Leadership
+from raftkv.service.kv_service import LONG_BYTES
+from raftkv.service.reads import Freshness
+from raftkv.wire.problems import InternalErrorOnWrite
+from raftkv.workers.following import Following
+from raftkv.workers.frames import (
+    MESSAGE,
+    PIECE_BYTES,
+    Answered,
+    Asked,
+    Close,
+    Count,
+    Counted,
+    Denied,
+    Failure,
+    Follow,
+    FromFront,
+    Known,
+    Leads,
+    Message,
+    Next,
+    Read,
+    Retire,
+    Tokens,
+    Who,
+    Write,
+    encode,
+    frame,
+)
+
+log = logging.getLogger("raftkv.http")
+
+RECORD_BYTES_MAX = 4 << 10  # of a record that is not the next one that its client waits for
+FOUND_BYTES_MAX = 1 << 20  # of records in one message
+TELL_S = 0.02  # between looks at what the front has to know: nobody says when it changes
+COUNT_S = 1.0  # for a front to say what it has counted
+
+_decode = msgspec.msgpack.Decoder(FromFront).decode
+_same_terms = itemgetter(1, 2)
+_same_freshness = itemgetter(1, 4, 5)
+
+
+class Group:
+    """Writes that were proposed together. `first` is the number of the first one."""
+
+    __slots__ = ("count", "first")
+
+    def __init__(self, first: int, count: int) -> None:
+        self.first = first
+        self.count = count
+
+
+class Link:
+    """Belongs to the server's connections, so that an absence of this process ends it as well: what has
+    waited in it since then must not be carried out."""
+
+    def __init__(self, server: ApiServer, transport: asyncio.Transport) -> None:
+        self._server = server
+        self._service = server.service
+        self._transport = transport
+        self._stay = server.presence.stay()
+        self._leadership: Leadership | None = None  # as the front knows it
+        self._tokens: tuple[object, int] = (None, 0)  # the same of the tokens: the table and its version
+        self._tokens_number = 0
+        self._counts: dict[int, asyncio.Future[Counted]] = {}
+        self._closing = self._lost = False
+        self._telling: asyncio.TimerHandle
+        self._paused = self._retired = False
+        self._out: list[Message] = []  # to send before the answers
+        self._written: list[tuple[int, list[int]]] = []
+        self._results: list[tuple[int, str, bytes, bool]] = []
+        self._failed: list[tuple[int, int, Failure]] = []
+        self._reached: list[Read] = []  # reads for which the state is fresh enough
+        self._long: dict[str, deque[tuple[float, int, bytes]]] = {}  # those of long records: see `_send_long`
+        self._has_room = asyncio.Event()  # the front has taken what was sent
+        self._has_room.set()
+        self._flush_is_due = False
+        self._following = Following(self._service.watches, server.followers, self._tell_next)
+        server.connections.add(self)
+        self._tell_again()
+
+    # --- what the front asks -----------------------------------------------------------------------
+
+    def take(self, payload: bytes) -> None:
+        if self._server.presence.stay() != self._stay:
+            self.drop()
+            return
+        match _decode(payload):
+            case Asked() as asked:
+                self._asked(asked)
+            case Follow() as follow:
+                for wanted in follow.wanted:
+                    self._following.begin(wanted)
+            case Who() as who:
+                self._server.start(self._identify(who.authorization, who.address))
+            case Denied() as denied:
+                error = denied.error.error()
+                self._server.admission.audit.denied(denied.who, denied.what, error, denied.request_id)
+            case Counted() as counted:
+                waiting = self._counts.get(counted.number)
+                if waiting is not None and not waiting.done():
+                    waiting.set_result(counted)
+
+    def _asked(self, asked: Asked) -> None:
+        self._server.asked = asked.who
+        guard = self._server.admission.guard
+        if guard is None or self._knows_tokens(asked.tokens):
+            self._carry_out(asked.writes, asked.reads)
+            return
+        for write in asked.writes:
+            if self._is_still_permitted(guard, write, write[3]):
+                self._carry_out([write], [])
+        for read in asked.reads:
+            if self._is_still_permitted(guard, read, Get(read[3])):
+                self._carry_out([], [read])
+
+    def _is_still_permitted(self, guard: Guard, request: Write | Read, operation: Command | Get) -> bool:
+        """The front let it in before it learned of newer tokens. Refuses it if these forbid it."""
+        try:
+            operation.permit(guard.by_id(request[2]))
+        except RaftkvError as error:
+            self._fail(Group(request[0], 1), error)
+            return False
+        return True
+
+    def _carry_out(self, writes: Sequence[Write], reads: Sequence[Read]) -> None:
+        """The numbers of the writes have no gaps."""
+        for (timeout_s, caller), some in groupby(writes, _same_terms):
+            group = list(some)
+            self._write(group[0][0], [each[3] for each in group], timeout_s, caller)
+        for (timeout_s, staleness_ms, stale), others in groupby(reads, _same_freshness):
+            freshness = Freshness("stale" if stale else "linearizable", None, staleness_ms)
+            self._read(list(others), freshness, timeout_s)
+
+    # --- writes ------------------------------------------------------------------------------------
+
+    def _write(self, first: int, commands: Sequence[Command], timeout_s: float, caller: str) -> None:
+        """Proposes them, all together if possible."""
+        while commands:
+            group = Group(first, len(commands))
+            size = sum([command.size_bytes for command in commands])
+            try:
+                group.count = self._service.write_soon(
+                    commands, self._done(group), timeout_s=timeout_s, size_bytes=size, owner=caller
+                )
+            except RaftkvError as error:
+                group.count = 1
+                self._fail(group, error)
+            except Exception:  # the edge, as for a single call
+                log.exception("internal_error link=front")
+                group.count = 1
+                self._fail(group, InternalErrorOnWrite("something went wrong on this node; its log has it"))
+            first += group.count
+            commands = commands[group.count :]
+
+    def _done(self, group: Group) -> Done:
+        def done(outcome: Sequence[Applied] | RaftkvError) -> None:
+            if isinstance(outcome, RaftkvError):
+                self._fail(group, outcome)
+                return
+            revisions = []
+            for number, applied in enumerate(outcome):
+                result = applied.result
+                if type(result) is Written and result.previous is None and not applied.replayed:
+                    revisions.append(-result.revision if result.created else result.revision)
+                    continue
+                revisions.append(0)
+                kind = type(result).__name__
+                self._results.append((group.first + number, kind, encode(result), applied.replayed))
+            self._written.append((group.first, revisions))
+            self._flush_soon()
+
+        return done
+
+    def _fail(self, group: Group, error: RaftkvError) -> None:
+        self._failed.append((group.first, group.count, Failure.of(error)))
+        self._flush_soon()
+
+    # --- reads -------------------------------------------------------------------------------------
+
+    def _read(self, reads: list[Read], freshness: Freshness, timeout_s: float) -> None:
+        def done(error: RaftkvError | None) -> None:
+            if error is None:
+                self._reached += reads
+                self._flush_soon()
+            else:
+                for each in reads:
+                    self._fail(Group(each[0], 1), error)
+
+        try:
+            if self._service.reach_soon(freshness, done, timeout_s=timeout_s, count=len(reads)):
+                done(None)
+        except RaftkvError as error:
+            done(error)
+
+    def _found(self) -> list[tuple[int, bytes | None]]:
+        """Looks up as many as fit into one message, at the moment whose revision that message tells."""
+        lookup = self._service.machine.lookup
+        found: list[tuple[int, bytes | None]] = []
+        size = taken = 0
+        for number, timeout_s, caller, key, _, _, whole in self._reached:
+            taken += 1
+            record = lookup(key)
+            if record is not None:
+                if len(record) > RECORD_BYTES_MAX and not whole:
+                    record = b""
+                elif len(record) > LONG_BYTES:
+                    self._wait_for_turn(caller, (monotonic() + timeout_s, number, key))
+                    continue
+                size += len(record)
+            found.append((number, record))
+            if size > FOUND_BYTES_MAX:
+                break
+        del self._reached[:taken]
+        return found
+
+    def _left(self, found: list[tuple[int, bytes | None]]) -> list[tuple[int, int]]:
+        """See `Answered`."""
+        leases = [(number, lease(record)) for number, record in found if record]
+        left = [(number, self._service.lease_left_ms(each)) for number, each in leases if each]
+        return [(number, left_ms) for number, left_ms in left if left_ms is not None]
+
+    def _wait_for_turn(self, caller: str, read: tuple[float, int, bytes]) -> None:
+        if not self._long:
+            self._server.start(self._send_long())
+        self._long.setdefault(caller, deque()).append(read)
+
+    async def _send_long(self) -> None:
+        """Sends long records, one after the other. Each takes a turn, as if the node answered the client
+        itself, and then waits until the front has taken the one before. So nobody's short answers are behind
+        the thousand long ones that another client has asked for."""
+        while self._long:
+            caller = next(iter(self._long))
+            until, number, key = self._long[caller][0]
+            if monotonic() < until:
+                await self._has_room.wait()
+                await asyncio.sleep(0)  # first, the node reads what the front has asked meanwhile
+                await self._server.turns.take(caller)
+            if self._lost:
+                return
+            reads = self._long.pop(caller)
+            reads.popleft()
+            if reads:
+                self._long[caller] = reads  # behind the others
+            if monotonic() < until:
+                found = [(number, self._service.machine.lookup(key))]
+                self.send(Answered(self._service.machine.revision, [], [], [], found, self._left(found)))
+                self._flush()
+            else:
+                self._fail(
+                    Group(number, 1),
+                    Overloaded("other long values were before this one for too long; try again shortly"),
+                )
+
+    # --- watches -----------------------------------------------------------------------------------
+
+    def _tell_next(self, answer: Next) -> None:
+        """Long ones go one by one, so that short answers to others are not behind many of them."""
+        self.tell()  # the front checks with its tokens who may still read
+        self.send(answer)
+        if len(answer.message) > PIECE_BYTES:
+            self._following.paused = True
+            asyncio.get_running_loop().call_soon(self._tell_watches_again)
+
+    def _tell_watches_again(self) -> None:
+        if not self._paused:
+            self._following.resume()
+
+    # --- what the front has to know ----------------------------------------------------------------
+
+    def _tell_again(self) -> None:
+        self.tell()
+        self._telling = asyncio.get_running_loop().call_later(TELL_S, self._tell_again)
+
+    def tell(self) -> None:
+        """Tells the front who leads, which tokens there are, and that the node will stop, if that is news."""
+        if self._server.closing and not self._retired:
+            self._retired = True
+            self.send(Retire())
+        leadership = self._service.leadership
+        if leadership is not self._leadership:
+            self._leadership = leadership
+            role, term, leader, url = (
+                leadership.role,
+                leadership.term,
+                leadership.leader,
+                leadership.leader_url,
+            )
+            self.send(Leads(role, term, leader, url, leadership.level))
+        tokens = self._service.machine.tokens
+        if self._tokens[1] != tokens.version or self._tokens[0] is not tokens:
+            self._tokens = tokens, tokens.version
+            self._tokens_number += 1
+            keys, records, _ = tokens.table.read(b"", None, TOKENS_MAX + ROLES_MAX)
+            self.send(Tokens(self._tokens_number, list(keys), list(records)))
+
+    def _knows_tokens(self, number: int) -> bool:
+        self.tell()
+        return number == self._tokens_number
+
+    async def _identify(self, authorization: str, address: str) -> None:
+        guard = self._server.admission.guard
+        if guard is None:
+            return
+        try:
+            timeout_s = float(self._server.limits.timeout_seconds)
+            caller = await guard.identify(authorization, timeout_s=timeout_s, address=address)
+        except RaftkvError:
+            return  # the node has told the client why
+        self.tell()
+        expires_s = caller.expires_s if caller.origin is not None else None
+        self.send(Known(authorization, caller.id, expires_s))
+
+    async def count(self) -> Counted | None:
+        """What the front has counted. None if it doesn't answer in time."""
+        number = len(self._counts) and max(self._counts) + 1
+        waiting: asyncio.Future[Counted] = asyncio.get_running_loop().create_future()
+        self._counts[number] = waiting
+        self.send(Count(number))
+        try:
+            async with asyncio.timeout(COUNT_S):
+                return await waiting
+        except OSError:  # includes TimeoutError
+            return None
+        finally:
+            self._counts.pop(number, None)
+
+    # --- sending -----------------------------------------------------------------------------------
+
+    def send(self, message: Message) -> None:
+        self._out.append(message)
+        self._flush_soon()
+
+    def _flush_soon(self) -> None:
+        if not self._flush_is_due:
+            self._flush_is_due = True
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        if self._lost:
+            return
+        self.tell()
+        if self._written or self._results or self._failed or self._reached:
+            found = self._found() if self._reached and not self._paused else []
+            revision = self._service.machine.revision
+            left = self._left(found)
+            self._out.append(Answered(revision, self._written, self._results, self._failed, found, left))
+            self._written, self._results, self._failed = [], [], []
+        out, self._out = self._out, []
+        self._transport.write(b"".join([frame(MESSAGE, encode(message)) for message in out]))
+        self._flush_is_due = False
+        if self._reached and not self._paused:
+            self._flush_soon()
+
+    def pause(self) -> None:
+        """The front is slower than this node, which takes no more from it until it has caught up."""
+        self._paused = self._following.paused = True
+        self._has_room.clear()
+        self._transport.pause_reading()
+
+    def resume(self) -> None:
+        self._paused = False
+        self._has_room.set()
+        self._transport.resume_reading()
+        # First, the node reads what the front has asked meanwhile.
+        asyncio.get_running_loop().call_soon(self._tell_watches_again)
+        self._flush_soon()
+
+    # --- as one of the server's connections --------------------------------------------------------
+
+    def look(self, now: float) -> None:
+        """Nothing here depends on a client."""
+
+    def flush(self) -> None:
+        """It flushes by itself."""
+
+    def close_if_idle(self) -> None:
+        """The front closes it, once its clients have their answers."""
+        if not self._closing:
+            self._closing = True
+            self.send(Close())
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    def drop(self) -> None:
+        self._transport.abort()
+
+    def lost(self) -> None:
+        """Writes of this front go on. Nobody learns of their outcome here."""
+        self._lost = True
+        self._has_room.set()
+        self._telling.cancel()
+        self._following.close()
+        self._server.connections.discard(self)
+        for waiting in [each for each in self._counts.values() if not each.done()]:
+            waiting.set_exception(ConnectionResetError("the front is gone"))

@@ -1,0 +1,102 @@
+"""What the watches of a front get next, at the node's end.
+
+A front asks once for all of its watches that have the same ranges and form, and everything up to the same
+revision. A `FrontWatcher` stands for them here: a watcher of the node like any other (`service/watches.py`),
+which ends with its first message. The front asks again as soon as its clients have that. So the node holds
+nothing for clients that read slowly.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable
+
+from raftkv.errors import RaftkvError
+from raftkv.rest.watch import Followers, Form
+from raftkv.service.watches import Range, Watches
+from raftkv.wire.problems import InternalError
+from raftkv.workers.frames import Failure, Next, Wanted
+
+log = logging.getLogger("raftkv.http")
+
+
+class Following:
+    """The watchers of one front. `followers`: who gets progress while nothing changes."""
+
+    def __init__(self, watches: Watches, followers: Followers, send: Callable[[Next], None]) -> None:
+        self.watches = watches
+        self.followers = followers
+        self.send = send
+        self.paused = False  # the front is too slow to take more
+        self.watchers: set[FrontWatcher] = set()
+        self.held: list[FrontWatcher] = []  # their turn came while it was paused
+
+    def begin(self, wanted: Wanted) -> None:
+        FrontWatcher(self, *wanted)
+
+    def resume(self) -> None:
+        self.paused = False
+        held, self.held = self.held, []
+        for watcher in held:
+            self.watches.resume(watcher.feed, watcher)
+
+    def close(self) -> None:
+        for watcher in list(self.watchers):
+            watcher.abort()
+
+
+class FrontWatcher:
+    __slots__ = ("_following", "_form", "_number", "feed", "position")
+
+    def __init__(
+        self, following: Following, number: int, ranges: tuple[Range, ...], form: Form, position: int
+    ) -> None:
+        self.position = position
+        self._following = following
+        self._number = number
+        self._form = form
+        self.feed = following.watches.follow(self, ranges, form)
+        following.followers.add(self)
+        following.watchers.add(self)
+
+    def take(self, *, last: bool) -> bool | None:
+        """See `watches.Watcher`."""
+        if self not in self._following.watchers:
+            return None
+        if self._following.paused:
+            self._following.held.append(self)
+            return None
+        try:
+            piece = self.feed.after(self.position)
+        except RaftkvError as error:
+            self._fail(error)
+            return None
+        except Exception:  # the edge, as for a watch that this process serves
+            log.exception("watch_failed position=%d", self.position)
+            self._fail(InternalError("something went wrong on this node; its log has it"))
+            return None
+        self.position = piece.position
+        whole = self.feed.is_whole(piece.position)
+        if piece.message or (last and whole):
+            self._end(Next(self._number, piece.position, piece.message, last and whole))
+            return None
+        return not whole
+
+    def beat(self) -> None:
+        revision = None if self._following.paused else self.feed.reached(self)
+        if revision is not None:
+            self._end(Next(self._number, revision, self._form.progress(revision)))
+
+    def abort(self) -> None:
+        """Without an answer: the front is gone."""
+        following = self._following
+        following.watchers.remove(self)
+        following.followers.discard(self)
+        following.watches.leave(self.feed, self)
+
+    def _fail(self, error: RaftkvError) -> None:
+        self._end(Next(self._number, self.position, error=Failure.of(error)))
+
+    def _end(self, answer: Next) -> None:
+        self.abort()
+        self._following.send(answer)

@@ -1,0 +1,98 @@
+"""All fronts that are connected to the node, and what they have counted.
+
+Every request is counted by the process that answers it. The node asks its fronts whenever somebody reads the
+metrics. If a front dies, the counters keep what it said last.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from time import monotonic
+
+from raftkv.api.telemetry.causes import Causes
+from raftkv.metrics import Requests, RequestTimes, Sample
+from raftkv.workers.batches import Link
+from raftkv.workers.frames import Counted
+
+
+class Links:
+    def __init__(self) -> None:
+        self.processes: dict[Link, int] = {}  # the id of each front's
+        self.heard: dict[Link, float] = {}  # when each front answered last, by the monotonic clock
+        self._counted: dict[Link, Counted] = {}  # what each said last
+        self._requests: dict[tuple[str, str], RequestTimes] = {}  # of those that are gone
+        self._counters: dict[tuple[str, ...], Sample] = {}  # the same, by name and labels
+
+    @property
+    def count(self) -> int:
+        return len(self._counted)
+
+    def add(self, link: Link, process: int) -> None:
+        self.processes[link] = process
+        self.heard[link] = monotonic()
+        self._counted[link] = Counted(0, [], [], [])
+
+    def remove(self, link: Link) -> None:
+        del self.processes[link], self.heard[link]
+        counted = self._counted.pop(link)
+        for name, times in requests_of(counted).items():
+            self._requests.setdefault(name, RequestTimes()).merge(times)
+        for sample in samples_of(counted):
+            if sample.counter:
+                key = sample.name, *sample.labels.values()
+                before = self._counters.get(key)
+                value = sample.value + (0 if before is None else before.value)
+                self._counters[key] = replace(sample, value=value)
+
+    async def gather(self, causes: Causes) -> None:
+        """Asks them all. What `requests` and `samples` return is from the last time. `causes` gets what they
+        say of causes: each front forgets small ones, so a sum of their counters could go back."""
+        links = list(self._counted)
+        for link, counted in zip(links, await asyncio.gather(*(link.count() for link in links)), strict=True):
+            for cause in counted.causes if counted is not None else ():
+                causes.add(*cause)
+            if counted is not None and link in self._counted:
+                self._counted[link] = counted
+                self.heard[link] = monotonic()
+
+    async def requests_in_flight(self, causes: Causes) -> int:
+        """How many the fronts have now. `causes`: as for `gather`."""
+        await self.gather(causes)
+        return int(sum(each.value for each in self.samples() if each.name == "http_requests_in_flight"))
+
+    def requests(self) -> list[Requests]:
+        return [self._requests, *map(requests_of, self._counted.values())]
+
+    def samples(self) -> Iterator[Sample]:
+        yield from self._counters.values()
+        for counted in self._counted.values():
+            yield from samples_of(counted)
+
+
+def counted(number: int, requests: Requests, samples: Iterable[Sample], causes: Causes) -> Counted:
+    """A front's answer."""
+    return Counted(
+        number,
+        [
+            (route, method, dict(times.statuses), times.buckets, times.seconds)
+            for (route, method), times in requests.items()
+        ],
+        [(each.name, each.help, each.value, dict(each.labels), each.counter) for each in samples],
+        causes.take(),
+    )
+
+
+def requests_of(counted: Counted) -> dict[tuple[str, str], RequestTimes]:
+    made = {}
+    for route, method, statuses, buckets, seconds in counted.requests:
+        times = made[route, method] = RequestTimes()
+        times.statuses.update(statuses)
+        times.buckets, times.seconds = buckets, seconds
+    return made
+
+
+def samples_of(counted: Counted) -> Iterator[Sample]:
+    for name, help, value, labels, counter in counted.samples:
+        yield Sample(name, help, value, labels, counter)

@@ -1,0 +1,226 @@
+"""The node, as a front sees it: the other end of its link.
+
+`NodeService` has the interface of the service layer, and sends on what it is asked. All requests that begin
+in one turn of the loop leave in one write.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+
+import msgspec
+
+from raftkv.errors import RaftkvError
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Command
+from raftkv.kv.operations.put import Written
+from raftkv.kv.record import Record
+from raftkv.model import Applied
+from raftkv.raft.proposals import Done
+from raftkv.raft.status import Leadership, Role
+from raftkv.service.consensus import Consensus
+from raftkv.service.kv_service import KVService
+from raftkv.service.reads import Freshness
+from raftkv.service.watches import Watches
+from raftkv.service.writes import not_leading
+from raftkv.workers.frames import (
+    LINK,
+    MESSAGE,
+    Answered,
+    Asked,
+    Close,
+    Count,
+    Counted,
+    Frames,
+    FromFront,
+    Known,
+    Leads,
+    Next,
+    Read,
+    Retire,
+    ToFront,
+    Tokens,
+    Write,
+    encode,
+    frame,
+    result_of,
+)
+from raftkv.workers.watches import HeldWatches
+
+_decode = msgspec.msgpack.Decoder(ToFront).decode
+
+Found = Callable[[Record | RaftkvError | None], None]
+
+
+class Node(asyncio.Protocol):
+    """The link. `on_next`, `on_known`, `on_count`, `on_retire`, `on_close` and `on_lost` are called when the
+    node says so, and when it is gone."""
+
+    def __init__(self, stay: Callable[[], int], who: Callable[[], str]) -> None:
+        """`stay`: see `wire/pause_detector.py`. `who`: the last one who asked for something."""
+        self.machine = Machine()  # with the node's revision and tokens, and without data
+        self.leadership = Leadership("follower", 0, None, None)
+        self.ready = asyncio.Event()  # it has told who leads, and which tokens there are
+        self.on_next: Callable[[Next], None] = lambda answer: None
+        self.on_known: Callable[[Known], None] = lambda known: None
+        self.on_count: Callable[[int], Counted] = lambda number: Counted(number, [], [], [])
+        self.on_retire: Callable[[], None] = lambda: None
+        self.on_close: Callable[[], None] = lambda: None
+        self.on_lost: Callable[[], None] = lambda: None
+        self._stay = stay
+        self._who = who
+        self._asked_in = 0  # the stay in which what waits to be sent was asked
+        self.tokens = 0  # the number of the newest `Tokens`
+        self.left_ms: int | None = None  # of the lease of the key that was just found
+        self._writes_asked = 0
+        self._reads_asked = 0
+        self._writes: list[Write] = []
+        self._reads: list[Read] = []
+        self._waiting: dict[int, Callable[[Any], None]] = {}  # writes have numbers above 0, reads below
+        self._frames = Frames()
+        self._transport: asyncio.Transport
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._transport.write(frame(LINK))
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.on_lost()
+
+    def close(self) -> None:
+        self.on_lost = lambda: None
+        self._transport.close()
+
+    # --- asking ------------------------------------------------------------------------------------
+
+    def write(self, command: Command, done: Done, *, timeout_s: float, caller: str) -> None:
+        """`done` is called once."""
+        self._flush_soon()
+        number = self._writes_asked = self._writes_asked + 1
+        self._waiting[number] = done
+        self._writes.append((number, timeout_s, caller, command))
+
+    def read(
+        self, key: bytes, freshness: Freshness, found: Found, *, timeout_s: float, caller: str, whole: bool
+    ) -> None:
+        """`found` is called once, with the key's record, None if there is none, or an error. The record is
+        empty if it is a long one and `whole` is False."""
+        self._flush_soon()
+        number = self._reads_asked = self._reads_asked - 1
+        self._waiting[number] = found
+        stale = freshness.consistency == "stale"
+        self._reads.append((number, timeout_s, caller, key, freshness.max_staleness_ms, stale, whole))
+
+    def send(self, message: FromFront) -> None:
+        self._transport.write(frame(MESSAGE, encode(message)))
+
+    def _flush_soon(self) -> None:
+        if not self._writes and not self._reads:
+            self._asked_in = self._stay()
+            asyncio.get_running_loop().call_soon(self._flush)
+
+    def _flush(self) -> None:
+        """Sends nothing if this process was away since: its clients have asked others."""
+        writes, reads = self._writes, self._reads
+        self._writes, self._reads = [], []
+        if self._asked_in == self._stay():
+            self.send(Asked(self.tokens, self._who(), writes, reads))
+
+    # --- what the node says ------------------------------------------------------------------------
+
+    def data_received(self, data: bytes) -> None:
+        for _, payload in self._frames.take(data):
+            match _decode(payload):
+                case Answered() as answered:
+                    self._answered(answered)
+                case Next() as answer:
+                    self.on_next(answer)
+                case Leads() as leads:
+                    role = cast(Role, leads.role)
+                    self.leadership = Leadership(
+                        role, leads.term, leads.leader, leads.leader_url, leads.level
+                    )
+                case Tokens() as told:
+                    self._take_tokens(told)
+                case Known() as known:
+                    self.on_known(known)
+                case Count() as count:
+                    self.send(self.on_count(count.number))
+                case Retire():
+                    self.on_retire()
+                case Close():
+                    self.on_close()
+
+    def _answered(self, answered: Answered) -> None:
+        self.machine.revision = answered.revision
+        waiting = self._waiting
+        results = {number: (kind, data, replayed) for number, kind, data, replayed in answered.results}
+        for first, revisions in answered.written:
+            for number, revision in enumerate(revisions, first):
+                if revision:
+                    waiting.pop(number)((Applied(0, Written(abs(revision), revision < 0)),))
+                else:
+                    kind, data, replayed = results[number]
+                    waiting.pop(number)((Applied(0, result_of(kind, data), replayed),))
+        for first, count, failure in answered.failed:
+            for number in range(first, first + count):
+                waiting.pop(number)(failure.error())
+        left = dict(answered.left)
+        for number, record in answered.found:
+            self.left_ms = left.get(number)
+            waiting.pop(number)(record)
+
+    def _take_tokens(self, told: Tokens) -> None:
+        """The table gets a new version, so that the guard notices."""
+        machine = Machine()
+        machine.revision = self.machine.revision
+        for key, record in zip(told.keys, told.records, strict=True):
+            machine.tokens.table.set(key, record)
+        self.machine = machine
+        self.tokens = told.number
+        self.ready.set()
+
+
+class NodeService(KVService):
+    """What a front's server asks. It has no parts of its own: the node has them all."""
+
+    def __init__(self, node: Node, name: str) -> None:
+        self.name = name
+        self.retiring = False
+        self.node = node
+        self.consensus = cast(Consensus, node)  # as far as a front needs it: the machine, and who leads
+        self.check_leads = self._check_leads
+        self.write_soon = self._write_soon
+        self.held = HeldWatches(node.send, lambda turn: asyncio.get_running_loop().call_soon(turn))
+        self.watches = cast(Watches, self.held)  # as far as a `Follower` needs it
+        node.on_next = self.held.answered
+
+    def _check_leads(self, *, keyed: bool = False) -> None:
+        """As `Writes.check_leads`. The node decides again, for the case that it knows better by now."""
+        if not self.leads:
+            raise not_leading(self.leadership, self.name, lambda: "")
+
+    def _write_soon(
+        self,
+        commands: Sequence[Command],
+        done: Done,
+        *,
+        timeout_s: float,
+        size_bytes: int = 0,
+        owner: str = "",
+    ) -> int:
+        """As `Writes.write_soon`. A front has one command at a time."""
+        self.node.write(commands[0], done, timeout_s=timeout_s, caller=owner)
+        return 1
+
+    def lease_left_ms(self, lease: int) -> int | None:
+        """Of the key that is being answered."""
+        return self.node.left_ms
+
+    def retire(self) -> None:
+        self.retiring = True
+
+    def drain(self) -> None:
+        self.retire()

@@ -1,0 +1,192 @@
+"""Starts a node's fronts, each in a process of its own, and starts them again if they die or hang.
+
+The node opens a listening socket for each of them and keeps it open. They share one port (SO_REUSEPORT), and
+the kernel spreads connections over them. If a front dies, new connections to its socket wait for the next
+one.
+
+A front runs the code that is installed when it starts. If that is another release by then, the two wouldn't
+understand each other. So the node goes on with the fronts that it has, until it is restarted.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import logging
+import signal
+import socket
+import sys
+from collections.abc import Awaitable, Callable, Iterable
+from importlib import metadata
+from time import monotonic
+from typing import Final
+
+from raftkv.http.app import BACKLOG, ApiServer
+from raftkv.metrics import Sample
+from raftkv.net.addresses import both_families
+from raftkv.wire.pause_detector import AWAY_S
+from raftkv.workers.links import Links
+from raftkv.workers.port import open_front_port
+
+log = logging.getLogger("raftkv.http")
+
+RESTART_S: Final = 1.0  # between two starts of the same front, so that one that can't start costs little
+LOOK_S: Final = 5.0  # between checks whether they answer
+HANGS_S: Final = AWAY_S  # after such a silence, a front would reset all its connections anyway
+END_S: Final = 2.0  # for a front to end after its clients have their answers
+
+
+def _installed() -> str | None:
+    """The installed release. None while it is being replaced, and in a checkout that isn't installed."""
+    try:
+        return metadata.version("raftkv")
+    except metadata.PackageNotFoundError:
+        return None
+
+
+RELEASE: Final = _installed()  # that this process runs
+
+
+class Fronts:
+    """Pass `start` to `ApiServer.open`. Call `close` after the server is closed."""
+
+    def __init__(self, count: int, settings: Callable[[bytes, list[int]], bytes]) -> None:
+        """`settings` returns what a front reads from its stdin, for the node's address and the numbers of the
+        front's listening sockets."""
+        self.count = count
+        self.restarts = 0
+        self._links = Links()
+        self._settings = settings
+        self._sockets: list[list[socket.socket]] = []
+        self._processes: dict[int, asyncio.subprocess.Process] = {}  # by their ids
+        self._tasks: list[asyncio.Task[None]] = []
+        self._address = b""
+        self._closing = False
+        self._looking: asyncio.Task[None] | None = None
+
+    async def start(self, server: ApiServer, host: str, port: int) -> int:
+        """Returns the port. Raises OSError if it can't be listened on."""
+        self._sockets = listening_sockets(host, port, self.count)
+        self._address = await open_front_port(server, self._links, lambda pid: pid in self._processes)
+        server.metrics.source(self._samples)
+        server.service.takes_clients = lambda: self._links.count > 0
+        loop = asyncio.get_running_loop()
+        self._tasks = [loop.create_task(self._keep_running(number)) for number in range(self.count)]
+        assert server.metrics.gather is not None
+        self._looking = loop.create_task(self._end_hanging(server.metrics.gather))
+        return int(self._sockets[0][0].getsockname()[1])
+
+    def _samples(self) -> Iterable[Sample]:
+        yield Sample("workers", "Worker processes that serve clients.", float(self._links.count), {})
+        help = "Worker processes that died and were replaced."
+        yield Sample("worker_restarts", help, float(self.restarts), {}, counter=True)
+
+    async def _keep_running(self, number: int) -> None:
+        loop = asyncio.get_running_loop()
+        while not self._closing:
+            next_s = loop.time() + RESTART_S
+            if _installed() not in (RELEASE, None):
+                log.error("worker_of_other_release number=%d release=%s", number, _installed())
+                for each in self._sockets[number]:
+                    each.close()  # the kernel gives its connections to the others
+                return
+            try:
+                await self._run(number)
+            except OSError as error:  # such as too little memory for another process
+                log.error("worker_not_started number=%d reason=%r", number, error)
+            if not self._closing:
+                self.restarts += 1
+                await asyncio.sleep(next_s - loop.time())
+
+    async def _run(self, number: int) -> None:
+        """One front, from its start to its end."""
+        files = [each.fileno() for each in self._sockets[number]]
+        process = await asyncio.create_subprocess_exec(
+            *(
+                sys.executable,
+                "-P",
+                "-m",
+                "raftkv.server.worker_main",
+            ),  # -P: no module from the current directory
+            stdin=asyncio.subprocess.PIPE,
+            pass_fds=files,
+        )
+        self._processes[process.pid] = process
+        try:
+            await process.communicate(self._settings(self._address, files))
+        finally:
+            del self._processes[process.pid]
+        if not self._closing:
+            log.error("worker_died number=%d pid=%d code=%s", number, process.pid, process.returncode)
+
+    async def _end_hanging(self, gather: Callable[[], Awaitable[None]]) -> None:
+        """The kernel would go on giving connections to a front that hangs, and their clients would wait.
+        `gather` asks all fronts."""
+        while True:
+            await asyncio.sleep(LOOK_S)
+            await gather()
+            for link, heard_at in self._links.heard.items():
+                process = self._processes.get(self._links.processes[link])
+                if process is not None and monotonic() - heard_at > HANGS_S:
+                    log.error("worker_hangs pid=%d", process.pid)
+                    self._links.heard[link] = monotonic()  # its end needs a moment
+                    with contextlib.suppress(ProcessLookupError):
+                        process.kill()
+
+    def hang_up(self) -> None:
+        """Has them read their files again. One that is still starting will read them, and would die of the
+        signal."""
+        for each in self._links.processes.values():
+            with contextlib.suppress(KeyError, ProcessLookupError):  # it has just ended
+                self._processes[each].send_signal(signal.SIGHUP)
+
+    async def close(self) -> None:
+        """Returns when all of them have ended."""
+        self._closing = True
+        if self._looking is not None:
+            self._looking.cancel()
+        for sockets in self._sockets:
+            for each in sockets:
+                each.close()
+        if self._tasks:
+            await asyncio.wait(self._tasks, timeout=END_S)
+            for process in self._processes.values():
+                process.kill()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+
+
+def listening_sockets(host: str, port: int, count: int) -> list[list[socket.socket]]:
+    """So many lists of sockets, each with one for every address of the host. All of them listen. `port` 0
+    takes any that is free. Raises OSError, also if another process listens there."""
+    found = socket.getaddrinfo(both_families(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
+    found = [each for each in found if _knows(each[0])] or found
+    made: list[list[socket.socket]] = [[] for _ in range(count)]
+    with contextlib.ExitStack() as stack:
+        for family, _, _, _, address in dict.fromkeys(found):
+            for sockets in made:
+                each = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
+                each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                if family == socket.AF_INET6:
+                    each.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+                if sockets is not made[0]:
+                    each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                each.bind((address[0], port, *address[2:]))
+                # Only after the first one is bound: otherwise a second node could take the same port.
+                each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                port = each.getsockname()[1]
+                sockets.append(each)
+        for each in [each for sockets in made for each in sockets]:
+            each.listen(BACKLOG)
+            each.setblocking(False)
+        stack.pop_all()
+    return made
+
+
+def _knows(family: int) -> bool:
+    """Whether the system has it: some are started without IPv6. A loop's `create_server` asks as well."""
+    try:
+        socket.socket(family).close()
+    except OSError as error:
+        return error.errno != errno.EAFNOSUPPORT
+    return True

@@ -1,0 +1,322 @@
+"""The HTTP server of a front: the node's own, with two differences.
+
+- A plain request for one key is parsed and permitted here, and the node gets only its command or key.
+- With any other request, the client's connection is lent to the node until that request is answered. HTTP/2
+  is lent for good.
+
+What this front can't decide alone is also left to the node: tokens that it doesn't know, callers with a rate
+limit, and every refusal of access, which the node records.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import re
+import socket
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from time import monotonic
+from typing import Any, cast
+
+from raftkv.access.audit import Audit
+from raftkv.api.admission import DENIALS
+from raftkv.api.telemetry.samples import http_samples, tls_samples
+from raftkv.errors import RaftkvError, Unauthenticated
+from raftkv.http.app import ApiServer
+from raftkv.http.http1_connection import (
+    JOINED_BYTES_MAX,
+    LENT,
+    READY,
+    WAITING,
+    Connection,
+    address_of,
+    certificate_of,
+)
+from raftkv.kv.record import Record
+from raftkv.metrics import Sample
+from raftkv.net.tls.port import secured
+from raftkv.rest.keys import KeyCall
+from raftkv.rest.watch import Follower
+from raftkv.wire.request_head import Head
+from raftkv.workers.frames import Client, Counted, Denied, Failure, Known, Watch, Who
+from raftkv.workers.lending import NodeStreams, connected
+from raftkv.workers.links import counted
+from raftkv.workers.node import Node, NodeService
+from raftkv.workers.watches import HeldFollowers, still
+
+log = logging.getLogger("raftkv.http")
+
+ASKED_MAX = 1024  # tokens that the node was asked about
+
+
+class FrontCall(KeyCall, gc=False):
+    """A request for one key whose record the node looks up. `found`: that record, as it was at the revision
+    `at`. `left_ms`: how long its lease will last, if the node can tell."""
+
+    found: Record | None = None
+    at: int = -1
+    left_ms: int | None = None
+
+    def write(self) -> bool:
+        """Only the node can say why there is no leader."""
+        return server_of(self).service.leadership.leader is not None and KeyCall.write(self)
+
+    def _reach(self) -> None:
+        self._ask(whole=self.connection.is_next(self))
+
+    def _ask(self, *, whole: bool) -> None:
+        asked = self.asked
+        server_of(self).node.read(
+            self.key,
+            asked.freshness,
+            self._answered,
+            timeout_s=asked.timeout_s,
+            caller=self._caller_id,
+            whole=whole,
+        )
+
+    def _answered(self, found: Record | RaftkvError | None) -> None:
+        if isinstance(found, RaftkvError):
+            self._reached(found)
+            return
+        self.found, self.left_ms = found, server_of(self).node.left_ms
+        self.has_turn = True  # at the node, if it is a long one
+        self.at = -1 if found == b"" else server_of(self).node.machine.revision
+        self._reached(None)
+
+    def _answer_read(self) -> None:
+        """Asks again if the record was too long to wait here, or if the answer's head would say that it is
+        from a later revision."""
+        node = server_of(self).node
+        if self.at == node.machine.revision:
+            node.left_ms = self.left_ms
+            KeyCall._answer_read(self)
+        else:
+            self._ask(whole=True)
+
+    def _look_up(self) -> Record | None:
+        return self.found
+
+    def _is_admitted(self) -> bool:
+        """Leaves to the node what this front can't decide."""
+        try:
+            admitted = KeyCall._is_admitted(self)
+        except Unauthenticated:  # only the node knows the identity providers
+            admitted = False
+        except DENIALS:
+            return False
+        if not admitted:
+            server_of(self).ask_who(self)
+        return admitted and self.caller.bucket is None
+
+
+class FrontConnection(Connection):
+    __slots__ = ()
+
+    def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
+        if self.unanswered:
+            self._enter(WAITING)
+            return 0
+        self._lend(data[at:])
+        return len(data) - at
+
+    def _speak_http2(self, data: bytes) -> None:
+        if self._place is None:  # both sides have agreed on it in the TLS handshake
+            self.who = address_of(self._transport)
+            self.certificate = certificate_of(self._transport)
+            self._place = self.server.places.take(self.who, self)
+            if self._place is None:
+                self.abort()
+                return
+        self._lend(data)
+
+    def eof_received(self) -> bool:
+        """The end of a request that is not complete is the node's business, as the beginning was."""
+        return super().eof_received() or (self.state is LENT and not secured(self._transport))
+
+    # --- lent to the node --------------------------------------------------------------------------
+
+    def _lend(self, data: bytes) -> None:
+        """Gives the node the connection, and what has come on it."""
+        self._enter(LENT)
+        certificate = self.certificate
+        client = Client(
+            tuple(self._transport.get_extra_info("peername")[:2]),
+            monotonic(),
+            None if certificate is None else certificate.names,
+            0.0 if certificate is None else certificate.expires_s,
+        )
+        if not self._lend_now(client, data):
+            self._transport.pause_reading()
+            self.server.start(self._lend_later(client, data))
+
+    def _lend_now(self, client: Client, data: bytes) -> bool:
+        streams = cast(FrontServer, self.server).streams
+        if streams.idle:
+            self._transport.resume_reading()  # it may have waited for earlier answers
+        return streams.lend(self, self._transport, client, data, ended=self._client_ended)
+
+    async def _lend_later(self, client: Client, data: bytes) -> None:
+        streams = cast(FrontServer, self.server).streams
+        try:
+            await streams.open()
+            while self.state is LENT and not self._lend_now(client, data):
+                await streams.open()
+        except OSError:  # the node is gone, and this process will be
+            self.abort()
+
+    def received(self, size: int) -> bool:
+        self.server.bytes_received += size
+        self.server.presence.stay()
+        return self.state is LENT
+
+    def returned(self, sent: int) -> None:
+        self._transport.set_protocol(self)
+        self._enter(READY)
+        self._active_at = monotonic()
+        if sent >= JOINED_BYTES_MAX:
+            self._note_long_answer(sent)
+
+    def ended(self) -> None:
+        self._transport.set_protocol(self)
+        self._close()
+
+    def hold(self, watch: Watch, *, paused: bool) -> None:
+        self._transport.set_protocol(self)
+        if self.gone:
+            return
+        server = cast(FrontServer, self.server)
+        check = still(server.admission.guard, watch)
+        follower = Follower(server, watch.ranges, watch.form, watch.position, check, watch.who)
+        self._leave_to(follower)
+        if paused:
+            follower.pause_writing()
+
+    @property
+    def is_idle(self) -> bool:
+        return self.state is not LENT and super().is_idle
+
+    def close_if_idle(self) -> None:
+        """The node closes what it has."""
+        if self.state is not LENT:
+            super().close_if_idle()
+
+    def look(self, now: float) -> None:
+        """The same."""
+        if self.state is not LENT:
+            super().look(now)
+
+
+class ToldAudit(Audit):
+    """Tells the node of refusals."""
+
+    def __init__(self, node: Node) -> None:
+        super().__init__()
+        self._node = node
+
+    def denied(self, who: str, what: str, error: RaftkvError, request_id: str | None) -> None:
+        self._node.send(Denied(who, what, Failure.of(error), request_id))
+
+
+class FrontServer(ApiServer):
+    """Made by `start_front`. `node`: the link. `streams`: for connections that are lent."""
+
+    key_call: type[KeyCall] = FrontCall
+
+    def __init__(self, node: Node, name: str, streams: NodeStreams, **options: Any) -> None:
+        """`name`: the node's. `options`: as `ApiServer` has them."""
+        self.node = node
+        self.streams = streams
+        self._asked: set[str] = set()
+        self._asked_with = 0  # the tokens that there were
+        service = NodeService(node, name)
+        super().__init__(service, audit=ToldAudit(node), **options)
+        self.followers = HeldFollowers()
+        self._watches = service.held
+        node.on_known = self._known
+        node.on_count = self._count
+        node.on_retire = self.retire
+        node.on_close = lambda: self.start_closing()
+        self.closed = asyncio.Event()
+
+    def connect(self, *, ops: bool = False) -> Connection:
+        self.connections_accepted += 1
+        return FrontConnection(self, ops=ops)
+
+    def start_closing(self) -> None:
+        self._closing = asyncio.get_running_loop().create_task(self._close_all())
+
+    async def _close_all(self) -> None:
+        await self.close()
+        self.streams.close()
+        self.node.close()
+        self.closed.set()
+
+    # --- who asks ----------------------------------------------------------------------------------
+
+    def ask_who(self, call: FrontCall) -> None:
+        """Asks the node whose token this is, for the next requests with it."""
+        authorization = self.admission.shown(call.head, call.connection.certificate)
+        if self._asked_with != self.node.tokens or len(self._asked) >= ASKED_MAX:
+            self._asked_with = self.node.tokens
+            self._asked.clear()
+        if authorization is None or authorization in self._asked:
+            return
+        self._asked.add(authorization)
+        self.node.send(Who(authorization, call.connection.who))
+
+    def _known(self, known: Known) -> None:
+        guard = self.admission.guard
+        if guard is not None:
+            guard.trust(
+                known.authorization, known.caller, math.inf if known.expires_s is None else known.expires_s
+            )
+        self._asked.discard(known.authorization)
+
+    # --- metrics -----------------------------------------------------------------------------------
+
+    def _count(self, number: int) -> Counted:
+        """What this process has answered itself. The node counts what it has lent, connections too."""
+        lent = sum(getattr(each, "state", None) is LENT for each in self.connections)
+        samples = [
+            replace(each, value=each.value - lent) if each.name == "http_connections" else each
+            for each in http_samples(self)
+        ]
+        # The node counts as a watch what this process asks there.
+        held = self._watches.count - len(self._watches.asked)
+        samples.append(Sample("watches", "Watches on this node.", held, {}))
+        samples += [each for each in tls_samples(self.security) if each.name == "tls_handshakes_refused"]
+        help = "CPU time of the worker processes."
+        samples.append(Sample("workers_cpu_seconds", help, time.process_time(), {}, counter=True))
+        return counted(number, self.metrics.requests, samples, self.causes)
+
+
+def server_of(call: FrontCall) -> FrontServer:
+    return cast(FrontServer, call.connection.server)
+
+
+async def start_front(
+    address: bytes,
+    sockets: Sequence[socket.socket],
+    *,
+    name: str,
+    on_lost: Callable[[FrontServer], None],
+    **options: Any,
+) -> FrontServer:
+    """Connects to the node and begins to accept clients. `name`: the node's. `options`: as `ApiServer` has
+    them. `on_lost`: the node is gone; whatever it was asked has an unknown outcome.
+
+    Raises OSError if the node is gone already.
+    """
+    streams = NodeStreams(address)
+    node = Node(lambda: server.presence.stay(), lambda: server.asked or "")
+    server = FrontServer(node, name, streams, **options)
+    node.on_lost = lambda: on_lost(server)
+    await connected(address, lambda: node)
+    await node.ready.wait()
+    for each in sockets:
+        await server.listen_on(each, server.security.api)
+    return server
