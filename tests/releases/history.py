@@ -1,0 +1,106 @@
+"""The releases of raftkv, and how to run one from git history beside today's code."""
+
+from __future__ import annotations
+
+import contextlib
+import subprocess
+import sys
+import tempfile
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from cluster.local import LocalCluster, find_base_port
+from raftkv.raft.protocol import PROTOCOL
+from tests.waiting import wait_until
+
+ROOT = Path(__file__).parents[2]
+
+
+@dataclass(frozen=True)
+class Release:
+    version: str
+    commit: str
+    level: int  # the highest protocol level that it supports
+
+    def __str__(self) -> str:
+        return self.commit
+
+    @property
+    def golden(self) -> Path:
+        return ROOT / "tests" / "golden" / "releases" / self.commit
+
+
+RELEASES = (Release("0.1.0", "e1de67b", 1), Release("0.1.0", "683bbb5", 4))
+
+
+@dataclass(frozen=True)
+class Build:
+    """A source tree that runs with this interpreter and its libraries."""
+
+    root: Path
+    level: int
+
+    def python(self, *arguments: str) -> list[str]:
+        """Returns a command line on which `raftkv` and `cluster` are this build's packages."""
+        return ["env", f"PYTHONPATH={self.root}:{ROOT}", sys.executable, "-P", *arguments]
+
+    def raftkv(self, *arguments: str, check: bool = True) -> subprocess.CompletedProcess[str]:
+        command = self.python("-m", "raftkv", *arguments)
+        done = subprocess.run(command, stdin=subprocess.DEVNULL, capture_output=True, text=True, check=False)
+        assert not (check and done.returncode), f"raftkv {' '.join(arguments)}: {done.stdout}{done.stderr}"
+        return done
+
+
+TODAY = Build(ROOT, PROTOCOL)
+
+
+def checkout(release: Release) -> Build:
+    """Extracts a release into `.cache/`, once. Skips the test if git history does not have the release."""
+    root = ROOT / ".cache" / "releases" / release.commit
+    if root.exists():
+        return Build(root, release.level)
+    paths = ("raftkv", "cluster", "helm", "docs", "README.md")
+    try:
+        archive = subprocess.run(
+            ["git", "archive", release.commit, *paths], cwd=ROOT, capture_output=True, check=True
+        ).stdout
+    except (OSError, subprocess.CalledProcessError):
+        pytest.skip(f"needs commit {release.commit} in git history, which an sdist or a shallow clone lacks")
+    root.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=root.parent) as scratch:
+        tree = Path(scratch, "tree")
+        tree.mkdir()
+        subprocess.run(["tar", "-x", "-C", tree], input=archive, check=True)
+        # A release reads its version and its entry point from the package metadata.
+        metadata = tree / f"raftkv-{release.version}.dist-info"
+        metadata.mkdir()
+        (metadata / "METADATA").write_text(
+            f"Metadata-Version: 2.1\nName: raftkv\nVersion: {release.version}\n"
+        )
+        (metadata / "entry_points.txt").write_text("[console_scripts]\nraftkv = cluster.cli:main\n")
+        with contextlib.suppress(OSError):  # Another test process may have finished first.
+            tree.rename(root)
+    return Build(root, release.level)
+
+
+class MixedCluster(LocalCluster):
+    """A local cluster on free ports. `builds` says which build each node runs from its next start on."""
+
+    def __init__(self, data_dir: Path, build: Build, **options: Any) -> None:
+        super().__init__(data_dir, base_port=options.pop("base_port", None) or find_base_port(), **options)
+        self.builds = dict.fromkeys(self.names, build)
+
+    def command(self, name: str) -> list[str]:
+        words = super().command(name)
+        return self.builds[name].python(*words[words.index("-m") :])
+
+    def levels(self) -> set[int | None]:
+        return {status and status["protocol_level"] for status in self.statuses().values()}
+
+    def wait_level(self) -> None:
+        """Waits until every node reports the highest level that all builds support."""
+        level = min(build.level for build in self.builds.values())
+        wait_until(lambda: self.levels() == {level}, f"level {level}")

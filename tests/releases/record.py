@@ -1,0 +1,91 @@
+"""Records a release in `tests/golden/releases/<commit>/`. Run it once, when the release is made:
+
+python -m tests.releases.record COMMIT
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+from collections.abc import Iterable
+from pathlib import Path
+from typing import Any
+
+from tests.releases.history import RELEASES, Build, MixedCluster, Release, checkout
+
+
+def surface_of(build: Build, directory: Path, expected_metrics: Iterable[str] = ()) -> dict[str, Any]:
+    """Starts three nodes of this build with TLS, tokens and a backup store, and collects its surface."""
+    store = f"file://{directory}/store"
+    # A busy machine must not cause elections, which would change what the commands print.
+    settings = [
+        "--snapshots",
+        store,
+        "--election-timeout-ms-min",
+        "1500",
+        "--election-timeout-ms-max",
+        "2500",
+    ]
+    cluster = MixedCluster(directory, build, tls=True, auth=True, extra_args=settings)
+    with cluster, socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        cluster.start_all()
+        cluster.wait_ready()
+        cluster.wait_level()
+        environment = {
+            **os.environ,
+            "RAFTKV_ENDPOINTS": ",".join(cluster.api_urls()),
+            "RAFTKV_TOKEN_FILE": str(cluster.token_path),
+            "RAFTKV_CA_FILE": str(cluster.tls_dir / "ca.pem"),
+            "XDG_CONFIG_HOME": str(directory),
+            "EXPECTED_METRICS": " ".join(expected_metrics),
+            "STORE": store,
+            "CLOSED": f"127.0.0.1:{closed.getsockname()[1]}",
+            "DATA": str(cluster.node_dir("n1")),
+        }
+        command = build.python("-m", "tests.releases.surface", str(build.root))
+        done = subprocess.run(command, cwd=directory, env=environment, stdout=subprocess.PIPE, check=True)
+    return json.loads(done.stdout)
+
+
+def record_surface(release: Release, directory: Path) -> None:
+    build = checkout(release)
+    surface = surface_of(build, directory)
+    _drop_repetitions(surface["openapi"])
+    (release.golden / "surface.json").write_text(_formatted(surface, depth=2) + "\n")
+    (release.golden / "values.yaml").write_text((build.root / "helm/raftkv/values.yaml").read_text())
+
+
+def _drop_repetitions(operations: dict[str, Any]) -> None:
+    """Keeps common headers and the problem schema only for GET /livez, and no details of HEAD routes."""
+    common = operations["GET /livez"]["responses"]["200"]["headers"]
+    for name, operation in operations.items():
+        if name.startswith("HEAD "):
+            operation.clear()
+        elif name != "GET /livez":
+            for response in operation["responses"].values():
+                response["headers"] = [each for each in response["headers"] if each not in common]
+                response.pop("application/problem+json", None)
+
+
+def _formatted(value: Any, depth: int) -> str:
+    """Returns JSON with one line for each command, route and class."""
+    if not depth or not isinstance(value, dict):
+        return json.dumps(value, separators=(",", ":"))
+    lines = (f"{json.dumps(key)}: {_formatted(each, depth - 1)}" for key, each in value.items())
+    return "{\n" + ",\n".join(lines) + "\n}"
+
+
+def main(commit: str) -> None:
+    (release,) = (each for each in RELEASES if each.commit == commit)
+    release.golden.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory() as directory:
+        record_surface(release, Path(directory))
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

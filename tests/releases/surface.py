@@ -1,0 +1,353 @@
+"""The public surface of a build, as a JSON document, and the rules for comparing two of them.
+
+`python -m tests.releases.surface ROOT` prints the surface of the build in ROOT, whose nodes are running at
+RAFTKV_ENDPOINTS. The same code must work for every release, so it uses only the `raftkv` command, the client
+package, HTTP and the files of the chart.
+
+A surface is compatible with a recorded one if it only adds to it:
+
+- An object keeps all its keys, a list keeps all its elements, and any other value stays equal.
+- A list under the key "requires" may only shrink.
+- null means "not observed", and is compatible with everything.
+"""
+
+from __future__ import annotations
+
+import inspect
+import json
+import os
+import re
+import shlex
+import ssl
+import sys
+import time
+import urllib.request
+from collections.abc import Iterator
+from pathlib import Path
+from string import Template
+from typing import Any
+
+import click
+from click.testing import CliRunner
+from prometheus_client.parser import text_string_to_metric_families
+
+import raftkv.client
+from cluster.cli import cli
+
+# These run in order, without a terminal. Their exit codes and JSON shapes are part of the surface. $STORE,
+# $DATA and $CLOSED (a port that refuses connections) come from the environment. $ID is the new token.
+SCENARIO = """
+kv put a one -o json
+kv put a two --if-absent
+kv put a two --if-revision 999 -o json
+kv get a -o json
+kv get missing
+kv get a --no-such-flag
+kv get a --endpoints $CLOSED --timeout 0.1
+kv append a more -o json
+kv incr counter -o json
+kv incr a
+kv cas counter 5 --expected 1 -o json
+kv cas counter 6 --expected 1 -o json
+kv txn -
+kv list -o json
+kv list --keys-only -o json
+kv export --with-end
+kv export --file export.ndjson
+kv import export.ndjson -o json
+kv del t -o json
+kv del missing
+kv del --prefix count -o json
+kv put expiring v --ttl 600 -o json
+kv touch expiring --ttl 600 -o json
+watch a --initial --count 1 -o json
+lease grant 600
+lease list -o json
+lock job -- sh -c 'exit 7'
+role set readers --read app/ -o json
+role list -o json
+role delete readers -o json
+token create reader --read app/ -o json
+token revoke $ID -o json
+token list -o json
+snapshot create --wait -o json
+snapshot list -o json
+snapshot list --from $STORE -o json
+snapshot inspect latest -o json
+snapshot inspect latest --from $STORE -o json
+snapshot verify latest --from $STORE
+snapshot prune --keep 1
+snapshot prune --keep 1 --age-seconds 3600 --from $STORE
+backup status --store $STORE -o json
+status -o json
+top --once --interval 0.2 -o json
+cluster health -o json
+cluster health --json
+member list -o json
+member add n4 --peer $CLOSED --client-url https://$CLOSED --dry-run -o json
+member add n4 --peer $CLOSED --client-url https://$CLOSED -o json
+member remove n4 -o json
+member remove n4
+member transfer-leader -o json
+kv del --all -o json
+context list -o json
+doctor --snapshots $STORE -o json
+journal inspect $DATA -o json
+journal verify $DATA -o json
+"""
+STDIN = '{"success": [{"put": {"key": "t", "value": "v"}}, {"get": {"key": "t"}}]}'
+# The exit codes of these commands depend on timing or on the machine.
+VERDICTS = ("doctor", "cluster health", "backup status", "journal")
+SCRAPES_MAX = 30  # Some metrics appear only once the leader has finished a background job.
+
+
+def incompatibilities(recorded: Any, today: Any, path: str = "") -> Iterator[str]:
+    """Yields one sentence for each thing that `recorded` offers and `today` does not."""
+    if recorded is None or today is None:
+        return
+    if isinstance(recorded, dict) and isinstance(today, dict):
+        for key, value in recorded.items():
+            if key not in today:
+                yield f"{path}{key} is gone"
+            elif key == "requires":
+                yield from (f"{path}{each} is now required" for each in today[key] if each not in value)
+            else:
+                yield from incompatibilities(value, today[key], f"{path}{key} > ")
+    elif isinstance(recorded, list) and isinstance(today, list):
+        yield from (f"{path}{each} is gone" for each in recorded if each not in today)
+    elif recorded != today:
+        yield f"{path}was {recorded!r}, is {today!r}"
+
+
+def collect(root: Path) -> dict[str, Any]:
+    commands = dict(_commands(cli, "raftkv"))
+    return {
+        "commands": {name: _command(command) for name, command in commands.items()},
+        "variables": _variables(commands),
+        "output": dict(_run_scenario()),
+        "openapi": _openapi(json.loads(_get(_endpoints()[0], "/openapi.json"))),
+        "limits": sorted(_shape(json.loads(_get(_endpoints()[0], "/v1/limits")))),
+        "metrics": _metrics(root),
+        "client": {name: _signature(getattr(raftkv.client, name)) for name in raftkv.client.__all__},
+        "chart": _accepted(json.loads((root / "helm/raftkv/values.schema.json").read_text()))["accepts"],
+    }
+
+
+# --- the command line ------------------------------------------------------------------------------------
+
+
+def _commands(command: click.Command, name: str) -> Iterator[tuple[str, click.Command]]:
+    yield name, command
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for word in command.list_commands(context):
+            yield from _commands(command.get_command(context, word), f"{name} {word}")
+
+
+def _command(command: click.Command) -> dict[str, Any]:
+    accepts, requires = [], []
+    arguments = [each for each in command.params if isinstance(each, click.Argument)]
+    for parameter in command.params:
+        if isinstance(parameter, click.Option):
+            suffix = "" if parameter.is_flag else " VALUE"
+            forms = [flag + suffix for flag in (*parameter.opts, *parameter.secondary_opts)]
+        else:
+            forms = [f"argument {arguments.index(parameter) + 1}"]
+        accepts += forms
+        accepts += [f"{forms[0]} repeated"] * (parameter.multiple or parameter.nargs == -1)
+        accepts += [f"{forms[0]} = {choice}" for choice in getattr(parameter.type, "choices", ())]
+        if parameter.required:
+            requires.append(forms[0])
+    return {"accepts": sorted(accepts), "requires": sorted(requires)}
+
+
+def _variables(commands: dict[str, click.Command]) -> list[str]:
+    """Returns the environment variables that options read, including those of hidden options."""
+    options = (option for command in commands.values() for option in command.params)
+    text = " ".join(f"{option.envvar} {getattr(option, 'help', '')}" for option in options)
+    return sorted(set(re.findall(r"RAFTKV_[A-Z_]+", text)))
+
+
+def _run_scenario() -> Iterator[tuple[str, Any]]:
+    variables = dict(os.environ)
+    for line in SCENARIO.strip().splitlines():
+        words = shlex.split(Template(line).substitute(variables))
+        result = CliRunner().invoke(cli, words, STDIN, obj=0o022, catch_exceptions=False)
+        if re.search(r"No such (command|option)", result.stderr) and "--no-such-flag" not in words:
+            continue  # This release does not have it yet.
+        documents = _documents(result.stdout)
+        if line.startswith("token create"):
+            variables["ID"] = documents[0]["id"]
+        code = None if line.startswith(VERDICTS) else result.exit_code
+        yield line, {"exit": code, "json": _merged(map(_shape, documents))}
+
+
+def _documents(output: str) -> list[Any]:
+    """Parses one JSON document, or one per line. Returns none if the output is not JSON."""
+    for parts in ([output], output.splitlines()):
+        try:
+            return [json.loads(part) for part in parts]
+        except ValueError:
+            continue
+    return []
+
+
+def _shape(value: Any) -> Any:
+    match value:
+        case dict():  # Node names and ids are data, also where they are used as keys.
+            fields = [
+                (re.sub(r"^n\d$|^[0-9a-f]{16}.*", "*", key), _shape(each)) for key, each in value.items()
+            ]
+            return _merged({f".{key}": shape} for key, shape in fields) or {}
+        case list():
+            return {"[]": _merged(map(_shape, value))}
+        case bool():
+            return "boolean"
+        case int() | float():
+            return "number"
+        case str():
+            return "string"
+    return None
+
+
+def _merged(shapes: Any) -> Any:
+    merged = None
+    for shape in shapes:
+        if isinstance(merged, dict) and isinstance(shape, dict):
+            merged = {key: _merged([merged.get(key), shape.get(key)]) for key in merged | shape}
+        elif merged is None:
+            merged = shape
+    return merged
+
+
+# --- HTTP ------------------------------------------------------------------------------------------------
+
+
+def _endpoints() -> list[str]:
+    return os.environ["RAFTKV_ENDPOINTS"].split(",")
+
+
+def _get(endpoint: str, path: str) -> str:
+    token = Path(os.environ["RAFTKV_TOKEN_FILE"]).read_text().strip()
+    tls = ssl.create_default_context(cafile=os.environ["RAFTKV_CA_FILE"])
+    opener = urllib.request.build_opener(
+        urllib.request.ProxyHandler({}), urllib.request.HTTPSHandler(context=tls)
+    )
+    request = urllib.request.Request(endpoint + path, headers={"Authorization": f"Bearer {token}"})
+    with opener.open(request) as response:
+        return response.read().decode()
+
+
+def _metrics(root: Path) -> dict[str, Any]:
+    """Returns the type and labels of each metric. Some metrics appear only after a failure or with a certain
+    setting, so the manual's list is included as well."""
+    served: dict[str, set[str]] = {}
+    for _ in range(SCRAPES_MAX):
+        for endpoint in _endpoints():
+            for family in text_string_to_metric_families(_get(endpoint, "/metrics")):
+                labels = (label for sample in family.samples for label in sample.labels)
+                served.setdefault(family.name, set()).update([f"a {family.type}", *labels])
+        if served.keys() >= set(os.environ["EXPECTED_METRICS"].split()):
+            break
+        time.sleep(1)
+    manual = "".join(page.read_text() for page in (root / "docs").glob("*.md"))
+    documented = re.findall(r"(?<=`)raftkv_[a-z_]+[a-z](?=[`{])", manual)
+    names = {*served, *(name.removesuffix("_total") for name in documented)}
+    return {"served": {name: sorted(facts) for name, facts in served.items()}, "names": sorted(names)}
+
+
+def _openapi(document: dict[str, Any]) -> dict[str, Any]:
+    return {
+        f"{method.upper()} {path}": _operation(operation, document)
+        for path, methods in document["paths"].items()
+        for method, operation in methods.items()
+    }
+
+
+def _operation(operation: dict[str, Any], document: dict[str, Any]) -> dict[str, Any]:
+    parameters = {f"{each['in']} {each['name']}": each for each in operation["parameters"]}
+    bodies = operation.get("requestBody", {}).get("content", {})
+    return {
+        "parameters": {name: _accepted(each["schema"], document) for name, each in parameters.items()},
+        "requires": [name for name, each in parameters.items() if each["required"]],
+        "body": {kind: _accepted(each.get("schema", {}), document) for kind, each in bodies.items()},
+        "responses": {
+            status: _response(response, document) for status, response in operation["responses"].items()
+        },
+    }
+
+
+def _response(response: dict[str, Any], document: dict[str, Any]) -> dict[str, Any]:
+    found: dict[str, Any] = {"headers": sorted(response["headers"]), "codes": response.get("x-codes", [])}
+    for kind, content in response.get("content", {}).items():
+        facts = set(_facts(content.get("schema", {}), document))
+        found[kind] = sorted(facts)
+    return found
+
+
+def _accepted(schema: dict[str, Any], document: dict[str, Any] | None = None) -> dict[str, Any]:
+    """Describes the input that a JSON schema accepts."""
+    facts = set(_facts(schema, document or schema))
+    required = {fact for fact in facts if fact.endswith(" always")}
+    found = {"accepts": sorted(facts - required)}
+    # Fields that are required inside a new, optional object break nobody. So only the top level counts.
+    return found | {"requires": sorted(fact for fact in required if fact.count(".") == 1)}
+
+
+def _facts(
+    schema: Any, document: dict[str, Any], path: str = "", inside: tuple[str, ...] = ()
+) -> Iterator[str]:
+    """Flattens a JSON schema into facts such as ".items[].key: string" and ".items[].key always"."""
+    if not isinstance(schema, dict):
+        return
+    if (reference := schema.get("$ref")) and reference not in inside:
+        target = document
+        for step in reference.split("/")[1:]:
+            target = target[step]
+        yield from _facts(target, document, path, (*inside, reference))
+    kinds = schema.get("type", [])
+    yield from (f"{path}: {kind}" for kind in ([kinds] if isinstance(kinds, str) else kinds))
+    yield from (f"{path} = {value}" for value in schema.get("enum", ()))
+    yield from (f"{path}.{name} always" for name in schema.get("required", ()))
+    for name, field in schema.get("properties", {}).items():
+        yield f"{path}.{name}"
+        yield from _facts(field, document, f"{path}.{name}", inside)
+    yield from _facts(schema.get("items"), document, f"{path}[]", inside)
+    for part in schema.get("allOf", ()):
+        yield from _facts(part, document, path, inside)
+    choices = [
+        set(_facts(each, document, path, inside)) for each in schema.get("oneOf", schema.get("anyOf", ()))
+    ]
+    for fact in set().union(*choices):
+        if not fact.endswith(" always") or all(fact in each for each in choices):
+            yield fact
+
+
+# --- the client ------------------------------------------------------------------------------------------
+
+
+def _signature(thing: Any) -> dict[str, Any]:
+    if inspect.isclass(thing):
+        members = {name: getattr(thing, name) for name in dir(thing) if not name.startswith("_")}
+        inherited = dir(Exception) if issubclass(thing, Exception) else ()
+        found = {f".{name}": _signature(each) for name, each in members.items() if name not in inherited}
+        found |= {f".{name}": {} for name in getattr(thing, "__dataclass_fields__", ())}
+        bases = [each.__name__ for each in thing.__mro__[1:] if each.__name__ in raftkv.client.__all__]
+        return {**_signature(thing.__init__), **found, "bases": bases}
+    if not inspect.isfunction(thing):
+        return {}
+    accepts, requires = [], []
+    for position, parameter in enumerate(inspect.signature(thing).parameters.values()):
+        if parameter.name == "self":
+            continue
+        accepts.append(parameter.name)
+        if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD:
+            accepts.append(f"{parameter.name} at position {position}")
+        variadic = parameter.kind in (parameter.VAR_POSITIONAL, parameter.VAR_KEYWORD)
+        if parameter.default is parameter.empty and not variadic:
+            requires.append(parameter.name)
+    return {"accepts": accepts, "requires": requires, "async": inspect.iscoroutinefunction(thing)}
+
+
+if __name__ == "__main__":
+    json.dump(collect(Path(sys.argv[1])), sys.stdout)

@@ -1,0 +1,67 @@
+"""Programs written against any release keep working: today's public surface contains each recorded one."""
+
+from __future__ import annotations
+
+import json
+import re
+from typing import Any
+
+import pytest
+
+from tests.releases.history import RELEASES, TODAY, Release
+from tests.releases.record import surface_of
+from tests.releases.surface import incompatibilities
+
+# Differences that break no program, as patterns for each release. docs/upgrading.md explains them to users.
+DELIBERATE = {
+    "e1de67b": [
+        # The document listed responses that a node never sent.
+        r"GET /v1/kv > responses > 304 > headers > X-Content-Type-Options is gone",
+        r"DELETE /v1/kv > responses > 412 > (headers > ETag|codes > precondition_failed) is gone",
+        # These fields are missing only from things that this release could not create: keys that are not
+        # UTF-8, grants of named roles, and tokens for identities.
+        r"GET /v1/kv/\{key\} > .* > \.key always is gone",
+        r"/v1/tokens > .*\.grants\[\]\.prefix always is gone",
+        r"POST /v1/tokens > responses > 201 > .* > \.token always is gone",
+        # A grant may name any role now, so the schema no longer lists the three built-in ones.
+        r"/v1/tokens > .*\.grants\[\]\.role = (read|write|admin) is gone",
+        # To be restored.
+        r"(?i)rejoin|snapshots.kept|age.seconds|\.ready is|Client > \.\w+ is|Problem > acc|restore\.until",
+    ],
+    "683bbb5": [],
+}
+
+
+def recorded_surface(release: Release) -> dict[str, Any]:
+    return json.loads((release.golden / "surface.json").read_text())
+
+
+@pytest.fixture(scope="module")
+def today(tmp_path_factory: pytest.TempPathFactory) -> dict[str, Any]:
+    metrics = recorded_surface(RELEASES[-1])["metrics"]["served"]
+    return surface_of(TODAY, tmp_path_factory.mktemp("surface"), metrics)
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_nothing_that_a_release_offered_is_gone(release: Release, today: dict[str, Any]) -> None:
+    found = list(incompatibilities(recorded_surface(release), today))
+    allowed = DELIBERATE[release.commit]
+
+    assert [each for each in found if not any(re.search(pattern, each) for pattern in allowed)] == []
+    assert [pattern for pattern in allowed if not any(re.search(pattern, each) for each in found)] == []
+
+
+@pytest.mark.parametrize(
+    ("recorded", "today", "expected"),
+    [
+        ({"a": {"b": [1]}}, {"a": {"b": [1, 2], "c": 3}, "d": 4}, []),
+        ({"a": {"b": 1}}, {"a": {}}, ["a > b is gone"]),
+        ({"flags": ["--a", "--b"]}, {"flags": ["--b", "--c"]}, ["flags > --a is gone"]),
+        ({"exit": 3}, {"exit": 1}, ["exit > was 3, is 1"]),
+        ({".ready": {"[]": "string"}}, {".ready": "number"}, [".ready > was {'[]': 'string'}, is 'number'"]),
+        ({"requires": ["a", "b"]}, {"requires": ["b", "c"]}, ["c is now required"]),
+        ({"a": None, "b": "string"}, {"a": "string", "b": None}, []),
+    ],
+)
+def test_only_additions_are_compatible(recorded: Any, today: Any, expected: list[str]) -> None:
+    assert list(incompatibilities(recorded, today)) == expected
