@@ -43,8 +43,8 @@ class Reads:
         if freshness.min_revision is not None:
             await self._reach_revision(freshness.min_revision, timeout_s)
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        if not self.reach_soon(freshness, callback_for(future), timeout_s=timeout_s):
-            await future
+        self.reach_soon(freshness, callback_for(future), timeout_s=timeout_s)
+        await future
 
     def reach_soon(
         self,
@@ -53,18 +53,21 @@ class Reads:
         *,
         timeout_s: float,
         count: int = 1,
-    ) -> bool:
-        """True: this node's state is fresh enough now. False: `done(None)` is called once it is, or `done`
-        gets NoLeader, NotReady or TooStale. Does not wait for `min_revision`.
+    ) -> None:
+        """Calls `done(None)` once this node's state is fresh enough, which may be before this returns, or
+        `done(error)` with NoLeader, NotReady or TooStale. Does not wait for `min_revision`.
 
-        `count`: how many reads wait for this. Raises NoLeader, NotReady, TooStale, Overloaded.
+        `count` is the number of reads that share this barrier. Raises NoLeader, NotReady, TooStale or
+        Overloaded, and then `done` is never called.
         """
         self._consensus.check_formed()
         if freshness.consistency == "stale":
             self._check_staleness(freshness)
-            return True
+            done(None)
+            return
         if self._consensus.reads_at_once():
-            return True
+            done(None)
+            return
         self._check_in_flight()
         self.in_flight += count
 
@@ -77,7 +80,6 @@ class Reads:
         except BaseException:
             self.in_flight -= count
             raise
-        return False
 
     def _check_in_flight(self) -> None:
         if self.in_flight >= self._in_flight_max:

@@ -58,6 +58,7 @@ class LocalConsensus:
         self.started = True
         self.drained = False
         self.staleness = 0.0
+        self.read_lease = False
         self.read_error: Exception | None = None
         self.propose_error: Exception | None = None
         self.commit_error: RaftkvError | None = None  # once, in place of a result
@@ -169,7 +170,7 @@ class LocalConsensus:
         self._start(self._round(), done)
 
     def reads_at_once(self) -> bool:
-        return False
+        return self.read_lease
 
     async def _round(self) -> None:
         for _ in range(20):  # a round to a majority takes a while, and others go on meanwhile

@@ -82,6 +82,17 @@ async def test_a_client_that_no_longer_waits_for_a_lock_leaves_its_place_and_no_
     assert errors == []
 
 
+@pytest.mark.parametrize("fields", [{}, {"serializable": True}, {"range_end": b"b"}, {"keys_only": True}])
+async def test_range_gets_a_response_while_the_leader_holds_a_read_lease(node: Node, fields: Any) -> None:
+    await node.http("PUT", "/v1/kv/a", b"1")
+    node.consensus.read_lease = True
+    caller = Caller(node.api.port)
+    response = await caller.ask(RANGE, etcd.RangeRequest(key=b"a", **fields), etcd.RangeResponse)
+    await caller.close()
+    assert [each.key for each in response.kvs] == [b"a"]
+    assert (await node.http("GET", "/v1/kv/a")).body == b"1"
+
+
 async def test_a_probe_of_grpc_finds_the_node_serving(node: Node) -> None:
     """Kubernetes sends it to a container, for example."""
     caller = Caller(node.api.port)
