@@ -3,8 +3,9 @@
 **What a client may cost.** It shares the event loop with Raft's heartbeats.
 
 - One turn of the loop takes `FRAMES_A_TURN` frames at most. The rest waits, and the client with it.
-- Frames that carry no request or body, such as PING, SETTINGS and RST_STREAM, are counted. With more than
-  `IDLE_FRAMES_MAX` in a second the connection ends.
+- Control frames, such as PING, SETTINGS and RST_STREAM, spend credit, and the connection ends when none is
+  left. A client gets `CONTROL_FRAMES_PER_SECOND`, and more for each response and each DATA frame that it is
+  sent: grpc-go estimates bandwidth with a PING after every message, and resets streams that it is done with.
 - A reset stream counts as open until its task has ended.
 - While the client takes no answers, nothing is read from it.
 - What has begun must end in time: a header block, a frame, a body, an answer.
@@ -59,7 +60,11 @@ log = logging.getLogger("raftkv.http")
 
 FRAMES_A_TURN: Final = 128  # 64 small requests, as many as HTTP/1.1 takes at once
 HEADER_BYTES_A_FRAME: Final = 128  # that take as long as one more frame
-IDLE_FRAMES_MAX: Final = 1000  # in a second; a client that cancels all of its streams sends as many
+CONTROL_FRAMES_PER_SECOND: Final = 1000
+CREDIT_PER_RESPONSE: Final = 3  # a PING, a RST_STREAM, and a browser's PRIORITY
+CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are still on their way
+# Resetting an older stream is free: that is a deadline or a cancelled watch, not a rapid reset attack.
+RAPID_RESET_S: Final = 0.1
 STREAMS_MAX: Final = 1000  # open at once; Kubernetes has a watch for each kind of object
 CLIENT_ROOM_BYTES: Final = 8 * ROOM_BYTES  # of all bodies that nobody has read yet
 FIRST_WINDOW: Final = 65_535  # until either side says otherwise
@@ -104,7 +109,7 @@ class Http2Connection(asyncio.Protocol):
         self._behind = False  # there may be whole frames in them
         self._room = CLIENT_ROOM_BYTES  # how much may come of all bodies
         self._owed = 0
-        self._idle_frames = 0  # since the last look
+        self.control_credit = CONTROL_FRAMES_PER_SECOND
         self._out: list[bytes] = []
         self._taking = False  # its answers are sent together afterwards
         self._leaving = False  # the client was told to open no more streams
@@ -200,7 +205,7 @@ class Http2Connection(asyncio.Protocol):
     def look(self, now: float) -> None:
         """Called once a second. Ends what is overdue."""
         limits = self.server.limits
-        self._idle_frames = 0
+        self.control_credit = min(max(self.control_credit, CONTROL_FRAMES_PER_SECOND), CREDIT_MAX)
         silent_s = now - self.active_at
         if self._stalled is not None:
             since, mark = self._stalled
@@ -322,11 +327,11 @@ class Http2Connection(asyncio.Protocol):
             elif kind == frames.CONTINUATION:
                 self._on_continuation(flags, payload)
             else:
-                self._on_idle_frame(kind, flags, number, payload)
+                self._on_control_frame(kind, flags, number, payload)
         except Broken as error:
             if not error.stream:
                 raise
-            self._note_idle_frame()
+            self._spend_credit()
             stream = self._streams.get(error.stream)
             if stream is not None:
                 stream.lose()
@@ -352,7 +357,7 @@ class Http2Connection(asyncio.Protocol):
             payload = unpadded(flags, payload)
             self.taken(stream, size - len(payload))
         if not payload and not ends:
-            self._note_idle_frame()
+            self._spend_credit()
         is_over = stream.ended
         try:
             stream.receive(payload, ends=ends)
@@ -380,7 +385,7 @@ class Http2Connection(asyncio.Protocol):
     def _on_continuation(self, flags: int, payload: bytes) -> None:
         if self._block_of is None:
             raise Broken(PROTOCOL_ERROR, "a header block continues that has not begun")
-        self._note_idle_frame()
+        self._spend_credit()
         self._add_to_block(payload)
         if flags & frames.END_HEADERS:
             (number, ends), self._block_of = self._block_of, None
@@ -448,9 +453,9 @@ class Http2Connection(asyncio.Protocol):
                 raise Broken(FLOW_CONTROL_ERROR, "the window of the stream is too large", number)
             stream.push()
 
-    def _on_idle_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
+    def _on_control_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
         """Frames that carry no part of a request."""
-        self._note_idle_frame()
+        self._spend_credit()
         size = len(payload)
         if kind == frames.PING:
             if number:
@@ -468,6 +473,8 @@ class Http2Connection(asyncio.Protocol):
                 raise Broken(PROTOCOL_ERROR, "a stream is reset that is not open")
             stream = self._streams.get(number)
             if stream is not None:
+                if self.active_at - stream.began > RAPID_RESET_S:
+                    self.control_credit += 1
                 stream.lose()
                 self._forget(number)
         elif kind == frames.PRIORITY:
@@ -513,15 +520,15 @@ class Http2Connection(asyncio.Protocol):
         if value > WINDOW_MAX:
             raise Broken(FLOW_CONTROL_ERROR, "the first window is too large")
         more, self.first_window = value - self.first_window, value
-        self._idle_frames += len(self._streams) // 10  # nothing else causes as much work with one frame
+        self.control_credit -= len(self._streams) // 10  # no other frame causes as much work
         for stream in list(self._streams.values()):
             stream.window += more
             if stream.window > WINDOW_MAX:
                 raise Broken(FLOW_CONTROL_ERROR, "the window of a stream is too large")
 
-    def _note_idle_frame(self) -> None:
-        self._idle_frames += 1
-        if self._idle_frames > IDLE_FRAMES_MAX:
+    def _spend_credit(self) -> None:
+        self.control_credit -= 1
+        if self.control_credit < 0:
             raise Broken(ENHANCE_YOUR_CALM, "too many frames carry no request")
 
     # --- requests ----------------------------------------------------------------------------------
@@ -631,6 +638,8 @@ class Http2Connection(asyncio.Protocol):
             self._owed = 0
 
     def finished(self, stream: Stream) -> None:
+        if not stream.lost:
+            self.control_credit += CREDIT_PER_RESPONSE
         if self._waiting:
             self._waiting.pop(stream, None)
         if stream.client_ended:

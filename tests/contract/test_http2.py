@@ -25,6 +25,7 @@ from tests.certificates import Certificates
 from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import leaves_nothing_of
 from tests.contract.http2 import Client, Headers, Http2, grpc_headers, translated
+from tests.contract.plain import DEADLINE_S
 from tests.contract.test_connections import BROKEN, SAME, both, until
 from tests.contract.test_http import *  # noqa: F403
 
@@ -199,6 +200,60 @@ async def test_a_flood_ends_the_connection(node: Node, client: Client, flood: Ca
     assert await client.closed() in (CALM, None)  # None: a reset was faster than the reason
     await until(lambda: not node.api._tasks and not node.api.connections_open)
     assert begun <= 1000
+
+
+async def read_frames(client: Client, kind: int, flags: int, count: int) -> None:
+    """Reads past the package h2, which knows nothing of the frames that a test wrote by hand."""
+    while count:
+        head = await asyncio.wait_for(client.reader.readexactly(frames.HEAD_BYTES), DEADLINE_S)
+        payload = await client.reader.readexactly(int.from_bytes(head[:3], "big"))
+        assert head[3] != frames.GOAWAY, payload
+        count -= head[3] == kind and head[4] & flags == flags
+
+
+@pytest.fixture
+def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A connection gets no credit from the passing of time, so a slow machine hides nothing."""
+    monkeypatch.setattr(Http2Connection, "look", lambda self, now: None)
+
+
+@pytest.mark.usefixtures("no_refill")
+async def test_a_ping_and_a_reset_after_each_response_are_no_flood(node: Node, client: Client) -> None:
+    node.api.grpc = Grpc({"/t/Never": lambda stream, body: stream.respond(b"")})
+    for first in range(1, 4000, 1000):
+        numbers = range(first, first + 1000, 2)
+        client.writer.write(b"".join(frames.header_frames(each, BLOCK, ends=True) for each in numbers))
+        await read_frames(client, frames.HEADERS, frames.END_STREAM, len(numbers))
+        client.writer.write(b"".join(frames.reset(each, frames.NO_ERROR) + ping(0) for each in numbers))
+        await read_frames(client, frames.PING, frames.ACK, len(numbers))
+
+
+@pytest.mark.usefixtures("no_refill")
+async def test_a_ping_after_each_message_of_a_stream_is_no_flood(node: Node, client: Client) -> None:
+    async def events(stream: Stream) -> None:
+        stream.begin(200, ())
+        for _ in range(3000):
+            await stream.write(b"event")
+
+    node.api.grpc = Grpc(serve=events)
+    client.writer.write(frames.header_frames(1, BLOCK, ends=True))
+    await read_frames(client, frames.DATA, 0, 3000)
+    client.writer.write(ping(0) * 3000)
+    await read_frames(client, frames.PING, frames.ACK, 3000)
+
+
+@pytest.mark.usefixtures("no_refill")
+async def test_cancelling_calls_that_have_waited_is_no_flood(node: Node, client: Client) -> None:
+    waiting: list[Stream] = []
+    node.api.grpc = Grpc({"/t/Never": lambda stream, body: waiting.append(stream)})
+    for first in range(1, 4000, 1000):
+        numbers = range(first, first + 1000, 2)
+        client.writer.write(b"".join(frames.header_frames(each, BLOCK, ends=True) for each in numbers))
+        await until(lambda: len(waiting) == 500)
+        while waiting:
+            waiting.pop().began -= 1
+        client.writer.write(b"".join(frames.reset(each, frames.CANCEL) for each in numbers) + ping(0))
+        await read_frames(client, frames.PING, frames.ACK, 1)
 
 
 async def test_a_header_bomb_ends_the_connection(client: Client) -> None:

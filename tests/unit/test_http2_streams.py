@@ -16,7 +16,7 @@ class Client:
 
     who = "client"
     active_at = 0.0
-    window = first_window = 0
+    window = first_window = control_credit = 0
     paused = False
 
     def __init__(self) -> None:

@@ -76,6 +76,7 @@ class Link(Protocol):
     window: int
     first_window: int
     paused: bool
+    control_credit: int
 
     def send(self, frames: bytes) -> None: ...
     def wait_for_window(self, stream: Stream) -> None: ...
@@ -267,6 +268,7 @@ class Stream:
                 break
             link.window -= size
             self.window -= size
+            link.control_credit += 1
             ends = self._trailers == () and at + size == len(unsent)
             link.send(frame(DATA, END_STREAM if ends else 0, self.number, unsent[at : at + size]))
             at += size
