@@ -1,19 +1,17 @@
-"""Clients that an identity provider vouches for, such as the pods of a Kubernetes cluster.
+"""Authenticates clients by a JSON Web Token (RFC 7519) from an OpenID Connect provider, the **issuer**.
 
-They show a JSON Web Token (RFC 7519) that their provider, the **issuer**, has signed. A node checks it with
-the issuer's public keys, so it needs no secret for it, and asks nobody for each client.
+A node verifies tokens with the issuer's public keys, so it needs no shared secret and makes no request per
+client. A token is accepted if all of this holds:
 
-A token is good if all of this holds:
+- A configured issuer signed it with one of `ALGORITHMS`. All of them are asymmetric, so a public key can't be
+  passed off as an HMAC secret.
+- It names this cluster's audience, so a token for another service can't be replayed here.
+- It is valid now, allowing `LEEWAY_S` of clock skew.
+- Its lifetime is at most `LIFETIME_S_MAX`, because it can't be revoked.
 
-- One of this node's issuers has signed it, with one of `ALGORITHMS`. Each of them has a public key, so nobody
-  can pass off a public key as a shared secret.
-- It is for this cluster's audience. What a client shows to others doesn't let them in here.
-- It has begun and not ended. Clocks may differ by `LEEWAY_S`.
-- It lasts for `LIFETIME_S_MAX` at most, since nobody can revoke it.
-
-The keys are read when the first token comes, again after `KEYS_SECONDS_MAX`, and earlier if a token names a
-key that isn't there, but never twice within `PAUSE_S`: anyone can make up names. If they can't be read, the
-older ones stay, and nobody waits for an issuer that is away.
+The keys are fetched for the first token, again after `KEYS_SECONDS_MAX`, and earlier if a token names an
+unknown key. Anyone can invent key ids, so fetches are at least `PAUSE_S` apart. If a fetch fails, the cached
+keys stay in use, and requests don't wait for the issuer.
 """
 
 from __future__ import annotations
@@ -23,7 +21,8 @@ import json
 import logging
 import ssl
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from http.client import HTTPException
 from pathlib import Path
 from typing import Any, Final
@@ -36,12 +35,13 @@ from raftkv.errors import NotReady, Unauthenticated
 
 log = logging.getLogger("raftkv.audit")
 
-ALGORITHMS: Final = frozenset(
-    {"RS256", "RS384", "RS512", "PS256", "PS384", "PS512", "ES256", "ES384", "ES512", "EdDSA"}
-)
-CLAIMS: Final = ("iss", "sub", "aud", "iat", "exp")
+RSA_ALGORITHMS: Final = ("RS256", "RS384", "RS512", "PS256", "PS384", "PS512")
+ALGORITHMS: Final = frozenset({*RSA_ALGORITHMS, "ES256", "ES384", "ES512", "EdDSA"})
+CLAIMS: Final = ("iss", "sub", "aud", "exp")
 LEEWAY_S: Final = 30
-LIFETIME_S_MAX: Final = 86_400
+# Microsoft Entra ID issues tokens for up to 28 hours, and backdates them by five minutes.
+LIFETIME_S_MAX: Final = 29 * 3600
+CANDIDATE_KEYS_MAX: Final = 8  # bounds the signature checks that a token without a key id can cause
 KEYS_SECONDS_MAX: Final = 300.0
 PAUSE_S: Final = 10.0
 READ_SECONDS_MAX: Final = 3.0
@@ -84,17 +84,28 @@ class Issuers:
     async def identify(self, text: str, hasher: Hasher, caller: str) -> Identity:
         """Who shows this token. Raises Unauthenticated with the reason, NotReady, Overloaded."""
         try:
-            name = jwt.get_unverified_header(text).get("kid")
+            header = jwt.get_unverified_header(text)
             issuer = jwt.decode(text, options={"verify_signature": False}).get("iss")
             if not isinstance(issuer, str) or issuer not in self._keys:
                 raise jwt.InvalidIssuerError(f"its issuer is {issuer!r}, which this node doesn't trust")
-            key = await self._keys[issuer].get(name)
-            return await hasher.run(lambda: self._checked(text, issuer, key), caller)
+            keys = await self._keys[issuer].get(header.get("kid"))
+            return await hasher.run(lambda: self._verify(text, issuer, header.get("alg"), keys), caller)
         except (jwt.PyJWTError, ValueError, RecursionError) as error:
             raise Unauthenticated(f"the identity token is refused: {error}", presented=True) from error
 
-    def _checked(self, text: str, issuer: str, key: jwt.PyJWK) -> Identity:
-        """Takes about 0.1 ms. Raises PyJWTError."""
+    def _verify(self, text: str, issuer: str, algorithm: object, keys: Sequence[jwt.PyJWK]) -> Identity:
+        """Tries each key that permits the token's algorithm, at about 0.1 ms each. Raises PyJWTError."""
+        candidates = [key for key in keys if key.algorithm_name == algorithm][:CANDIDATE_KEYS_MAX]
+        if not candidates:
+            raise jwt.InvalidAlgorithmError(
+                f"the key of {issuer} does not permit the algorithm {algorithm!r}"
+            )
+        for key in candidates[:-1]:
+            with suppress(jwt.InvalidSignatureError):
+                return self._verify_with(text, issuer, key)
+        return self._verify_with(text, issuer, candidates[-1])
+
+    def _verify_with(self, text: str, issuer: str, key: jwt.PyJWK) -> Identity:
         claims: dict[str, Any] = jwt.decode(
             text,
             key,
@@ -104,29 +115,32 @@ class Issuers:
             leeway=LEEWAY_S,
             options={"require": list(CLAIMS)},
         )
-        begins, ends = int(claims["iat"]), int(claims["exp"])
+        begins, ends = int(claims.get("iat", claims.get("nbf", time.time()))), int(claims["exp"])
         if ends - begins > LIFETIME_S_MAX:
             raise jwt.InvalidTokenError(f"it lasts for more than {LIFETIME_S_MAX // 3600} hours")
         return Identity(issuer, claims["sub"], ends + LEEWAY_S)
 
 
 class Keys:
-    """The public keys of one issuer, by their names."""
+    """The cached public keys of one issuer."""
 
     def __init__(self, issuer: str, place: str, read: Reader, monotonic: Callable[[], float]) -> None:
         self._issuer = issuer
         self._place = place
         self._read = read
         self._monotonic = monotonic
-        self._known: Mapping[str | None, jwt.PyJWK] = {}
+        self._known: Sequence[jwt.PyJWK] = ()
         self._known_at = self._tried_at = float("-inf")
         self._reading: asyncio.Task[None] | None = None
         self._is_away = False  # the last reading has failed, or takes too long
 
-    async def get(self, name: str | None) -> jwt.PyJWK:
-        """Raises NotReady, or PyJWTError if there is no such key."""
+    async def get(self, name: str | None) -> Sequence[jwt.PyJWK]:
+        """Returns the keys that may have signed a token with this key id, which is optional.
+
+        Raises NotReady, or PyJWTError if there are none.
+        """
         now = self._monotonic()
-        missing, old = name not in self._known, now - self._known_at > KEYS_SECONDS_MAX
+        missing, old = not self._matching(name), now - self._known_at > KEYS_SECONDS_MAX
         if (missing or old) and self._reading is None and now - self._tried_at > PAUSE_S:
             self._tried_at = now
             self._reading = asyncio.create_task(self._renew())
@@ -136,9 +150,12 @@ class Keys:
             self._is_away |= not done
         if not self._known:
             raise NotReady(f"the keys of {self._issuer} can't be read; this node's log says why")
-        if name not in self._known:
+        if not (keys := self._matching(name)):
             raise jwt.InvalidKeyError(f"{self._issuer} has no key {name!r}")
-        return self._known[name]
+        return keys
+
+    def _matching(self, name: str | None) -> list[jwt.PyJWK]:
+        return [key for key in self._known if name is None or key.key_id in (name, None)]
 
     async def _renew(self) -> None:
         try:
@@ -150,18 +167,32 @@ class Keys:
         finally:
             self._reading = None
 
-    def _load(self) -> Mapping[str | None, jwt.PyJWK]:
+    def _load(self) -> Sequence[jwt.PyJWK]:
         place = self._place
         if not place:
             discovery = self._issuer.rstrip("/") + DISCOVERY
             described = self._read(discovery)
             if described["issuer"] != self._issuer:
-                raise ValueError(f"{discovery} is about another issuer")
+                raise ValueError(
+                    f"{discovery} names the issuer {described['issuer']!r}; use that as --issuer"
+                )
             place = str(described["jwks_uri"])
             if not place.startswith("https://"):  # nor a file of this node
                 raise ValueError(f"{discovery} has no https URL of the keys")
-        keys = jwt.PyJWKSet.from_dict(self._read(place)).keys
-        return {each.key_id: each for each in keys if each.algorithm_name in ALGORITHMS}
+        listed = [each for key in self._read(place)["keys"] for each in _with_each_algorithm(key)]
+        return [key for key in jwt.PyJWKSet(listed).keys if key.algorithm_name in ALGORITHMS]
+
+
+def _with_each_algorithm(key: object) -> list[dict[str, Any]]:
+    """Returns a copy of the JWK for each signature algorithm that it permits.
+
+    `alg` is optional (RFC 7517 §4.4). An elliptic curve implies it, but an RSA key fits several.
+    """
+    if not isinstance(key, dict) or key.get("use") == "enc":
+        return []
+    if key.get("kty") == "RSA" and "alg" not in key:
+        return [{**key, "alg": algorithm} for algorithm in RSA_ALGORITHMS]
+    return [key]
 
 
 class Reader:
@@ -183,7 +214,7 @@ class Reader:
     def _read(self, place: str) -> bytes:
         if not place.startswith("https://"):
             return Path(place).read_bytes()
-        headers = {"Accept": ACCEPT}
+        headers = {"Accept": ACCEPT, "User-Agent": "raftkv"}  # some CDNs block urllib's default
         if self._token_file is not None:
             headers["Authorization"] = f"Bearer {self._token_file.read_text().strip()}"
         tls = ssl.create_default_context(cafile=self._ca_file)  # each time, since a CA is renewed too

@@ -30,12 +30,12 @@ from raftkv.access.issuers import (
     Keys,
     Reader,
 )
+from raftkv.api.routes import KEY_TEMPLATE
 from raftkv.client import Client, environment
-from raftkv.errors import NotReady
-from raftkv.http.limits import Limits
-from raftkv.http.routes import KEY_TEMPLATE
+from raftkv.config.limits import Limits
+from raftkv.errors import NotReady, Unauthenticated
+from raftkv.net.tls.credentials import Security
 from raftkv.raft.protocol import PROTOCOL
-from raftkv.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Reply
 from tests.contract.tokens import Made, admit, make
@@ -145,6 +145,8 @@ def forged(issuer: Issuer) -> dict[str, str]:
         "no end": issuer.sign(exp=None),
         "not yet valid": issuer.sign(nbf=now + LEEWAY_S + 30),
         "too long": issuer.sign(exp=now + LIFETIME_S_MAX + 60),
+        "too long, without a start": issuer.sign(iat=None, nbf=None, exp=now + LIFETIME_S_MAX + 600),
+        "signed by another, without a key id": jwt.encode(claims, stranger, "RS256"),
         "no subject": issuer.sign(sub=None),
         "signed by another": jwt.encode(claims, stranger, "RS256", headers={"kid": "first"}),
         "unknown key": jwt.encode(claims, stranger, "RS256", headers={"kid": "mine"}),
@@ -172,6 +174,49 @@ async def test_what_proves_nothing_is_refused(world: World) -> None:
             if reply.status != 401:
                 let_in[what] = reply.status
     assert not let_in
+
+
+async def test_tokens_that_providers_and_the_specifications_allow_are_accepted(world: World) -> None:
+    await world.create()
+    issuer, now = world.issuer, int(time.time())
+    claims = jwt.decode(issuer.sign(), options={"verify_signature": False})
+    tokens = {
+        "an Azure managed identity": issuer.sign(iat=now - 300, exp=now + 24 * 3600),
+        "a long-lived Entra ID token": issuer.sign(iat=now - 300, exp=now + 28 * 3600),
+        "no iat, as in a SPIFFE JWT": issuer.sign(iat=None, nbf=None),
+        "no key id": jwt.encode(claims, issuer.keys["first"], "RS256"),
+        "no key id, and another key": jwt.encode(claims, issuer.keys["curve"], "ES256"),
+        **{algorithm: issuer.sign(algorithm=algorithm) for algorithm in ("RS512", "PS256", "PS384")},
+    }
+    statuses = {name: (await world.ask(token)).status for name, token in tokens.items()}
+    assert statuses == dict.fromkeys(tokens, 200)
+
+
+@pytest.mark.parametrize(
+    ("key_set", "accepted"),
+    [
+        pytest.param([{"kid": None}], True, id="the only key has no id"),
+        pytest.param([{}, {"n": "other"}], True, id="the first of two keys with one id"),
+        pytest.param([{"n": "other"}, {}], True, id="the second of two keys with one id"),
+        pytest.param([{"alg": "PS256"}], False, id="the key names another algorithm"),
+        pytest.param([{"use": "enc"}, {"n": "other"}], False, id="the key is for encryption"),
+    ],
+)
+async def test_a_key_set_decides_which_signatures_count(
+    world: World, tmp_path: Path, key_set: list[dict[str, Any]], accepted: bool
+) -> None:
+    first = world.issuer.document("/keys")["keys"][0]
+    other_modulus = first["n"][:100] + first["n"][100:110][::-1] + first["n"][110:]
+    keys = [first | changes | ({"n": other_modulus} if "n" in changes else {}) for changes in key_set]
+    file = tmp_path / "keys.json"
+    file.write_text(json.dumps({"keys": [{k: v for k, v in key.items() if v is not None} for key in keys]}))
+    verifier = Issuers({world.issuer.url: str(file)}, audience=AUDIENCE)
+    identify = verifier.identify(world.issuer.sign(), world.node.api.hasher, "test")
+    if accepted:
+        assert (await identify).subject == SUBJECT
+    else:
+        with pytest.raises(Unauthenticated):
+            await identify
 
 
 async def test_a_shown_token_ends_in_time_also_where_it_is_remembered(

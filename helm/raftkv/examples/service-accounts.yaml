@@ -3,7 +3,9 @@
 auth:
   enabled: true
 config:
-  issuer: [https://kubernetes.default.svc.cluster.local]
+  # Replace the part before "=" with your cluster's issuer; on EKS, GKE and AKS it is a URL of the cloud provider:
+  #   kubectl get --raw /.well-known/openid-configuration | jq -r .issuer
+  issuer: ["https://kubernetes.default.svc.cluster.local=https://kubernetes.default.svc/openid/v1/jwks"]
   issuer_ca: /var/run/issuer/ca.crt
   issuer_token_file: /var/run/issuer/token
 extraVolumes:
