@@ -12,7 +12,8 @@ API uses, and their result into etcd's message. Before and after it, its call go
 
     api.py        all of it, for `http/app.py`
     methods.py    the table of methods: path, message, who may call it, which function answers
-    keys.py       ranges, puts, deletes, transactions, compaction
+    ranges.py     reads of one key or a range
+    keys.py       puts, deletes, transactions, compaction
     watching.py   all watches of one stream
     leases.py     leases; `locks.py`: locks and elections
     cluster.py    members, status, alarms, hashes, sign-in
@@ -23,7 +24,7 @@ API uses, and their result into etcd's message. Before and after it, its call go
 
 **Concepts.**
 
-- A **range** is `key` and `range_end`: one key, up to an end, or from a key on (`keys.bounds`).
+- A **range** is `key` and `range_end`: one key, up to an end, or from a key on (`ranges.bounds`).
 - etcd names the revision that was **compacted**, we name the oldest one that is still there
   (`answers.compacted`).
 """

@@ -1,10 +1,8 @@
-"""Ranges, puts, deletes, transactions and compaction."""
+"""Puts, deletes, transactions and compaction."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import closing
+from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
@@ -18,7 +16,6 @@ from raftkv.etcd.answers import compacted, header, key_value, unsigned
 from raftkv.etcd.errors import (
     DUPLICATE_KEY,
     FUTURE_REVISION,
-    INVALID_SORT,
     KEY_NOT_FOUND,
     LEASE_GIVEN,
     NO_KEY,
@@ -35,13 +32,13 @@ from raftkv.etcd.messages_pb2 import (
     PutRequest,
     PutResponse,
     RangeRequest,
-    RangeResponse,
     RequestOp,
     ResponseHeader,
     ResponseOp,
     TxnRequest,
     TxnResponse,
 )
+from raftkv.etcd.ranges import ALL, bounds, get_range, range_response, select
 from raftkv.kv import operations
 from raftkv.kv.operations import (
     Command,
@@ -56,33 +53,22 @@ from raftkv.kv.operations import (
     RangeTransaction,
 )
 from raftkv.kv.operations.delete import Deleted, RangeDeleted
-from raftkv.kv.operations.get import GotRange, Order, Pair
+from raftkv.kv.operations.get import GotRange
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX
 from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import ANSWER_BYTES_MAX, CompareOperator, RangeTarget, TransactionDone
 from raftkv.kv.record import Key
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
-from raftkv.service.kv_service import KVService
-from raftkv.service.past import count_then, everything_then
-from raftkv.service.reads import LINEARIZABLE, Freshness
+from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.writes import too_much_to_answer
 from raftkv.wire.parsing import check_key, value_too_large
 from raftkv.wire.problems import ConditionFailed
 
-ALL: Final = 1 << 62  # where a request has no limit
-AT_ONCE: Final = 1_001  # keys that are read in one step of the loop: a page of 1,000, and the one after it
 ATTEMPTS_MAX: Final = 100  # to write a key that others change at the same time
 
 Find = Callable[[Key], Item | None]
 Past = dict[bytes, GotRange]  # by its request
 
-ORDERS: Final[dict[int, Order]] = {
-    RangeRequest.KEY: "key",
-    RangeRequest.VERSION: "version",
-    RangeRequest.CREATE: "create_revision",
-    RangeRequest.MOD: "mod_revision",
-    RangeRequest.VALUE: "value",
-}
 TARGETS: Final[dict[int, tuple[RangeTarget, str]]] = {  # and the field that has what it is compared with
     Compare.VERSION: ("version", "version"),
     Compare.CREATE: ("create_revision", "create_revision"),
@@ -98,125 +84,10 @@ OPERATORS: Final[dict[int, CompareOperator]] = {
 }
 
 
-def bounds(key: bytes, range_end: bytes) -> tuple[Key, Key | None]:
-    """`start <= key < end`. A `range_end` of one zero byte is no end; an empty one means one key."""
-    if not key:
-        raise Refused(NO_KEY)
-    if not range_end:
-        return key, key + b"\0"
-    return key, None if range_end == b"\0" else range_end
-
-
 def _checked(key: bytes, limits: Limits) -> Key:
     if not key:
         raise Refused(NO_KEY)
     return check_key(key, "key", limits)
-
-
-# --- ranges ----------------------------------------------------------------------------------------------
-
-
-async def read_range(call: Call, asked: RangeRequest) -> RangeResponse:
-    wanted = _wanted(asked)
-    call.permit(wanted)
-    service = call.service
-    freshness = Freshness("stale" if asked.serializable else "linearizable")
-    await service.reach(freshness, timeout_s=call.timeout_s)
-    if asked.range_end or service.has_long_value(asked.key):
-        await call.turn()
-    call.admission.still(call.caller)
-    revision, found = await _read(service, asked)
-    now = header(service, max(revision, service.machine.revision))
-    response, items = _range_response(now, asked, found)
-    for at in range(0, len(items), AT_ONCE):
-        await call.next_turn()
-        response.kvs.extend(map(key_value, items[at : at + AT_ONCE]))
-    return response
-
-
-def _wanted(asked: RangeRequest) -> GetRange:
-    start, end = bounds(asked.key, asked.range_end)
-    if asked.sort_target not in ORDERS or not 0 <= asked.sort_order <= RangeRequest.DESCEND:
-        raise Refused(INVALID_SORT)
-    return GetRange(
-        start,
-        end,
-        asked.limit + 1 if 0 < asked.limit < ALL else ALL,  # one more shows that there are more
-        ANSWER_BYTES_MAX + 1,
-        ORDERS[asked.sort_target],
-        asked.sort_order == RangeRequest.DESCEND,
-        asked.keys_only,
-        (asked.min_create_revision, asked.max_create_revision),
-        (asked.min_mod_revision, asked.max_mod_revision),
-    )
-
-
-async def _read(service: KVService, asked: RangeRequest) -> tuple[int, GotRange]:
-    """The revision that it shows, and what was there. Raises Compacted, and Refused for a future revision."""
-    machine, wanted = service.machine, _wanted(asked)
-    if asked.revision > machine.revision:
-        raise Refused(FUTURE_REVISION)
-    if asked.revision > 0 and asked.revision < compacted(machine):
-        raise Compacted(asked.revision, oldest_revision=compacted(machine))
-    if asked.revision > 0 and asked.revision != machine.revision:
-        return asked.revision, await _found_then(service, wanted, asked)
-    return await _found(service, wanted, count_only=asked.count_only)
-
-
-async def _found(service: KVService, wanted: GetRange, *, count_only: bool) -> tuple[int, GotRange]:
-    """What is there now, and at which revision."""
-    machine = service.machine
-    revision = machine.revision
-    count = machine.items.count_within(wanted.start, wanted.end)
-    if count_only:
-        return revision, GotRange((), count)
-    if min(count, wanted.limit if wanted.takes_the_first else count) <= AT_ONCE:
-        return revision, GotRange(wanted.apply(machine, 0).items, count)
-    pairs: list[Pair] = []
-    limit = wanted.limit if wanted.takes_the_first else ALL
-    with closing(machine.view(wanted.start, wanted.end)) as view:
-        while len(pairs) < limit and not view.is_over:
-            pairs += zip(*view.read(AT_ONCE, None), strict=True)
-            await asyncio.sleep(0)
-    return revision, await _selected(wanted, pairs, count)
-
-
-async def _found_then(service: KVService, wanted: GetRange, asked: RangeRequest) -> GotRange:
-    """What was there at an earlier revision."""
-    revision, machine = asked.revision, lambda: service.machine
-    count = await count_then(machine, revision, wanted.start, wanted.end)
-    if asked.count_only:
-        return GotRange((), count)
-    limit = wanted.limit if wanted.takes_the_first else ALL
-    pairs = await everything_then(machine, revision, wanted.start, wanted.end, limit)
-    return await _selected(wanted, pairs, count)
-
-
-async def _selected(wanted: GetRange, pairs: list[Pair], count: int) -> GotRange:
-    """Sorting a million keys takes a second, so it is done beside the loop."""
-    found = await asyncio.to_thread(wanted.select, pairs)
-    return GotRange(found.items, count)
-
-
-def _range_response(
-    header: ResponseHeader, asked: RangeRequest, found: GotRange
-) -> tuple[RangeResponse, Sequence[Item]]:
-    """The response without its items, and these: to add a million takes seconds."""
-    items = found.items[: asked.limit] if asked.limit > 0 else found.items
-    _check_answer(_value_bytes(items))
-    return RangeResponse(header=header, more=len(items) < len(found.items), count=found.count), items
-
-
-def _value_bytes(items: Iterable[Item]) -> int:
-    return sum(len(item.value) for item in items)
-
-
-def _check_answer(value_bytes: int) -> None:
-    if value_bytes > ANSWER_BYTES_MAX:
-        raise BadRequest(
-            f"the range holds more than {ANSWER_BYTES_MAX:,} bytes of values; allowed is to read it in "
-            "pages, with a limit"
-        )
 
 
 # --- writes ----------------------------------------------------------------------------------------------
@@ -282,11 +153,14 @@ def _put_response(header: ResponseHeader, result: Written) -> PutResponse:
 
 
 async def delete_range(call: Call, asked: DeleteRangeRequest) -> DeleteRangeResponse:
-    """Many keys go in parts, since every node's loop waits for each part."""
-    result = await write(call, _delete(asked))
+    """Deletes a large range in parts, because each part blocks every node's loop."""
+    command = _delete(asked)
+    if isinstance(command, DeleteRange):
+        command = msgspec.structs.replace(command, limit=RANGE_KEYS_MAX)
+    result = await write(call, command)
     parts = 1
     while isinstance(result, RangeDeleted) and result.more:
-        part = await write(call, _delete(asked), attempt=parts)
+        part = await write(call, command, attempt=parts)
         assert isinstance(part, RangeDeleted)
         result = msgspec.structs.replace(part, deleted=result.deleted + part.deleted)
         parts += 1
@@ -294,13 +168,15 @@ async def delete_range(call: Call, asked: DeleteRangeRequest) -> DeleteRangeResp
 
 
 def _delete(asked: DeleteRangeRequest) -> Delete | DeleteRange | RangeTransaction:
-    """A range whose items are asked for is first read, in the same revision: a delete by itself would stop
-    where its answer is full."""
+    """Returns an operation that deletes the whole range.
+
+    For `prev_kv` the range is read first, in the same revision, because `DeleteRange` would stop once its
+    result is full."""
     start, end = bounds(asked.key, asked.range_end)
     if not asked.range_end:
         return Delete(start, return_previous=asked.prev_kv)
     if not asked.prev_kv:
-        return DeleteRange(start, end, RANGE_KEYS_MAX)
+        return DeleteRange(start, end, ALL)
     read = GetRange(start, end, ALL, ANSWER_BYTES_MAX + 1)
     return RangeTransaction((), (read, DeleteRange(start, end, ALL)), ())
 
@@ -358,18 +234,18 @@ async def _read_past(call: Call, asked: TxnRequest) -> Past:
     be read together with the writes. etcd's Go client has transactions that read so (`concurrency.STM`)."""
     ranges = [each.request_range for each in _steps(asked) if each.request_range.revision > 0]
     for each in ranges:
-        call.permit(_wanted(each))
+        call.permit(get_range(each))
     if ranges:
         call.service.check_leads()
         await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
     past: Past = {}
     size_bytes = count = 0
     for each in ranges:
-        _, found = await _read(call.service, each)
-        size_bytes += _value_bytes(found.items)
-        _check_answer(size_bytes)
+        selection = await select(call, each)
+        found = GotRange(tuple(selection.items(keys_only=each.keys_only)), selection.count)
+        size_bytes += sum(len(item.value) for item in found.items)
         count += len(found.items)
-        if count > RANGE_KEYS_MAX:
+        if size_bytes > ANSWER_BYTES_MAX or count > RANGE_KEYS_MAX:
             raise too_much_to_answer(ANSWER_BYTES_MAX)
         past[each.SerializeToString()] = found
     return past
@@ -425,7 +301,7 @@ def _step(asked: RequestOp, limits: Limits, find: Find, most: int) -> operations
 
 def _range(asked: RangeRequest) -> GetRange | RangeTransaction:
     """etcd always counts the whole range. A `GetRange` counts only what fits."""
-    wanted = _wanted(asked)
+    wanted = get_range(asked)
     count = GetRange(wanted.start, wanted.end, 0, 1)
     if asked.count_only or asked.revision > 0:  # then `_read_past` has it
         return count
@@ -485,9 +361,7 @@ def _responses(
         if step.HasField("request_range"):
             wanted = step.request_range
             found = past[wanted.SerializeToString()] if wanted.revision > 0 else _got(result)
-            response, items = _range_response(header, wanted, found)
-            response.kvs.extend(map(key_value, items))
-            yield ResponseOp(response_range=response)
+            yield ResponseOp(response_range=range_response(header, wanted, found))
         elif isinstance(result, Written):
             yield ResponseOp(response_put=_put_response(header, result))
         else:

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from raftkv.api.request import Call
 from raftkv.api.routes import Access, Effect
-from raftkv.etcd import cluster, keys, leases, locks
+from raftkv.etcd import cluster, keys, leases, locks, ranges
 from raftkv.etcd import messages_pb2 as messages
 
 KV: Final = "etcdserverpb.KV"
@@ -65,7 +65,7 @@ def methods() -> tuple[Method, ...]:
     """All that answer a request with one message."""
     alarms = cluster.Alarms()
     return (
-        Method(KV, "Range", ("/kv/range",), messages.RangeRequest, keys.read_range, access="operations"),
+        Method(KV, "Range", ("/kv/range",), messages.RangeRequest, ranges.read_range, access="operations"),
         Method(KV, "Put", ("/kv/put",), messages.PutRequest, keys.put, "write", access="operations"),
         Method(
             KV,

@@ -17,8 +17,8 @@ from typing import Final
 from raftkv.errors import Compacted, NoLeader, Overloaded, RaftkvError
 from raftkv.etcd.answers import header, stored
 from raftkv.etcd.errors import COMPACTED, DUPLICATE_WATCH, EMPTY_WATCH, Refused, status_of
-from raftkv.etcd.keys import bounds
 from raftkv.etcd.messages_pb2 import Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse
+from raftkv.etcd.ranges import bounds
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.operations import GetRange
 from raftkv.service.kv_service import KVService

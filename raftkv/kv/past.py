@@ -38,6 +38,8 @@ class Past:
         "_row_of",
         "_rows",
         "_start",
+        "keys",
+        "records",
         "revision",
     )
 
@@ -51,6 +53,8 @@ class Past:
         row_of: Callable[[Key], Key] = lambda key: key,
     ) -> None:
         self.revision = revision
+        self.keys: list[Key] = []  # the result, in order
+        self.records: list[Record] = []
         self._machine = machine
         self._start = start
         self._end = end  # moves down, once there are enough rows before it
@@ -67,7 +71,12 @@ class Past:
         yield from self._find_what_was_replaced()
         self._cut()
         pairs = sorted(self._found.values())
-        self._items.extend([key for key, _ in pairs], [found for _, found in pairs])
+        for at in range(0, len(pairs), SCANNED_AT_ONCE):
+            keys, records = zip(*pairs[at : at + SCANNED_AT_ONCE], strict=True)
+            self.keys += keys
+            self.records += records
+            self._items.extend(keys, records)
+            yield
 
     def scan_page(self, start: Key, end: Key | None, limit: int, bytes_max: int | None = None) -> Page:
         """As `Machine.scan_page`."""

@@ -195,6 +195,8 @@ class Table:
         the others in one call: 0.1 ms a million keys."""
         if end is not None and end <= start:
             return 0
+        if end == start + b"\0":
+            return int(self.get(start) is not None)
         blocks, lows = self._blocks, self._lows
         first = bisect_right(lows, start) - 1
         last = len(blocks) if end is None else bisect_left(lows, end) - 1

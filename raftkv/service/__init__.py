@@ -11,6 +11,7 @@ that answer. The HTTP layer above only translates.
     writes.py         accepts or refuses a write, and follows it to its outcome
     idempotency.py    each keyed write happens once
     ranges.py         pages of keys; `exports.py`: all keys at one revision
+    scans.py          a range of any size at one revision, read in steps
     watches.py        who follows which changes
     past.py           the data at an earlier revision
     coordination.py   leases, locks and elections

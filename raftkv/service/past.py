@@ -92,12 +92,11 @@ async def page_then(
 
 async def everything_then(
     machine: Callable[[], Machine], revision: int, start: Key, end: Key | None, limit: int
-) -> list[tuple[Key, Record]]:
+) -> tuple[list[Key], list[Record]]:
     """The first `limit` keys of a range with their records, as they were at `revision`. Raises as
     `record_then`."""
     past = await _walked(machine, Past(machine(), revision, start, end, limit))
-    page = past.scan_page(start, None, limit)
-    return list(zip(page.keys, page.records, strict=True))
+    return past.keys[:limit], past.records[:limit]
 
 
 async def count_then(machine: Callable[[], Machine], revision: int, start: Key, end: Key | None) -> int:

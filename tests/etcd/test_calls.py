@@ -12,7 +12,7 @@ import pytest
 
 from raftkv.api.request import Call
 from raftkv.config.limits import Limits
-from raftkv.etcd import gateway, keys
+from raftkv.etcd import gateway, keys, ranges
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
@@ -205,8 +205,8 @@ async def test_a_long_range_is_answered_in_turns(node: Node, monkeypatch: pytest
         turns.append(call)
 
     monkeypatch.setattr(Call, "next_turn", next_turn)
-    for module in (keys, gateway):
-        monkeypatch.setattr(module, "AT_ONCE", 2)
+    monkeypatch.setattr(ranges, "KEYS_PER_STEP", 2)
+    monkeypatch.setattr(gateway, "AT_ONCE", 2)
     for number in range(5):
         await node.http("PUT", f"/v1/kv/a{number}", b"1")
     body = b'{"key": "YQ==", "range_end": "Yg=="}'

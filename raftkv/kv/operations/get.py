@@ -136,11 +136,15 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         any_revision = self.create_revisions == self.mod_revisions == (0, 0)
         return self.order == "key" and not self.descending and any_revision
 
-    def select(self, pairs: Iterable[Pair]) -> GotRange:
-        """`pairs` come in order of key, which decides between equals."""
+    def matching(self, pairs: Iterable[Pair]) -> list[Pair]:
+        """Filters and sorts the pairs. They must come in key order, which breaks ties."""
         fitting = [pair for pair in pairs if self._fits(pair[1])]
         if self.order != "key" or self.descending:
             fitting.sort(key=_ORDERS[self.order], reverse=self.descending)
+        return fitting
+
+    def select(self, pairs: Iterable[Pair]) -> GotRange:
+        fitting = self.matching(pairs)
         chosen = []
         size = 0
         for key, found in fitting[: max(self.limit, 0)]:
