@@ -131,9 +131,9 @@ class Audit:
         event = 'admin_action who=%s what="%s" status=%d revision=%d request_id=%s'
         values = (who, what, status, revision, request_id)
         if target:
-            log.info(event + " target=%s", *values, target)
+            self.record(logging.INFO, event + " target=%s", *values, target)
         else:
-            log.info(event, *values)
+            self.record(logging.INFO, event, *values)
 
     def denied(self, who: str, what: str, error: RaftkvError, request_id: str | None) -> None:
         self.denials[error.code] += 1
@@ -145,7 +145,8 @@ class Audit:
             self._suppressed[who] += 1
             return
         self._written[who] += 1
-        log.warning(
+        self.record(
+            logging.WARNING,
             'denied who=%s what="%s" code=%s request_id=%s suppressed=%d',
             who,
             what,
@@ -153,3 +154,10 @@ class Audit:
             request_id,
             self._suppressed.pop(who, 0),
         )
+
+    def record(self, level: int, event: str, *values: object) -> None:
+        """Writes an event to the log and to the audit file. The file is not a handler of the logger, because
+        the nodes of one process share their loggers, and an application may have turned them off."""
+        log.log(level, event, *values)
+        if self.file is not None:
+            self.file.handle(log.makeRecord(log.name, level, __file__, 0, event, values, None))

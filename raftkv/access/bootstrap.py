@@ -16,6 +16,7 @@ from collections.abc import Awaitable, Callable
 
 import msgspec
 
+from raftkv.access.audit import Audit
 from raftkv.access.guard import Hasher
 from raftkv.access.secret import COST, split
 from raftkv.errors import RaftkvError
@@ -38,6 +39,7 @@ async def make_first_token(
     leads: Callable[[], bool],
     propose: Callable[[CreateToken], Awaitable[object]],
     ask_to_lead: Callable[[], Awaitable[None]],
+    audit: Audit,
 ) -> None:
     """Returns once the cluster has a token, this one or another. `text` must be a valid token."""
     parts = split(text)
@@ -53,8 +55,8 @@ async def make_first_token(
             except RaftkvError as error:
                 log.debug("bootstrap_put_off reason=%s", error)
             else:
-                made = f"{name}:{NAME}"
-                log.info('admin_action who=%s what="%s" token=%s', "bootstrap", "first token", made)
+                event = 'admin_action who=%s what="%s" token=%s'
+                audit.record(logging.INFO, event, "bootstrap", "first token", f"{name}:{NAME}")
                 continue
         looks += 1
         if looks % LOOKS_BEFORE_LEADING == 0 and not leads():

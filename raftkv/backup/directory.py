@@ -180,7 +180,7 @@ class DirectoryBucket:
 def _write_aside(path: Path, data: bytes) -> Path:
     aside = path.with_name(f"{path.name}.tmp")
     try:
-        with open(aside, "wb") as file:
+        with open(os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
             _give_to_owner(aside)
             file.write(data)
             file.flush()

@@ -398,23 +398,31 @@ class ApiServer:
     async def close(self, timeout_s: float = 1.0) -> None:
         """Closes the listeners, then the connections: idle ones at once, others after at most `timeout_s`.
         Watches end as soon as their clients have everything."""
-        self.retire()
-        if self._look_handle is not None:
-            self._look_handle.cancel()
-        for server in self._listeners:
-            server.close()
-        self._listeners.clear()
+        self._stop_listening()
         for connection in list(self.connections):
             connection.close_if_idle()
         await _until_none(lambda: len(self.connections) + len(self.followers), timeout_s)
-        for each in [*self.connections, *self.followers]:
-            each.abort()
+        self.abort()
         await self._end_tasks()
         if self.admission.guard is not None:
             await self.admission.guard.close()
         self.hasher.close()
         await self._operations.close()
         await self.forwarder.close()
+
+    def abort(self) -> None:
+        """Closes the listeners and drops every connection at once. `close` must still be called."""
+        self._stop_listening()
+        for each in [*self.connections, *self.followers]:
+            each.abort()
+
+    def _stop_listening(self) -> None:
+        self.retire()
+        if self._look_handle is not None:
+            self._look_handle.cancel()
+        for server in self._listeners:
+            server.close()
+        self._listeners.clear()
 
     def _last_asked(self) -> str | None:
         asked, self.asked = self.asked, None

@@ -134,7 +134,6 @@ class RaftNode:
         )
         self.snapshots.local = disk.snapshots
         disk.opened.wal.on_sync = self._measures.synced
-        self._measures.watch_collector()
         self._links = Links(
             disk,
             self._workers,
@@ -237,6 +236,10 @@ class RaftNode:
                 self._was_ready = True
                 return
 
+    def measure_collector(self) -> None:
+        """Times the garbage collector until `stop`, for the metrics. The hook is process-wide."""
+        self._measures.watch_collector()
+
     def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
         """As `Transport.set_secrets`, once the node has started."""
         self._links.transport.set_secrets(secrets)
@@ -264,17 +267,21 @@ class RaftNode:
         if engine.core.is_leader and engine.transfer_leadership():
             await self._waiting.until(lambda: not engine.core.is_leader, until)
 
+    def halt(self) -> None:
+        """Stops taking part in consensus, without waiting for anything. `stop` must still be called."""
+        self._workers.stop()
+        if self._tick_handle is not None:
+            self._tick_handle.cancel()
+        if self.engine is not None:
+            self.engine.stopped = True
+
     async def stop(self) -> None:
         """Stops at once: nothing is handed over, what is on its way stays unanswered. Idempotent."""
         if self._stopping:
             return
         self._stopping = True
-        self._workers.stop()
+        self.halt()
         self._measures.forget_collector()
-        if self._tick_handle is not None:
-            self._tick_handle.cancel()
-        if self.engine is not None:
-            self.engine.stopped = True
         if self._drills is not None:
             await self._drills.stop()
         await self._exit.aclose()

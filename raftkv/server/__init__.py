@@ -3,6 +3,7 @@
 **The problem.** A node's parts depend on each other, so they must start in one order and stop in the reverse,
 also when the start fails halfway.
 
-`main.py` starts a node and stops it in order, `wiring.py` builds its objects from a `Config`,
-`worker_main.py` runs a worker process, and `log_setup.py` configures logging.
+`node.py` starts a node and stops it in order, and `wiring.py` builds its objects from a `Config`. Neither
+changes anything process-wide, so `raftkv.embedded` uses them too. `main.py` is the process of `raftkv serve`,
+`worker_main.py` that of a worker, and `log_setup.py` configures their logging.
 """

@@ -38,13 +38,11 @@ def hide_in_log(secrets: Iterable[bytes]) -> None:
 
 
 def audit_to_file(path: Path, form: str, node: str) -> AuditFile:
-    """Audit events go into this file as well. Raises ConfigError."""
+    """Opens the file for a node's audit events. Raises ConfigError."""
     try:
-        file = AuditFile(path, Redacting(_lines(form, node)), _AccessLines(form, node))
+        return AuditFile(path, Redacting(_lines(form, node)), _AccessLines(form, node))
     except OSError as error:
         raise ConfigError(f"--audit-file {path}: cannot be written: {error.strerror}") from error
-    logging.getLogger("raftkv.audit").addHandler(file)
-    return file
 
 
 def _lines(form: str, node: str) -> logging.Formatter:

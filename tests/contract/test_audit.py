@@ -6,7 +6,6 @@ import asyncio
 import hashlib
 import hmac
 import json
-import logging
 import re
 from pathlib import Path
 from typing import Any
@@ -49,7 +48,6 @@ async def lines_of(node: Node) -> list[Line]:
     file = node.api.admission.audit.file
     assert file is not None
     file.stop()
-    logging.getLogger("raftkv.audit").removeHandler(file)
     text = file.path.read_text()
     assert text.isascii()  # and so without anything that controls a terminal
     lines = text.splitlines()

@@ -526,6 +526,7 @@ async def test_the_first_token_is_made_once_whoever_leads(monkeypatch: pytest.Mo
                 leads=leading,
                 propose=proposing,
                 ask_to_lead=ask_to_lead,
+                audit=Audit(),
             )
         hasher.close()
 

@@ -18,7 +18,7 @@ from raftkv.node.raft_node import NodeSettings, RaftNode
 from raftkv.peers import identity
 from raftkv.peers.handshake import Standing
 from raftkv.raft.membership import Remove, changed
-from raftkv.server.main import REPLACING, replace_lost_member
+from raftkv.server.node import REPLACING, replace_lost_member
 from raftkv.snapshot.directory import DirectoryStore
 from tests.unit.fake_node import Drop, FakeNode, Reply, problem
 from tests.unit.raft_port import SECRET, Node, instance_of, until

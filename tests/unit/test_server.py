@@ -78,16 +78,15 @@ def test_a_node_that_must_stop_ends_though_it_can_not_say_why() -> None:
 import asyncio
 from types import SimpleNamespace
 from raftkv.errors import DiskFull
-from raftkv.server.main import _Node
+from raftkv.server.main import exit_at_once
 
 async def main():
-    node = _Node(SimpleNamespace(log_format="text", replace_lost=False))
-    node._ended = asyncio.get_running_loop().create_future()
+    config = SimpleNamespace(log_format="text", replace_lost=False)
     try:
         print("ready", flush=True)
     except OSError:
         pass
-    asyncio.get_running_loop().call_soon(node._on_fatal, DiskFull("full"))
+    asyncio.get_running_loop().call_soon(exit_at_once, config, DiskFull("full"))
     await asyncio.Event().wait()
 
 asyncio.run(main())

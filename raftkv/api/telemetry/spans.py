@@ -29,6 +29,7 @@ from raftkv.api.telemetry.trace import TraceContext, trace_context
 
 TRACES_PATH = "/v1/traces"
 CLOSE_S = 2.0  # how long a stop waits for the last spans
+_SPAN_LOG = logging.getLogger("opentelemetry.trace.span")
 
 
 class OtlpSpans:
@@ -38,8 +39,11 @@ class OtlpSpans:
     def __init__(
         self, endpoint: str, *, node: str, version: str, situation: Callable[[], tuple[str, int]]
     ) -> None:
-        # It warns of each invalid `tracestate`, so any client could fill the log.
-        logging.getLogger("opentelemetry.trace.span").setLevel(logging.ERROR)
+        # The library warns of each invalid `tracestate`, so any client could fill the log. An application
+        # that embeds the node still gets the warnings of its own threads.
+        thread = threading.get_ident()
+        self._not_ours: Callable[[logging.LogRecord], bool] = lambda _: threading.get_ident() != thread
+        _SPAN_LOG.addFilter(self._not_ours)
         self._node = node
         self._situation = situation
         resource = Resource.create(
@@ -98,6 +102,7 @@ class OtlpSpans:
 
     def close(self) -> None:
         """Sends the remaining spans, for at most `CLOSE_S`. Blocks."""
+        _SPAN_LOG.removeFilter(self._not_ours)
         closing = threading.Thread(target=self._provider.shutdown, name="raftkv-spans", daemon=True)
         closing.start()
         closing.join(CLOSE_S)

@@ -304,7 +304,7 @@ def observed(world: World) -> Iterator[None]:
 
     with (
         mock.patch.object(ObservedNode, "world", world, create=True),
-        mock.patch.object(server, "RaftNode", ObservedNode),
+        mock.patch("raftkv.server.node.RaftNode", ObservedNode),
         mock.patch.object(wiring, "open_bucket", lambda *_: world.store),
         mock.patch.object(restoring, "open_bucket", lambda *_: world.store),
         mock.patch.object(server, "print", lambda *_, **__: None, create=True),

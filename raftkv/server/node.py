@@ -1,0 +1,311 @@
+"""Builds a running node from a `Config`, and stops it in order.
+
+`raftkv serve` and `raftkv.embedded` both run a `NodeServer`. It may share its process with an application and
+with other nodes, so it changes nothing process-wide: signals, logging, the garbage collector, resource limits
+and the exit code belong to its caller.
+
+Startup opens the disk, then the Raft port, then the API. The API opens before the cluster has formed, so that
+operators and health checks can see what the node is waiting for.
+
+On `stop` the node reports that it is not ready. After `--drain-seconds` it rejects new writes, finishes those
+that it has accepted, and transfers leadership. It then closes the API, the engine and the disk, within 10 s.
+After a fatal error it skips all of that and drops its connections at once.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import logging
+import math
+from collections.abc import Callable
+from contextlib import AsyncExitStack
+from functools import partial
+from urllib.parse import urlsplit
+
+from raftkv.access.audit import Audit
+from raftkv.access.bootstrap import make_first_token
+from raftkv.api.telemetry.request_log import RequestLog
+from raftkv.client import ClientError, NotFound
+from raftkv.config.limits import without_workers
+from raftkv.config.load import Config
+from raftkv.errors import DiskLost, Fatal, NotAMember
+from raftkv.etcd.api import etcd_api
+from raftkv.http.app import ApiServer, connections_within
+from raftkv.metrics import Metrics
+from raftkv.net.tls.credentials import Security
+from raftkv.node.raft_node import RaftNode
+from raftkv.peers.identity import sync_directory
+from raftkv.server.log_setup import audit_to_file, hide_in_log
+from raftkv.server.wiring import (
+    disk_keys,
+    issuers_of,
+    make_service,
+    node_settings,
+    notes_of,
+    open_store,
+    security_of,
+    spans_of,
+)
+from raftkv.service import resources
+from raftkv.service.kv_service import KVService
+from raftkv.snapshot.directory import DirectoryStore
+from raftkv.watched_files import Watcher
+
+log = logging.getLogger("raftkv.server")
+
+LEAVE_S = 6.0  # to finish accepted writes and transfer leadership
+API_CLOSE_S = 2.0  # for clients to receive the responses that are on their way
+
+CAPACITY_POLL_S = 1.0  # what can be written in this time has to fit below --disk-free-bytes-min
+FIRST_TOKEN_POLL_S = 0.05
+
+REPLACING = "replacing"  # a marker in the empty data directory of a node that replaces its lost member
+
+
+class NodeServer:
+    """One run of one node. Create and use it on the event loop that runs the node.
+
+    `open_files` is how many file descriptors the node may use. `on_listening` is called once both ports are
+    open, and `on_ready` once the node can serve requests. `on_fatal` is called at the moment of a fatal
+    error, before `run` unwinds.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        open_files: int,
+        on_listening: Callable[[NodeServer], None],
+        on_ready: Callable[[NodeServer], None],
+        on_fatal: Callable[[Fatal], None] | None = None,
+    ) -> None:
+        """Reads the certificates and keys. Raises ConfigError."""
+        self.config = config
+        self.security = security_of(config)
+        self.raft = RaftNode(
+            node_settings(config),
+            open_store=lambda data_dir: DirectoryStore.open(data_dir / "snapshots", disk_keys(config)),
+            on_fatal=self._fail,
+            remote=open_store(config),
+            credentials=self.security.peer,
+        )
+        self._open_files = open_files
+        self._on_listening = on_listening
+        self._on_ready = on_ready
+        self._on_fatal = on_fatal
+        self._api: ApiServer | None = None
+        self._ending = asyncio.Event()
+        self._failure: Fatal | None = None
+        self._on_reload: list[Callable[[], None]] = []
+
+    @property
+    def port(self) -> int:
+        """The port of the API, from `on_listening` on."""
+        assert self._api is not None
+        return self._api.port
+
+    def stop(self) -> None:
+        """Begins a graceful shutdown, at the end of which `run` returns."""
+        self._ending.set()
+
+    def reload(self) -> None:
+        """Reads certificates, keys and secrets again, and reopens the audit file."""
+        for reload in self._on_reload:
+            reload()
+
+    async def run(self) -> None:
+        """Runs the node until `stop`. Raises Fatal, ConfigError among them, and SnapshotDamaged."""
+        config, raft = self.config, self.raft
+        if self.security.off:
+            log.warning("security_off what=%s see=docs/security.md", ",".join(self.security.off))
+        async with AsyncExitStack() as stack:
+            self._watch_files(self.security, stack)
+            stack.push_async_callback(raft.stop)
+            await raft.start()
+            for keys in self.security.keys:
+                raft.set_secrets(keys.current)
+                keys.on_change.append(raft.set_secrets)
+            service = make_service(config, raft)
+            audit = self._open_audit(stack)
+            api = await self._open_api(service, audit, stack)
+            stack.callback(asyncio.create_task(watch_capacity(service, config)).cancel)
+            if config.bootstrap_token is not None:
+                bootstrap = first_token(config.bootstrap_token, service, api, audit)
+                stack.callback(asyncio.create_task(bootstrap).cancel)
+            log.info(
+                "node_listens api=%s raft=%s data=%s",
+                f"{config.api[0]}:{api.port}",
+                "{}:{}".format(*config.raft),
+                config.data_dir,
+            )
+            self._on_listening(self)
+            stack.callback(asyncio.create_task(self._report_ready(service)).cancel)
+            await self._ending.wait()
+            if self._failure is None:
+                await self._leave(service, api)
+        if self._failure is not None:
+            raise self._failure
+
+    def _watch_files(self, security: Security, stack: AsyncExitStack) -> None:
+        for keys in security.keys:
+            keys.on_change.append(hide_in_log)
+        if security.watched:
+            watcher = Watcher(security.watched)
+            watcher.start()
+            stack.callback(watcher.stop)
+            self._on_reload.append(watcher.look_now)
+
+    def _open_audit(self, stack: AsyncExitStack) -> Audit:
+        config, file = self.config, None
+        if config.audit_file is not None:
+            file = audit_to_file(config.audit_file, config.log_format, config.name)
+            stack.callback(file.stop)
+            self._on_reload.append(file.reopen)
+        return Audit(file=file, recorded=config.audit, key=config.audit_key, required=config.audit_required)
+
+    async def _open_api(self, service: KVService, audit: Audit, stack: AsyncExitStack) -> ApiServer:
+        config = self.config
+        notes = notes_of(config)
+        if notes is not None:
+            for keys in self.security.keys:
+                notes.set_secrets(keys.current)
+                keys.on_change.append(notes.set_secrets)
+        spans = spans_of(config, lambda: (service.leadership.role, service.machine.applied_index))
+        if spans is not None:
+            stack.callback(spans.close)
+        slow_s = config.slow_request_ms / 1000 if config.slow_request_ms else math.inf
+        metrics = Metrics()
+        metrics.source(self.raft.samples)
+        fronts = None
+        if config.workers:
+            from raftkv.server import worker_main
+            from raftkv.workers.processes import Fronts
+
+            fronts = Fronts(config.workers, partial(worker_main.encoded, config))
+            stack.push_async_callback(fronts.close)
+            self._on_reload.append(fronts.hang_up)
+        self._api = api = ApiServer(
+            service,
+            limits=connections_within(config.limits, self._open_files),
+            route=config.route,
+            metrics=metrics,
+            security=self.security,
+            issuers=issuers_of(config),
+            notes=notes,
+            requests=RequestLog(slow_s=slow_s, spans=spans),
+            other=etcd_api(),
+            hosts=(urlsplit(config.client_url).hostname or "", *config.allow_host),
+            origins=config.allow_origin,
+            audit=audit,
+        )
+        stack.push_async_callback(api.close)
+        await api.open(*config.api, ops=config.ops_listen, listen=None if fronts is None else fronts.start)
+        return api
+
+    async def _report_ready(self, service: KVService) -> None:
+        await self.raft.wait_ready()
+        while service.lacks_token:  # noqa: ASYNC110 (the state machine has no event for new tokens)
+            await asyncio.sleep(FIRST_TOKEN_POLL_S)
+        self._on_ready(self)
+
+    def _fail(self, error: Fatal) -> None:
+        """The node can't trust its data any more, so no further response or vote may leave it."""
+        if self._failure is not None:
+            return
+        self._failure = error
+        if self._on_fatal is not None:
+            self._on_fatal(error)
+        self.raft.halt()
+        if self._api is not None:
+            self._api.abort()
+        self._ending.set()
+
+    async def _leave(self, service: KVService, api: ApiServer) -> None:
+        api.retire()
+        if self.config.drain_seconds:
+            await self.raft.hand_over()
+            await asyncio.sleep(self.config.drain_seconds)
+        service.drain()
+        await self.raft.leave(timeout_s=LEAVE_S)
+        try:
+            async with asyncio.timeout(API_CLOSE_S):
+                await api.drain()
+        except TimeoutError:
+            log.warning("connections_cut after_s=%s", API_CLOSE_S)
+
+
+def should_replace(config: Config, error: BaseException) -> bool:
+    """Whether `--replace-lost` applies to this fatal error."""
+    return config.replace_lost and (
+        isinstance(error, DiskLost)
+        or (isinstance(error, NotAMember) and (config.data_dir / REPLACING).exists())
+    )
+
+
+def replace_lost_member(config: Config) -> None:
+    """Has the cluster take this node, whose disk is empty, in place of the one that it knows.
+
+    The next start joins, or tries this again. Waits for the cluster, since this node serves nobody.
+
+    Asks the leader first whether there is such a member: the node that refused this one may have been removed
+    itself, and know only old members. Between the removal and the addition there is none, as after a removal
+    that was meant. The file REPLACING tells the next start which of the two it was."""
+    from raftkv.client import SyncClient
+
+    begun = config.data_dir / REPLACING
+    api = security_of(config).api
+    others = [member.client_url for member in config.members if member.name != config.name]
+    token = config.bootstrap_token if config.auth == "tokens" else None
+    try:
+        with SyncClient(others, tls=api.client if api else None, token=token) as client:
+            if not begun.exists():
+                client.remove_member(config.name, dry_run=True)  # raises NotFound
+                begun.touch()
+                sync_directory(config.data_dir)
+            with contextlib.suppress(NotFound):  # an earlier start removed it
+                client.remove_member(config.name)
+            client.add_member(
+                config.name, peer=config.member.peer, client_url=config.client_url, auto_promote=True
+            )
+    except (ClientError, OSError) as error:
+        log.warning("lost_member_not_replaced %s", error)
+    else:
+        begun.unlink()
+        log.warning("lost_member_replaced next_start=joins_as_learner")
+
+
+async def watch_capacity(service: KVService, config: Config) -> None:
+    """Reports free disk space and memory to the service. A hung disk blocks only an executor thread."""
+    while True:
+        memory = without_workers(config.limits.memory_bytes_max, config.workers)
+        reading = await asyncio.to_thread(resources.read, config.data_dir, memory_bytes_max=memory)
+        service.capacity.read(reading)
+        service.capacity.look_at_quota(service.machine.bytes)
+        await asyncio.sleep(CAPACITY_POLL_S)
+
+
+async def first_token(text: str, service: KVService, api: ApiServer, audit: Audit) -> None:
+    """Creates the bootstrap token if the cluster has no token yet."""
+    from raftkv.client import Client
+
+    timeout_s = float(api.limits.timeout_seconds)
+
+    async def ask_to_lead() -> None:
+        leader_url = service.leadership.leader_url
+        credentials = api.security.api
+        if leader_url is not None:
+            tls = credentials.client if credentials is not None else None
+            async with Client(leader_url, tls=tls, timeout_s=timeout_s) as client:
+                with contextlib.suppress(ClientError):  # it is asked again
+                    await client.transfer_leadership(service.name)
+
+    await make_first_token(
+        text,
+        hasher=api.hasher,
+        machine=lambda: service.machine,
+        leads=lambda: service.leads,
+        propose=lambda command: service.write(command, timeout_s=timeout_s),
+        ask_to_lead=ask_to_lead,
+        audit=audit,
+    )
