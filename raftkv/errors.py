@@ -314,6 +314,16 @@ class LeaderChanged(RaftkvError):
     retryable = True
 
 
+class InternalError(RaftkvError):
+    """A bug was hit during a read, so nothing was applied."""
+
+    code = "internal"
+
+
+class InternalErrorOnWrite(InternalError):
+    outcome = "unknown"
+
+
 # --- what a node can't go on with ------------------------------------------------------------------
 
 

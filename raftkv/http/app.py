@@ -40,7 +40,15 @@ from raftkv.api.telemetry.samples import access_samples, http_samples, tls_sampl
 from raftkv.api.telemetry.trace import trace_context
 from raftkv.budget import Budget
 from raftkv.config.limits import Limits
-from raftkv.errors import BadRequest, ConfigError, Draining, NotLeader, RaftkvError
+from raftkv.errors import (
+    BadRequest,
+    ConfigError,
+    Draining,
+    InternalError,
+    InternalErrorOnWrite,
+    NotLeader,
+    RaftkvError,
+)
 from raftkv.http.http1_connection import AnyConnection, Connection
 from raftkv.http.http2_connection import Http2Connection
 from raftkv.metrics import Metrics
@@ -67,7 +75,7 @@ from raftkv.wire.http2.streams import Grpc
 from raftkv.wire.origins import PREFLIGHT, Sites
 from raftkv.wire.parsing import parse_query, query_names, route_of, split_target, timeout_of
 from raftkv.wire.pause_detector import AWAY_S, Presence
-from raftkv.wire.problems import PROBLEM, InternalError, InternalErrorOnWrite, problem, problem_headers
+from raftkv.wire.problems import PROBLEM, problem, problem_headers
 from raftkv.wire.request_head import Heads
 from raftkv.wire.responses import JSON, Answer, encode_json
 

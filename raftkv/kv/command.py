@@ -35,6 +35,14 @@ def encode(command: Command) -> bytes:
     return _encoder.encode(command)
 
 
+def decode(data: bytes) -> Command:
+    """The inverse of `encode`. Raises ValueError."""
+    try:
+        return _decoder.decode(data)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
+        raise ValueError(_unreadable(memoryview(data), error)) from error
+
+
 def meaning(command: Command) -> bytes:
     """What the client asked for, as bytes: the same from a node with other settings."""
     return encode(command.meant())

@@ -114,6 +114,11 @@ _COUNTERS: Numbers = (
     ("campaigns", "Terms in which this node stood for election.", lambda engine: engine.campaigns),
     ("commands_applied", "Client commands applied here.", lambda engine: engine.applied_commands),
     (
+        "writes_forwarded",
+        "Writes that this node has forwarded to a leader as operations.",
+        lambda engine: engine.forwarder.writes,
+    ),
+    (
         "read_rounds",
         "Rounds that confirmed reads, or questions to the leader for them.",
         lambda engine: engine.reads.rounds,

@@ -44,6 +44,7 @@ from raftkv.peers.transport import Limits
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.core import Timing
 from raftkv.raft.engine import HISTORY, Engine
+from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.membership import Change, Remove
 from raftkv.raft.messages import Message
 from raftkv.raft.proposals import Done
@@ -116,6 +117,7 @@ class RaftNode:
         self._was_ready = False
         self._no_machine = Machine()
         self._applied_told: list[Callable[[], None]] = []
+        self._accept_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
 
     # --- life ---------------------------------------------------------------------------------------------
 
@@ -187,6 +189,7 @@ class RaftNode:
         engine.draining = self._draining
         engine.on_role = self._note_leadership
         engine.on_applied = self._entries_applied
+        engine.receiver.accept = lambda writes: self._accept_forwarded(writes)
         engine.on_membership = links.membership_changed
         engine.member_of = links.known.member  # the leader may be newer than this log knows
         links.membership_changed()
@@ -354,6 +357,16 @@ class RaftNode:
         Raises NotLeader, NoLeader, NotReady, Draining, Overloaded: then they were not taken.
         """
         self._running().propose(list(map(encode, commands)), done, timeout_s)
+
+    @property
+    def forwards_writes(self) -> bool:
+        return self.engine is not None and self.engine.forwards_writes
+
+    def forward_soon(self, command: Command, done: Done, *, timeout_s: float, owner: str) -> None:
+        self._running().forward(encode(command), owner, done, timeout_s)
+
+    def on_forwarded(self, accept: Callable[[ForwardedWrites], None]) -> None:
+        self._accept_forwarded = accept
 
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, timeout_s: float) -> None:
         """`done`, which must not raise, is called once: with None when this node's state is linearizable for

@@ -21,7 +21,7 @@ from raftkv.journal.wal import Wal
 from raftkv.kv.command import decode_entry, encode
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Adopt, Command, KeepHistory
+from raftkv.kv.operations import Adopt, Command, Forwarded, KeepHistory
 from raftkv.metrics import SHORT_BUCKETS, Histogram
 from raftkv.model import Applied, Member, Membership, Reconfigured, StoreIdentity
 from raftkv.raft.agreement import Agreement
@@ -30,10 +30,13 @@ from raftkv.raft.compaction import Compaction, CompactionLimits
 from raftkv.raft.core import Core, Timing
 from raftkv.raft.durability_gate import DurabilityGate
 from raftkv.raft.entries import COMMANDS, MEMBERSHIP, NO_OP
+from raftkv.raft.forwarding import Forwarder, Receiver
 from raftkv.raft.lease_deadlines import Deadlines
 from raftkv.raft.membership import Bind, Change, Move
 from raftkv.raft.membership_changes import MembershipChanges
 from raftkv.raft.messages import (
+    Forward,
+    ForwardRejected,
     Message,
     ReadIndexReply,
     ReadIndexRequest,
@@ -45,7 +48,7 @@ from raftkv.raft.messages import (
 )
 from raftkv.raft.ports import Ports
 from raftkv.raft.proposals import Done, Proposals
-from raftkv.raft.protocol import WITH_HISTORY
+from raftkv.raft.protocol import WITH_FORWARDING, WITH_HISTORY
 from raftkv.raft.read_index import ReadIndex
 from raftkv.raft.transfer import Transfer
 from raftkv.snapshot.codec import Manifest
@@ -135,6 +138,8 @@ class Engine:
         self.proposals = Proposals(
             self.core, clock, commands_max=waiting_commands_max, bytes_max=waiting_bytes_max
         )
+        self.forwarder = Forwarder(self.core, clock, rng, self._send_or_deliver)
+        self.receiver = Receiver(self.core, self._send_or_deliver)
         self.transfer = Transfer(self.core, clock)
         self.changes = MembershipChanges(self.core, self.proposals, self._check_leads, clock)
         self.compaction = Compaction(
@@ -173,6 +178,8 @@ class Engine:
     def peer_connected(self, peer: str) -> None:
         """Our connection to `peer` is up: what we send now arrives in order until it is lost."""
         self.catch_up.forget_offer(peer)
+        if not self.stopped:
+            self.forwarder.peer_connected(peer)
         self.handle(lambda: self.core.peer_connected(peer))
 
     def peer_disconnected(self, peer: str) -> None:
@@ -187,6 +194,22 @@ class Engine:
         """
         self._check_leads()
         self.proposals.add(commands, done, timeout_s)
+        self._advance_soon()
+
+    @property
+    def forwards_writes(self) -> bool:
+        """Whether a write should go through `forward`. A node that cannot apply the log would never learn the
+        result."""
+        core = self.core
+        if core.is_leader:
+            return self.forwarder.holds_writes
+        return core.committed_membership.level >= WITH_FORWARDING and not self.why_behind()
+
+    def forward(self, command: bytes, owner: str, done: Done, timeout_s: float) -> None:
+        """As `Forwarder.add`. Also raises Draining."""
+        if self.stopped:
+            raise Draining(f"{self.name} is stopping")
+        self.forwarder.add(command, owner, done, timeout_s)
         self._advance_soon()
 
     def read_index(self, done: Callable[[RaftkvError | None], None], timeout_s: float = math.inf) -> None:
@@ -291,6 +314,7 @@ class Engine:
                 self._begin_history()
             if self._membership_changed:
                 self._follow_membership()
+            self.forwarder.advance()
             if self.transfer.to is not None:
                 self.transfer.tell_successor()
             elif leading and not self._syncing:
@@ -313,6 +337,7 @@ class Engine:
         self.compaction.tick()
         self.deadlines.tick()
         self.proposals.expire()
+        self.forwarder.tick()
         self.reads.tick()
         self.transfer.expire()
         self._leave_hanging_disk()
@@ -323,6 +348,10 @@ class Engine:
                 self.reads.on_request(peer, instance, message)
             case ReadIndexReply():
                 self.reads.on_reply(peer, message)
+            case Forward():
+                self.receiver.on_forward(peer, message)
+            case ForwardRejected():
+                self.forwarder.on_rejected(message)
             case SnapshotOffer():
                 if self.core.accept_leader(peer, message.term, message.sequence):
                     self.catch_up.on_offer(peer, message)
@@ -337,6 +366,12 @@ class Engine:
                 self.agreement.on_message(peer, message)
             case _:
                 self.core.receive(peer, instance, message)
+
+    def _send_or_deliver(self, peer: str, message: Message) -> None:
+        if peer == self.name:
+            self._dispatch(peer, "", message)
+        else:
+            self._ports.send(peer, message)
 
     # --- roles and members ------------------------------------------------------------------------------
 
@@ -457,8 +492,9 @@ class Engine:
         self.deadlines.entries_applied()
         self.on_applied()
         answers, self._answers = self._answers, []
-        for answer in answers:
-            self.proposals.applied(*answer)
+        for index, term, results in answers:
+            self.proposals.applied(index, term, results)
+            self.forwarder.applied(term, results)
 
     def _begin_to_lead(self) -> None:
         self._led_term = self.core.term
@@ -471,7 +507,7 @@ class Engine:
             log_time_ms, commands = decode_entry(payload[1:])
             apply = self.machine.apply
             results = [apply(index, log_time_ms, command) for command in commands]
-            self._applied_commands += len(results)
+            self._applied_commands += len(results) - list(map(type, commands)).count(Forwarded)
             self._applied_bytes += len(payload)
         else:
             self.machine.advance(index)  # a no-op, or a membership
@@ -517,3 +553,4 @@ class Engine:
         self.agreement.state_replaced()
         self.on_applied()
         self.proposals.skipped_to(index)
+        self.forwarder.skipped_entries()

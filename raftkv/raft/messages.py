@@ -175,6 +175,28 @@ class StateHash(_Message, frozen=True, tag="sh"):
     hash: bytes
 
 
+class Forward(_Message, frozen=True, tag="fw"):
+    """Writes for the leader of `term`, numbered from `first`. Each is the id of the caller's token and an
+    encoded command. Level 5; see `forwarding.py`."""
+
+    term: Number
+    session: Number
+    first: Number
+    timeout_s: float
+    writes: list[tuple[str, bytes]]
+
+
+class ForwardRejected(_Message, frozen=True, tag="fr"):
+    """`count` forwarded writes will never be in the log. The other fields describe the error."""
+
+    session: Number
+    first: Number
+    count: Annotated[int, msgspec.Meta(ge=0, le=1 << 16)]
+    code: str
+    detail: str
+    fields: dict[str, str | int | bool | None]
+
+
 Message = (
     PreVote
     | PreVoteReply
@@ -193,6 +215,8 @@ Message = (
     | ReadIndexReply
     | TimeoutNow
     | StateHash
+    | Forward
+    | ForwardRejected
 )
 
 _encoder = msgspec.msgpack.Encoder()

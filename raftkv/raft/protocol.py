@@ -12,6 +12,7 @@ refuse a release that speaks less.
     2   the history of latest changes (`kv.history`), and all that stands on it
     3   idempotency keys that belong to a token (`kv.idempotency`)
     4   roles, and tokens for identities (`kv.tokens`)
+    5   followers forward operations to the leader (`raft.forwarding`)
 
 The version in the handshake's greeting (`handshake.VERSION`) is another matter: it changes only when two
 releases can't even tell each other what they speak.
@@ -29,6 +30,7 @@ PROTOCOL_MIN = 1  # never below the one before: a cluster upgrades from release 
 WITH_HISTORY = 2
 WITH_OWNED_KEYS = 3
 WITH_ROLES = 4
+WITH_FORWARDING = 5
 
 
 def check_level(membership: Membership, where: str) -> None:

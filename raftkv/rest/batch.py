@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from raftkv.api.request import Call, Streamed, refuse_media_type
 from raftkv.api.writes import check_history_and_leases, fence_of
 from raftkv.config.limits import Limits
-from raftkv.errors import BodyTooLarge, Overloaded, RaftkvError
+from raftkv.errors import BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
 from raftkv.kv.operations import Command, Fenced, Get, KeyWrites, Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
@@ -34,7 +34,7 @@ from raftkv.rest.bodies import Line, parse_lines
 from raftkv.service.idempotency import keyed
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import idempotency_key_of, over_limit, shown
-from raftkv.wire.problems import InternalErrorOnWrite, KeyNotFound, problem, refusal, status_of
+from raftkv.wire.problems import KeyNotFound, problem, refusal, status_of
 from raftkv.wire.responses import JSON, NDJSON, Answer, encode_json, envelope, result_body
 
 log = logging.getLogger("raftkv.http")

@@ -10,6 +10,7 @@ from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command
 from raftkv.model import Membership
+from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.membership import Change
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership, NodeStatus
@@ -61,6 +62,19 @@ class Consensus(Protocol):
     def propose_soon(self, commands: Sequence[Command], done: Done, *, timeout_s: float) -> None:
         """The commands succeed or fail together. Raises, or calls `done` once, with their results in order or
         one error for all. `done` must not raise."""
+        ...
+
+    @property
+    def forwards_writes(self) -> bool:
+        """Whether a write should go through `forward_soon` now."""
+        ...
+
+    def forward_soon(self, command: Command, done: Done, *, timeout_s: float, owner: str) -> None:
+        """As `propose_soon`, through the leader. `done` gets the result once this node has applied it."""
+        ...
+
+    def on_forwarded(self, accept: Callable[[ForwardedWrites], None]) -> None:
+        """While this node leads, `accept` gets the writes that were forwarded to it. It must not raise."""
         ...
 
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, timeout_s: float) -> None:

@@ -101,6 +101,11 @@ class KVService:
     def leads(self) -> bool:
         return self.consensus.leadership.role == "leader"
 
+    @property
+    def accepts_writes(self) -> bool:
+        """Whether this node leads, or can forward operations to the leader."""
+        return self.leads or self.consensus.forwards_writes
+
     async def write(
         self,
         command: Command,
@@ -109,6 +114,7 @@ class KVService:
         size_bytes: int = 0,
         owner: str = "",
         turn: Callable[[], Awaitable[None]] | None = None,
+        forward: bool = False,
     ) -> Applied:
         """As `Writes.write_soon`, but raises the errors that `done` would get. If cancelled, it may still
         happen. What only reads is not logged: this node answers it as a linearizable read. Then it awaits
@@ -116,7 +122,9 @@ class KVService:
         if not command.only_reads:
             future: asyncio.Future[Sequence[Applied]] = asyncio.get_running_loop().create_future()
             done = callback_for(future)
-            self.write_soon((command,), done, timeout_s=timeout_s, size_bytes=size_bytes, owner=owner)
+            self.write_soon(
+                (command,), done, timeout_s=timeout_s, size_bytes=size_bytes, owner=owner, forward=forward
+            )
             return (await future)[0]
         await self.reach(LINEARIZABLE, timeout_s=timeout_s)
         if turn is not None:

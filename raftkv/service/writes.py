@@ -1,19 +1,32 @@
-"""Accepts or refuses each write at once, and follows it to its outcome.
+"""Admits or rejects each write at once, proposes or forwards it, and follows it to its outcome.
 
-The number and size of writes in progress are limited. There is no await between the call of `write_soon` and
-the hand-over to consensus, so a caller's writes are proposed in the order of its calls.
+The number and size of writes in flight are limited. Nothing awaits between the call of `write_soon` and the
+hand-over to consensus, so a caller's writes are proposed in the order of its calls. The leader admits a
+forwarded write by the same rules as one of its own clients.
 """
 
 from __future__ import annotations
 
+import logging
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from itertools import accumulate, takewhile
 
-from raftkv.errors import BadRequest, Draining, NoLeader, NotLeader, Overloaded, RaftkvError
-from raftkv.kv.operations import Command, Idempotency, Put
+from raftkv.errors import (
+    BadRequest,
+    CommitTimeout,
+    Draining,
+    InternalErrorOnWrite,
+    LeaderChanged,
+    NoLeader,
+    NotLeader,
+    Overloaded,
+    RaftkvError,
+)
+from raftkv.kv.operations import Command, Forwarded, Idempotency, Put
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
 from raftkv.model import Applied
+from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
 from raftkv.service.capacity import Capacity
@@ -22,6 +35,14 @@ from raftkv.service.idempotency import IdempotencyKeys, keys_of
 
 # Writes that go together share a log entry, which must fit into a message between members.
 TOGETHER_BYTES_MAX = 1 << 20
+# The owner of a write that a node makes on its own authority. The leader checks no token for it.
+NODE_OWNER = "(node)"
+
+log = logging.getLogger("raftkv.service")
+
+Outcome = Sequence[Applied] | RaftkvError
+GroupDone = Callable[[int, int, Outcome], None]  # the offset of a group of commands, its size, its outcome
+Origin = tuple[int, int]  # of forwarded commands: their session, and the number of the first one
 
 
 class Writes:
@@ -51,6 +72,9 @@ class Writes:
         self._in_flight_max = in_flight_max
         self._bytes_in_flight_max = bytes_in_flight_max
         self._answer_bytes_max = answer_bytes_max
+        # Checks a forwarded write against this node's tokens, which may be newer than the follower's.
+        self.authorize_forwarded: Callable[[str, Command], None] | None = None
+        consensus.on_forwarded(self._accept_forwarded)
 
     def check_leads(self, *, keyed: bool = False) -> None:
         """Checks a write before its body is read. Raises NotLeader or NoLeader, with where to go, or
@@ -73,10 +97,13 @@ class Writes:
         timeout_s: float,
         size_bytes: int = 0,
         owner: str = "",
+        forward: bool = False,
+        origin: Origin | None = None,
     ) -> int:
         """Proposes as many of the first commands as can go together. Returns how many. If the first one's
         idempotency key is known, that one is answered alone, before this returns. `size_bytes` is the total
-        of all commands. `owner`: the id of the caller's token, if any.
+        of all commands. `owner`: the id of the caller's token, if any. With `forward`, a follower sends the
+        first command to the leader if it can, instead of raising NotLeader.
 
         `done` is called once and must not raise. It gets the results in order, or one error for all of them:
         CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied).
@@ -84,6 +111,9 @@ class Writes:
         Raises what the first one is refused with at once: NotLeader, NoLeader, NotReady, Overloaded, Draining
         (not applied), InFlight (unknown), NoRoom, BadRequest (not applied).
         """
+        if forward and self._consensus.forwards_writes:
+            self._forward(commands[0], done, timeout_s, size_bytes, owner)
+            return 1
         self.check_leads(keyed=True)
         new = self.keys.count_new(commands)
         if not new:
@@ -91,15 +121,103 @@ class Writes:
             assert keyed is not None
             known = self.keys.known_outcome(keyed)
             if known is not None:
-                done((known,))
+                if origin is None:
+                    done((known,))
+                else:  # The follower reads results from the log, where the outcome is replayed.
+                    self._consensus.propose_soon(_marked(commands[:1], origin), done, timeout_s=timeout_s)
                 return 1
         if new < len(commands):
             commands = commands[: new or 1]
             size_bytes = sum(command.size_bytes for command in commands)
-        return self._propose(commands, done, timeout_s, size_bytes, owner)
+        return self._propose(commands, done, timeout_s, size_bytes, owner, origin)
+
+    def write_all(
+        self,
+        commands: Sequence[Command],
+        done: GroupDone,
+        *,
+        timeout_s: float,
+        size_bytes: int,
+        owner: str = "",
+        forward: bool = False,
+        origin: Origin | None = None,
+    ) -> None:
+        """Calls `write_soon` until all commands are taken, and `done` once for each group. Never raises."""
+        start = 0
+        while start < len(commands):
+            group = _Group(done, start)
+            alone = forward and self._consensus.forwards_writes
+            try:
+                group.count = self.write_soon(
+                    commands[start : start + 1] if alone else commands[start:],
+                    group.ended,
+                    timeout_s=timeout_s,
+                    size_bytes=commands[start].size_bytes if alone else size_bytes,
+                    owner=owner,
+                    forward=forward,
+                    origin=origin and (origin[0], origin[1] + start),
+                )
+            except RaftkvError as error:
+                group.ended(error)
+            except Exception:  # one bad command must not take the others down, or the engine
+                log.exception("internal_error command=%s", type(commands[start]).__name__)
+                group.ended(InternalErrorOnWrite("the write hit a bug; the node's log has the details"))
+            end = start + group.count
+            if end < len(commands):
+                size_bytes -= sum([command.size_bytes for command in commands[start:end]])
+            start = end
+
+    def _forward(self, command: Command, done: Done, timeout_s: float, size_bytes: int, owner: str) -> None:
+        keyed = command.idempotency
+        known = None if keyed is None else self._consensus.machine.outcome(keyed)
+        if known is not None:
+            done((known,))
+            return
+        self._free_slots(size_bytes)
+        pending = _Pending(self, (), 1, size_bytes, 0, done)
+        try:
+            self._consensus.forward_soon(command, pending.ended, timeout_s=timeout_s, owner=owner)
+        except BaseException:
+            pending.end()
+            raise
+
+    def _accept_forwarded(self, writes: ForwardedWrites) -> None:
+        start = 0
+        if self.authorize_forwarded is not None and writes.owner != NODE_OWNER:
+            for at, command in enumerate(writes.commands):
+                try:
+                    self.authorize_forwarded(writes.owner, command)
+                except RaftkvError as error:
+                    self._write_forwarded(writes, start, at)
+                    writes.reject(writes.first + at, 1, error)
+                    start = at + 1
+        self._write_forwarded(writes, start, len(writes.commands))
+
+    def _write_forwarded(self, writes: ForwardedWrites, start: int, end: int) -> None:
+        first = writes.first + start
+
+        def done(offset: int, count: int, outcome: Outcome) -> None:
+            """Commands that may be in the log are not rejected: the follower learns their fate from there."""
+            if isinstance(outcome, RaftkvError) and not isinstance(outcome, CommitTimeout | LeaderChanged):
+                writes.reject(first + offset, count, outcome)
+
+        self.write_all(
+            writes.commands[start:end],
+            done,
+            timeout_s=writes.timeout_s,
+            size_bytes=sum(writes.sizes[start:end]),
+            owner=writes.owner,
+            origin=(writes.session, first),
+        )
 
     def _propose(
-        self, commands: Sequence[Command], done: Done, timeout_s: float, size_bytes: int, owner: str
+        self,
+        commands: Sequence[Command],
+        done: Done,
+        timeout_s: float,
+        size_bytes: int,
+        owner: str,
+        origin: Origin | None,
     ) -> int:
         """Proposes as many of the first commands as there is capacity for. They count as in flight until they
         have ended. Raises the first one's refusal."""
@@ -117,7 +235,8 @@ class Writes:
                 size_bytes = sum(command.size_bytes for command in commands)
             pending = _Pending(self, keys, count, size_bytes, answer_bytes, done)
             try:
-                self._consensus.propose_soon(commands, pending.ended, timeout_s=timeout_s)
+                proposed = commands if origin is None else _marked(commands, origin)
+                self._consensus.propose_soon(proposed, pending.ended, timeout_s=timeout_s)
             except BaseException:
                 pending.end()
                 raise
@@ -154,17 +273,7 @@ class Writes:
         """How many of the first commands there is capacity for. Raises Draining, Overloaded or NoRoom if
         there is none."""
         self._check_draining()
-        free = self._in_flight_max - self.in_flight
-        if free <= 0:
-            raise Overloaded(
-                f"{self.in_flight} writes wait for their commit already "
-                f"(--writes-in-flight-max {self._in_flight_max}); try again shortly"
-            )
-        if self.bytes_in_flight + size_bytes > self._bytes_in_flight_max and self.in_flight:
-            raise Overloaded(
-                f"writes of {self.bytes_in_flight} bytes wait for their commit already "
-                f"(--write-bytes-in-flight-max {self._bytes_in_flight_max}); try again shortly"
-            )
+        free = self._free_slots(size_bytes)
         taken = commands if len(commands) <= free else commands[:free]
         if keyed and self.keys.has_no_room_for(owner):
             taken = list(takewhile(lambda command: command.idempotency is None, taken))
@@ -178,6 +287,25 @@ class Writes:
         if not count:
             raise capacity.refusal(machine)
         return count
+
+    def _free_slots(self, size_bytes: int) -> int:
+        """Returns how many more writes may be in flight. Raises Overloaded if none may."""
+        free = self._in_flight_max - self.in_flight
+        if free <= 0:
+            raise Overloaded(
+                f"{self.in_flight} writes wait for their commit already "
+                f"(--writes-in-flight-max {self._in_flight_max}); try again shortly"
+            )
+        if self.bytes_in_flight + size_bytes > self._bytes_in_flight_max and self.in_flight:
+            raise Overloaded(
+                f"writes of {self.bytes_in_flight} bytes wait for their commit already "
+                f"(--write-bytes-in-flight-max {self._bytes_in_flight_max}); try again shortly"
+            )
+        return free
+
+
+def _marked(commands: Sequence[Command], origin: Origin) -> Sequence[Command]:
+    return [Forwarded(*origin, len(commands)), *commands]
 
 
 def not_leading(leadership: Leadership, name: str, why: Callable[[], str]) -> NoLeader | NotLeader:
@@ -195,6 +323,20 @@ def too_much_to_answer(limit: int) -> BadRequest:
         f"(--list-bytes-max), or its ranges have more than {RANGE_KEYS_MAX:,} keys in all; allowed is to "
         "read less in one transaction"
     )
+
+
+class _Group:
+    """The commands that one call of `write_soon` has taken."""
+
+    __slots__ = ("_done", "_start", "count")
+
+    def __init__(self, done: GroupDone, start: int) -> None:
+        self._done = done
+        self._start = start
+        self.count = 1  # an outcome that is known at once concerns the first command alone
+
+    def ended(self, outcome: Outcome) -> None:
+        self._done(self._start, self.count, outcome)
 
 
 class _Pending:

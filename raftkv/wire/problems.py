@@ -22,6 +22,8 @@ from raftkv.errors import (
     Draining,
     Forbidden,
     InFlight,
+    InternalError,
+    InternalErrorOnWrite,
     KeyTooLarge,
     LastAdmin,
     LeaderChanged,
@@ -157,16 +159,6 @@ class IdempotencyKeyExpired(RaftkvError):
     """The outcome under this key is forgotten. The request may have been carried out long ago."""
 
     code = "idempotency_expired"
-    outcome = "unknown"
-
-
-class InternalError(RaftkvError):
-    """A bug showed during a read, so nothing was to be applied."""
-
-    code = "internal"
-
-
-class InternalErrorOnWrite(InternalError):
     outcome = "unknown"
 
 

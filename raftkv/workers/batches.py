@@ -17,7 +17,7 @@ from time import monotonic
 import msgspec
 
 from raftkv.access.guard import Guard
-from raftkv.errors import Overloaded, RaftkvError
+from raftkv.errors import InternalErrorOnWrite, Overloaded, RaftkvError
 from raftkv.http.app import ApiServer
 from raftkv.kv.operations import Command, Get
 from raftkv.kv.operations.put import Written
@@ -28,7 +28,6 @@ from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.reads import Freshness
-from raftkv.wire.problems import InternalErrorOnWrite
 from raftkv.workers.following import Following
 from raftkv.workers.frames import (
     MESSAGE,

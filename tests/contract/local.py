@@ -159,6 +159,14 @@ class LocalConsensus:
     def on_applied(self, told: Callable[[], None]) -> None:
         self._applied_told.append(told)
 
+    forwards_writes = False  # as below level 5; `test_forwarded_writes.py` has real members
+
+    def forward_soon(self, command: Command, done: Done, *, timeout_s: float, owner: str) -> None:
+        raise NotImplementedError
+
+    def on_forwarded(self, accept: Callable[[Any], None]) -> None:
+        """Nobody forwards operations to this node."""
+
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, timeout_s: float) -> None:
         if isinstance(self.read_error, TimeoutError):
             self._start(self._unconfirmed(timeout_s), done)

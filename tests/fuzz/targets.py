@@ -208,6 +208,8 @@ def message_samples() -> list[bytes]:
         messages.ReadIndexReply(4, 2**40, -1),
         messages.TimeoutNow(4),
         messages.StateHash(4, 11, b"h" * 16),
+        messages.Forward(4, 2**62, 7, 4.5, [("token", b"command")]),
+        messages.ForwardRejected(2**62, 7, 1, "quota_exceeded", "full", {"limit": 100}),
     ]
     return [messages.encode(each) for each in made]
 

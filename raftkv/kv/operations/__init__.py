@@ -12,6 +12,7 @@ may ask for it, and how much it adds.
     leases.py       make a lease, end one
     tokens.py       tokens and roles: who is let in, and what they may do
     history.py      how much is kept of the past
+    forwarded.py    marks the commands that a follower has forwarded
 
 To add one, write its file (`increment.py` is a short example) and name it in one of the unions below. Then it
 can be asked for by itself, in transactions and in batches, and the API's description has it. A method of the
@@ -21,6 +22,7 @@ client is the third file. Older releases stop at a log entry that they don't kno
 from raftkv.kv.operations.append import Append
 from raftkv.kv.operations.delete import Delete, DeletePrefix, DeleteRange
 from raftkv.kv.operations.fenced import Fenced
+from raftkv.kv.operations.forwarded import Forwarded
 from raftkv.kv.operations.get import Get, GetRange
 from raftkv.kv.operations.history import Adopt, Compact, KeepHistory
 from raftkv.kv.operations.increment import Increment
@@ -53,6 +55,7 @@ __all__ = [
     "DeleteRole",
     "EndLease",
     "Fenced",
+    "Forwarded",
     "Get",
     "GetRange",
     "GrantLease",
@@ -92,4 +95,5 @@ Command = (
     | KeepHistory
     | Adopt
     | Compact
+    | Forwarded
 )

@@ -1,0 +1,319 @@
+"""Forwards a follower's writes to the leader, many in one message, so that each is applied once. Sans-IO.
+
+The leader sends no results back. It puts a `Forwarded` marker in front of the commands in its log entry, and
+the follower finds the results when it applies that entry itself. So the log decides the fate of every write:
+
+    the follower applies its marker                 applied; the result is right behind the marker
+    the leader rejects it                           not applied
+    the follower applies an entry of a later term   not applied, because terms in a log never decrease
+    its deadline passes, or a snapshot skips ahead  unknown
+
+The third line holds because writes are sent in a *session*, which belongs to one term, and the leader accepts
+them in that term only. A write that was not applied because leadership moved is sent again in a new session.
+None of this needs an idempotency key, which would cost every member about as much as the write itself.
+
+Writes keep their order. They are numbered, the link is first in, first out, and a new session starts only
+when the fate of all writes of the previous one is known. After a reconnect the follower resends what is in
+flight, and the leader skips the numbers that it has seen.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from itertools import groupby
+from operator import attrgetter
+from typing import Final, cast
+
+import msgspec
+
+from raftkv import errors
+from raftkv.errors import (
+    BadRequest,
+    CommitTimeout,
+    Draining,
+    LeaderChanged,
+    NoLeader,
+    NotLeader,
+    RaftkvError,
+)
+from raftkv.kv.command import decode
+from raftkv.kv.operations import Command
+from raftkv.kv.operations.forwarded import ForwardedResults
+from raftkv.model import Applied
+from raftkv.raft.core import Core
+from raftkv.raft.messages import Forward, ForwardRejected, Message
+from raftkv.raft.proposals import EXPIRE_S, Done
+
+# A message fits into one log entry. A single larger command is sent alone.
+MESSAGE_WRITES_MAX: Final = 512
+MESSAGE_BYTES_MAX: Final = 1 << 20
+# The link also carries this node's acknowledgements, which must not queue behind many large values.
+IN_FLIGHT_BYTES_MAX: Final = 4 << 20
+RETRY_S: Final = 0.02  # before a new session in the same term, whose leader has just rejected one
+
+_LEADERSHIP_MOVES: Final = (NotLeader, NoLeader, Draining)
+_ERRORS: Final[dict[str, type[RaftkvError]]] = {
+    kind.code: kind
+    for kind in reversed(vars(errors).values())  # a base class wins over those that inherit its code
+    if isinstance(kind, type) and issubclass(kind, RaftkvError)
+}
+
+Send = Callable[[str, Message], None]
+
+
+class _Write(msgspec.Struct, eq=False):
+    number: int
+    command: bytes
+    owner: str
+    done: Done
+    deadline: float
+
+
+@dataclass(slots=True)
+class _Session:
+    """`closed`: the leader has rejected a write because leadership is moving, and rejects all later ones."""
+
+    id: int
+    term: int
+    leader: str
+    closed: bool = False
+
+
+class Forwarder:
+    """The follower's side. If this node becomes the leader, it forwards what it still holds to itself."""
+
+    def __init__(self, core: Core, clock: Callable[[], float], rng: random.Random, send: Send) -> None:
+        self._core = core
+        self._clock = clock
+        self._rng = rng
+        self._send = send
+        self._queue: deque[_Write] = deque()  # certainly not applied, in order
+        self._in_flight: dict[int, _Write] = {}  # sent in the current session, in order
+        self._in_flight_bytes = 0
+        self._session: _Session | None = None
+        self._retry_at = -math.inf
+        self._expire_at = -math.inf
+        self.writes = 0  # accepted since the start
+
+    @property
+    def holds_writes(self) -> bool:
+        """Whether a write that is proposed directly could overtake one that was forwarded before it."""
+        session = self._session
+        return bool(self._queue or (self._in_flight and session and session.term != self._core.term))
+
+    def add(self, command: bytes, owner: str, done: Done, timeout_s: float) -> None:
+        """Queues a write of the token `owner`. `done` gets its result once this node has applied it, or an
+        error. Raises NoLeader."""
+        if self._core.leader is None:
+            raise NoLeader(self._core.why_no_leader())
+        self.writes += 1
+        self._queue.append(_Write(self.writes, command, owner, done, self._clock() + timeout_s))
+
+    def advance(self) -> None:
+        """Sends the queued writes, as far as that is possible now."""
+        queue = self._queue
+        if not queue or (session := self._usable_session()) is None:
+            return
+        now, in_flight = self._clock(), self._in_flight
+        writes: list[_Write] = []
+        # An overdue write is left for `tick`: this process may have been paused, and its client has moved on.
+        while queue and self._in_flight_bytes < IN_FLIGHT_BYTES_MAX and queue[0].deadline > now:
+            write = queue.popleft()
+            in_flight[write.number] = write
+            self._in_flight_bytes += len(write.command)
+            writes.append(write)
+        self._transmit(session, writes, now)
+
+    def _usable_session(self) -> _Session | None:
+        core, session = self._core, self._session
+        leader = core.leader
+        if leader is None or not (core.is_leader or leader in core.connected):
+            return None
+        if session is not None and session.term == core.term:
+            if not session.closed:
+                return session
+            if self._clock() < self._retry_at:
+                return None
+        if self._in_flight:
+            return None
+        self._session = _Session(self._rng.getrandbits(63), core.term, leader)
+        return self._session
+
+    def _transmit(self, session: _Session, writes: Sequence[_Write], now: float) -> None:
+        start = size = 0
+        for end, write in enumerate(writes, 1):
+            size += len(write.command)
+            if (
+                end == len(writes)
+                or end - start == MESSAGE_WRITES_MAX
+                or size + len(writes[end].command) > MESSAGE_BYTES_MAX
+                or writes[end].number != write.number + 1
+            ):
+                self._send(session.leader, _message(session, writes[start:end], now))
+                start, size = end, 0
+
+    def peer_connected(self, peer: str) -> None:
+        """Resends what may have been lost with the previous connection."""
+        session = self._session
+        if session is not None and session.leader == peer:
+            now = self._clock()
+            self._transmit(session, [each for each in self._in_flight.values() if each.deadline > now], now)
+
+    def applied(self, term: int, results: Sequence[Applied]) -> None:
+        """Completes the writes whose fate an applied entry decides."""
+        session = self._session
+        if session is None or not self._in_flight:
+            return
+        if term > session.term:
+            self._requeue(self._take(list(self._in_flight)))
+            return
+        at = 0
+        while at < len(results):
+            marker = results[at].result
+            at += 1
+            if type(marker) is not ForwardedResults:
+                continue
+            if marker.session == session.id:
+                for write in self._take(range(marker.first, marker.first + marker.count)):
+                    write.done((results[at + write.number - marker.first],))
+            at += marker.count
+
+    def on_rejected(self, message: ForwardRejected) -> None:
+        session = self._session
+        if session is None or session.id != message.session:
+            return
+        writes = self._take(range(message.first, message.first + message.count))
+        if issubclass(_ERRORS.get(message.code, RaftkvError), _LEADERSHIP_MOVES):
+            session.closed = True
+            self._retry_at = self._clock() + RETRY_S
+            self._requeue(writes)
+            return
+        for write in writes:
+            write.done(_error_of(message))
+
+    def skipped_entries(self) -> None:
+        """A snapshot has replaced entries that may have held markers."""
+        for write in self._take(list(self._in_flight)):
+            write.done(LeaderChanged("the node caught up through a snapshot while the write was in flight"))
+
+    def tick(self) -> None:
+        """Fails the writes whose deadline has passed."""
+        now = self._clock()
+        if now < self._expire_at:
+            return
+        self._expire_at = now + EXPIRE_S
+        unsent = [each for each in self._queue if each.deadline <= now]
+        if unsent:
+            self._queue = deque(each for each in self._queue if each.deadline > now)
+        for write in unsent:
+            write.done(NoLeader("no leader took the write in time; nothing was written, try again shortly"))
+        for write in self._take([each.number for each in self._in_flight.values() if each.deadline <= now]):
+            write.done(
+                CommitTimeout(
+                    "the write was forwarded to the leader, but was not committed in time. It may still be: "
+                    "repeat it under its idempotency key, or read the key"
+                )
+            )
+
+    def _take(self, numbers: Iterable[int]) -> list[_Write]:
+        """Removes and returns those of the writes that are still in flight."""
+        pop = self._in_flight.pop
+        writes = [write for number in numbers if (write := pop(number, None)) is not None]
+        self._in_flight_bytes -= sum([len(write.command) for write in writes])
+        return writes
+
+    def _requeue(self, writes: Sequence[_Write]) -> None:
+        self._queue = deque(sorted([*writes, *self._queue], key=attrgetter("number")))
+
+
+def _message(session: _Session, writes: Sequence[_Write], now: float) -> Forward:
+    timeout_s = max([write.deadline for write in writes]) - now
+    owned = [(write.owner, write.command) for write in writes]
+    return Forward(session.term, session.id, writes[0].number, timeout_s, owned)
+
+
+def _error_of(message: ForwardRejected) -> RaftkvError:
+    kind = _ERRORS.get(message.code, CommitTimeout)  # a newer release's error may mean anything
+    error = cast(RaftkvError, kind.__new__(kind, message.detail))
+    vars(error).update(message.fields)
+    return error
+
+
+# --- the leader's side -------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class ForwardedWrites:
+    """Consecutive writes of one token, numbered from `first`, for the leader to admit and propose.
+
+    `reject(first, count, error)` reports writes that will never be in the log.
+    """
+
+    commands: Sequence[Command]
+    sizes: Sequence[int]
+    owner: str
+    timeout_s: float
+    session: int
+    first: int
+    reject: Callable[[int, int, RaftkvError], None]
+
+
+class _Incoming:
+    """What the leader remembers of a follower's session."""
+
+    def __init__(self, peer: str, session: int, send: Send) -> None:
+        self.session = session
+        self.next_number = 0
+        self.closed_by: RaftkvError | None = None
+        self._peer = peer
+        self._send = send
+
+    def reject(self, first: int, count: int, error: RaftkvError) -> None:
+        if isinstance(error, _LEADERSHIP_MOVES):
+            self.closed_by = error.bare()  # later writes must not overtake those that will be sent again
+        self._send(
+            self._peer, ForwardRejected(self.session, first, count, error.code, str(error), vars(error))
+        )
+
+
+class Receiver:
+    """Passes each forwarded write to `accept` at most once."""
+
+    def __init__(self, core: Core, send: Send) -> None:
+        self.accept: Callable[[ForwardedWrites], None] = lambda writes: None
+        self._core = core
+        self._send = send
+        self._sessions: dict[str, _Incoming] = {}  # the latest one of each peer
+
+    def on_forward(self, peer: str, message: Forward) -> None:
+        if not self._core.is_leader or message.term != self._core.term:
+            return  # A rejection could be false: this may repeat a message that was accepted in that term.
+        incoming = self._sessions.get(peer)
+        if incoming is None or incoming.session != message.session:
+            incoming = self._sessions[peer] = _Incoming(peer, message.session, self._send)
+        number = max(message.first, incoming.next_number)
+        for owner, group in groupby(message.writes[number - message.first :], lambda write: write[0]):
+            encoded = [command for _, command in group]
+            incoming.next_number = number + len(encoded)
+            self._admit(incoming, number, encoded, owner, message.timeout_s)
+            number += len(encoded)
+
+    def _admit(
+        self, incoming: _Incoming, first: int, encoded: list[bytes], owner: str, timeout_s: float
+    ) -> None:
+        if incoming.closed_by is not None:
+            incoming.reject(first, len(encoded), incoming.closed_by)
+            return
+        try:
+            commands = list(map(decode, encoded))
+        except ValueError as error:
+            incoming.reject(first, len(encoded), BadRequest(f"the leader cannot read the write: {error}"))
+            return
+        sizes = list(map(len, encoded))
+        self.accept(
+            ForwardedWrites(commands, sizes, owner, timeout_s, incoming.session, first, incoming.reject)
+        )
