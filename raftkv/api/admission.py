@@ -45,7 +45,7 @@ class Admission:
 
     def site(self, head: Head, route: Route) -> None:
         """Raises WrongHost, ForeignOrigin. Load balancers may check a node's health under any name."""
-        if route.access != "open" or route.method != "GET":
+        if head.from_browser and (route.access != "open" or route.method != "GET"):
             self.sites.check(route.method, head.host, head.headers)
 
     def shown(self, head: Head, certificate: Certificate | None) -> str | None:

@@ -656,7 +656,6 @@ PROBLEM_DETAILS: dict[str, str] = {
     "unauthenticated": "this cluster wants a token: send `Authorization: Bearer TOKEN`",
     "unsupported_media_type": "header Content-Encoding: 'gzip' is not supported; allowed is identity, or "
     "none",
-    "wrong_host": "header Host: this node is not called 'example.com'; allowed are addresses, names without "
-    "a dot, and names given with --allow-host",
+    "wrong_host": "browsers may not reach this node as 'example.com'; add the name with --allow-host",
     "value_too_large": "body: the value has 2097152 bytes; at most 1048576 are allowed (--value-bytes-max)",
 }

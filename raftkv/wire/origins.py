@@ -1,18 +1,18 @@
-"""Which web pages may use this node, and by which names it may be called. PURE.
+"""Protects a node from web pages: cross-origin writes and DNS rebinding. No I/O.
 
-A browser sends the requests of any page to any address, also to a port that only its own machine can reach.
-The page can't read the answers, but the node would carry out the requests. Two rules prevent this:
+A browser sends the requests of any page to any address, even to a port that only its own machine can reach.
+Two rules keep such a page out:
 
 - `foreign_origin`: a page of another origin may not change anything. The browser names the origin.
-- `wrong_host`: an attacker can let the name of a page's own host lead to this node (DNS rebinding). To the
-  browser, both are then one origin, and the page may read answers too. But the Host header has the attacker's
-  name. So a node answers only to names that an attacker can't own, and to those that it was told.
+- `wrong_host`: an attacker can point the name of their own site at this node (DNS rebinding). The browser
+  then sees one origin, but the Host header still has the attacker's name. So a request that a browser could
+  have sent must use a name that an attacker cannot own, or one given with `--allow-host`.
 
-Pages of the origins that a node was told (`--allow-origin`) may do all that its own pages may. Browsers let
-them, because the answers say so (Fetch standard, "CORS protocol").
+Pages of the origins given with `--allow-origin` may do everything that the node's own pages may (Fetch
+standard, "CORS protocol").
 
-The second rule matters only where nothing else is asked for. Such a page has no token. With TLS, the node's
-certificate doesn't fit the page's name.
+The second rule is needed only without tokens and TLS: such a page has no token, and the node's certificate
+does not match its name.
 """
 
 from __future__ import annotations
@@ -38,6 +38,22 @@ PREFLIGHT: Final = (
 )
 
 
+def may_be_from_browser(headers: Mapping[bytes, bytes]) -> bool:
+    """Returns whether a browser could have sent a request with these headers, whose names are in lower case.
+
+    A rebinding page's GET over plain HTTP has neither Origin nor Sec-Fetch-*, and some browsers let a page
+    replace User-Agent. But a page cannot remove Accept-Language, and cannot set TE or Sec-Fetch-Mode.
+    """
+    if b"te" in headers and headers.get(b"content-type", b"").startswith(b"application/grpc"):
+        return False
+    if b"origin" in headers or b"sec-fetch-site" in headers:
+        return True
+    if b"accept-language" in headers:
+        return b"sec-fetch-mode" not in headers  # Node's fetch sends both, but never Sec-Fetch-Site.
+    agent = headers.get(b"user-agent", b"")
+    return agent.startswith(b"Mozilla/") and b"PowerShell/" not in agent
+
+
 class Sites:
     """`names`: hosts by which clients call this node. `origins`: of other sites whose pages may use it.
     `any_host`: names are not checked."""
@@ -57,15 +73,14 @@ class Sites:
         return own or self._any_host or name.startswith("[")
 
     def knows(self, host: str, headers: Mapping[str, str]) -> bool:
-        """True if `check` has nothing to object to, whatever the method: no browser sent the request."""
+        """Returns True if `check` accepts these headers with any method."""
         return "Origin" not in headers and "Sec-Fetch-Site" not in headers and self.answers_to(host)
 
     def check(self, method: str, host: str, headers: Mapping[str, str]) -> None:
-        """Raises WrongHost, ForeignOrigin."""
+        """Checks a request that a browser may have sent. Raises WrongHost or ForeignOrigin."""
         if not self.answers_to(host):
             raise WrongHost(
-                f"header Host: this node is not called {_name_in(host)!r}; allowed are addresses, names "
-                "without a dot, and names given with --allow-host"
+                f"browsers may not reach this node as {_name_in(host)!r}; add the name with --allow-host"
             )
         origin, site = headers.get("Origin"), headers.get("Sec-Fetch-Site")
         if origin is None:

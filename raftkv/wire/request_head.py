@@ -22,7 +22,7 @@ from typing import TypeVar, cast
 from raftkv.access.caller import Caller
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.wire.origins import Sites
+from raftkv.wire.origins import Sites, may_be_from_browser
 from raftkv.wire.parsing import (
     WriteConditions,
     check_expect,
@@ -78,6 +78,7 @@ class Head:
         "content_type",
         "ending",
         "expects_continue",
+        "from_browser",
         "headers",
         "host",
         "idempotency_key",
@@ -97,7 +98,9 @@ class Head:
         refusal: RaftkvError | None,
         limits: Limits,
         host: str = "",
+        from_browser: bool = False,
     ) -> None:
+        self.from_browser = from_browser
         self.headers = headers
         self.host = host
         self.length = length
@@ -153,7 +156,8 @@ class Heads:
         """`lines`: from the minor version at the end of the first line on, to the last line end. Raises what
         `read_headers` does."""
         head = read_headers(lines[3:], self._limits, old_version=lines.startswith(b"0"))
-        head.plain = head.plain and self._sites.knows(head.host, head.headers)
+        if head.from_browser and not self._sites.knows(head.host, head.headers):
+            head.plain = False
         if len(lines) <= self.HEAD_BYTES_MAX and head.refusal is None and self.ONCE.isdisjoint(head.headers):
             if len(self._known) >= self.HEADS_MAX:
                 self._known.clear()
@@ -203,7 +207,7 @@ def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
     except RaftkvError as error:
         refusal = error
     host = hosts[0].decode("latin-1") if hosts else ""
-    return Head(headers, length, ending, refusal, limits, host)
+    return Head(headers, length, ending, refusal, limits, host, may_be_from_browser(dict(pairs)))
 
 
 def _malformed_header(lines: bytes) -> BadRequest:

@@ -14,6 +14,7 @@ from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import Node, start_node
 
 PAGE = {"Host": "10.0.0.1:8400", "Origin": "http://10.0.0.1:8400"}
+BROWSER = {"User-Agent": "Mozilla/5.0 (X11; Linux x86_64)", "Accept-Language": "en-US"}
 FOREIGN = {**PAGE, "Origin": "http://example.com"}
 
 
@@ -118,9 +119,30 @@ async def test_a_link_from_another_site_opens(node: Node) -> None:
 )
 async def test_a_name_that_an_attacker_could_own_is_not_answered(node: Node, host: str, status: int) -> None:
     await node.http("PUT", "/v1/kv/a", b"1")
-    assert (await node.http("GET", "/v1/kv/a", b"", {"Host": host})).status == status
-    assert (await node.http("GET", "/v1/kv?prefix=", b"", {"Host": host})).status == status
-    assert (await node.http("GET", "/livez", b"", {"Host": host})).status == 200, "as load balancers ask"
+    assert (await node.http("GET", "/v1/kv/a", b"", {"Host": host, **BROWSER})).status == status
+    assert (await node.http("GET", "/v1/kv?prefix=", b"", {"Host": host, **BROWSER})).status == status
+    assert (await node.http("GET", "/livez", b"", {"Host": host, **BROWSER})).status == 200
+
+
+@pytest.mark.parametrize(
+    ("headers", "status"),
+    [
+        ({}, 201),
+        ({"User-Agent": "curl/8.14.1", "Accept": "*/*"}, 201),
+        ({"User-Agent": "node", "Accept-Language": "*", "Sec-Fetch-Mode": "cors"}, 201),
+        ({"User-Agent": "Mozilla/5.0 (Windows NT 10.0; en-US) PowerShell/7.4.0"}, 201),
+        ({"Content-Type": "application/grpc", "TE": "trailers", "Accept-Language": "en"}, 201),
+        ({"User-Agent": "Mozilla/5.0"}, 421),
+        ({"Origin": "http://lb.example.com"}, 421),
+        ({"Sec-Fetch-Site": "same-origin", "Sec-Fetch-Mode": "cors"}, 421),
+        # A page can set these headers, but its browser always adds Accept-Language.
+        ({"User-Agent": "node", "Accept-Language": "*"}, 421),
+        ({"Content-Type": "application/grpc", "Accept-Language": ""}, 421),
+    ],
+)
+async def test_only_browsers_must_use_a_known_host(node: Node, headers: dict[str, str], status: int) -> None:
+    response = await node.http("PUT", "/v1/kv/a", b"1", {"Host": "lb.example.com", **headers})
+    assert response.status == status
 
 
 async def test_any_name_will_do_where_a_token_is_needed() -> None:
