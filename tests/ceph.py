@@ -9,15 +9,20 @@ import importlib.util
 import itertools
 import os
 import shutil
+import socket
 import subprocess
 import tempfile
 from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
 
+from cluster.certificate_authority import Authority
+from cluster.local import find_base_port
 from raftkv.backup.rados import Location, RadosBucket, load_binding
 from raftkv.errors import StoreUnavailable
+from tests.waiting import wait_until
 
 SCRIPT = Path(__file__).parents[1] / "scripts" / "ceph-dev.sh"
 _numbers = itertools.count(1)
@@ -71,6 +76,60 @@ class Ceph:
             self.admin("auth", "get-or-create", f"client.{name}", "mon", "allow r", "osd", osd_caps)
         )
         return keyring
+
+    def create_erasure_coded_pool(self, name: str) -> None:
+        """One OSD can serve it: it has one data chunk, and one coding chunk that may be missing."""
+        self.admin("osd", "erasure-code-profile", "set", name, "plugin=shec", "k=1", "m=1", "c=1")
+        self.admin("osd", "crush", "rule", "create-erasure", name, name)
+        binary, text = str(self.directory / "crush.bin"), self.directory / "crush.txt"
+        self.admin("osd", "getcrushmap", "-o", binary)
+        subprocess.run(["crushtool", "-d", binary, "-o", text], check=True)
+        text.write_text(
+            text.read_text().replace("min_size 3", "min_size 1").replace("0 type host", "0 type osd")
+        )
+        subprocess.run(["crushtool", "-c", text, "-o", binary], check=True)
+        self.admin("osd", "setcrushmap", "-i", binary)
+        self.admin("osd", "pool", "create", name, "1", "1", "erasure", name, name)
+        self.admin("osd", "pool", "set", name, "min_size", "1")
+
+    @contextmanager
+    def s3_gateway(self) -> Iterator[dict[str, str]]:
+        """Runs radosgw, and yields the environment with which AWS tools reach it over TLS."""
+        authority = Authority.made()
+        (ca := self.directory / "gateway-ca.pem").write_bytes(authority.pair.certificate)
+        certificate, key = authority.node("gateway").write(self.directory, "gateway")
+        port = find_base_port(1)
+        options = [
+            *("--conf", str(self.directory / "ceph.conf"), "--name", "client.admin"),
+            *("--osd-pool-default-pg-num=1", "--osd-pool-default-pgp-num=1", "--rgw-num-control-oids=1"),
+            *("--rgw-gc-max-objs=1", "--rgw-lc-max-objs=1", "--rgw-data-log-num-shards=1"),
+        ]
+        user = ["user", "create", "--uid=test", "--display-name=test", "--access-key=test", "--secret=secret"]
+        subprocess.run(["radosgw-admin", *options, *user], check=True, capture_output=True)
+        frontend = f"beast ssl_endpoint=127.0.0.1:{port} ssl_certificate={certificate} ssl_private_key={key}"
+        serve = ["radosgw", "-f", f"--rgw-frontends={frontend}", "--rgw-thread-pool-size=8"]
+        files = [f"--log-file={self.directory}/log/gateway.log", f"--rgw-data={self.directory}/run"]
+        with subprocess.Popen([*serve, *files, *options]) as gateway:
+
+            def listens() -> bool:
+                assert gateway.poll() is None, "radosgw has ended"
+                with socket.socket() as probe:
+                    return probe.connect_ex(("127.0.0.1", port)) == 0
+
+            try:
+                wait_until(listens)
+                yield {
+                    "AWS_ENDPOINT_URL": f"https://127.0.0.1:{port}",
+                    "AWS_CA_BUNDLE": str(ca),
+                    "AWS_ACCESS_KEY_ID": "test",
+                    "AWS_SECRET_ACCESS_KEY": "secret",
+                    "AWS_DEFAULT_REGION": "us-east-1",
+                    "AWS_CONFIG_FILE": os.devnull,
+                    "AWS_SHARED_CREDENTIALS_FILE": os.devnull,
+                    "AWS_EC2_METADATA_DISABLED": "true",
+                }
+            finally:
+                gateway.kill()
 
     def object_names(self, location: Location) -> set[str]:
         """By a listing, which only a test may trust: the daemons are up, and nobody writes."""

@@ -5,12 +5,21 @@ from __future__ import annotations
 import re
 import secrets
 import sys
+from functools import partial
 from typing import Any
 
 import click
 from msgspec.structs import replace
 
-from cluster.commands.connection import EXIT_OTHER, confirm, output_option, yes_option
+from cluster.commands.connection import (
+    EXIT_OTHER,
+    client_settings,
+    confirm,
+    connection_options,
+    exit_on_error,
+    output_option,
+    yes_option,
+)
 from cluster.commands.group import Group
 from cluster.commands.output import print_json, print_table
 from cluster.commands.past import changes, diff, export, revert
@@ -20,6 +29,7 @@ from raftkv.backup.moments import Moment, text_of
 from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, choose_cluster
 from raftkv.backup.store import RECORD, BackupStore
+from raftkv.client import SyncClient
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 
 ENDED_MS = 3_600_000  # after that, a cluster has ended, or it sends no log: that goes every second
@@ -51,14 +61,18 @@ def backup() -> None:
 @backup.command(
     epilog="""\b
 Examples:
-  raftkv backup status --from rados://raftkv/prod
+  raftkv backup status
   raftkv backup status --from file:///mnt/backup -o json"""
 )
-@store_option
+@partial(store_option, required=False)
+@connection_options
 @output_option
-def status(url: str, output: str) -> None:
-    """Show for each cluster in the store: the moments that can be restored, damage, and size."""
-    with opened(url) as store:
+def status(url: str | None, endpoints: tuple[str, ...], timeout_s: float, output: str) -> None:
+    """Show for each cluster in the store: the moments that can be restored, damage, and size.
+
+    Without --from, the running cluster is asked for its store.
+    """
+    with opened(url or _store_of_cluster(endpoints, timeout_s)) as store:
         clusters = store.clusters()
         if not clusters:
             raise SnapshotMissing(f"there is no snapshot and no log in {store.url}")
@@ -68,6 +82,18 @@ def status(url: str, output: str) -> None:
             print_json(document)
         else:
             _show(document)
+
+
+def _store_of_cluster(endpoints: tuple[str, ...], timeout_s: float) -> str:
+    with exit_on_error(), SyncClient(endpoints, timeout_s=timeout_s, **client_settings()) as client:
+        node = client.status()
+    if not node.get("archive"):
+        raise click.UsageError(
+            f"{node['name']} has no backup store: start the nodes with --snapshots URL, or give --from URL"
+        )
+    url: str = node["archive"]["store"]
+    click.echo(f"raftkv: the cluster sends its backups to {url}", err=True)
+    return url
 
 
 def described(store: BackupStore, cluster: str) -> dict[str, Any]:

@@ -4,14 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import os
-import secrets
 import sys
-import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from pathlib import Path
 from typing import Any
-from urllib.parse import unquote, urlsplit
 
 import click
 
@@ -19,14 +16,11 @@ from cluster.commands.connection import client_settings, endpoints_option, outpu
 from cluster.commands.output import print_json
 from cluster.commands.store import backup_key_option, backup_keys
 from cluster.diagnosis.checks import Check, machine_checks, node_checks
+from cluster.diagnosis.store import check_store
 from cluster.diagnosis.survey import Node, survey
-from raftkv.backup.bucket import Bucket
 from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.store import BackupStore
 from raftkv.client import DEFAULT_ENDPOINTS, Client, ClientError
-from raftkv.errors import RaftkvError, StoreUnavailable
 
-PROBE_BYTES = 4 << 20
 NODE_SECONDS = 5.0  # what a node may take to answer
 WATCHED_SECONDS = 2.0  # for what is slow right now
 
@@ -91,89 +85,8 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
         yield from node_checks(nodes, limits)
 
 
-# --- the store -------------------------------------------------------------------------------------------
-
-
 def store_checks(url: str) -> Iterator[Check]:
-    """Each step needs the one before, so the first failure ends the checks."""
-    try:
-        bucket = open_bucket(url, os.environ, backup_keys())
-    except RaftkvError as error:
-        yield Check("store: setup", "fail", str(error))
-        return
-    yield Check("store: setup", "ok", bucket.url)
-    name = f"raftkv.doctor.{secrets.token_hex(4)}"
-    steps: list[tuple[str, Callable[[], str]]] = [
-        ("store: reach", lambda: _reach(bucket)),
-        ("store: write", lambda: _write(bucket, name)),
-        ("store: read", lambda: _read(bucket, name)),
-        ("store: delete", lambda: _delete(bucket, name)),
-    ]
-    what = ""
-    try:
-        for what, step in steps:
-            try:
-                yield Check(what, "ok", step())
-            except RaftkvError as error:
-                yield Check(what, "fail", str(error))
-                return
-        yield _content(bucket)
-    finally:
-        if what != steps[0][0]:
-            with suppress(RaftkvError):
-                _delete(bucket, name)
-        bucket.close()
-
-
-def _reach(bucket: Bucket) -> str:
-    began = time.monotonic()
-    bucket.load("store")
-    place = urlsplit(bucket.url)
-    if place.scheme == "file" and not Path(unquote(place.path)).is_dir():
-        raise StoreUnavailable(
-            f"{bucket.url}: there is no such directory: is its file system mounted? Make it for a new store",
-            reason="io",
-        )
-    return f"answers after {(time.monotonic() - began) * 1000:.0f} ms: configuration, key and pool are right"
-
-
-def _write(bucket: Bucket, name: str) -> str:
-    bucket.prepare()
-    bucket.create(f"{name}.0", b"raftkv doctor")
-    data = secrets.token_bytes(PROBE_BYTES)
-    began = time.monotonic()
-    bucket.write((f"{name}.{number}", data) for number in range(1, 5))
-    return f"{4 * PROBE_BYTES / (time.monotonic() - began) / 1e6:.0f} MB/s"
-
-
-def _read(bucket: Bucket, name: str) -> str:
-    began = time.monotonic()
-    size = sum(len(bucket.read(f"{name}.{number}")) for number in range(1, 5))
-    return f"{size / (time.monotonic() - began) / 1e6:.0f} MB/s"
-
-
-def _delete(bucket: Bucket, name: str) -> str:
-    bucket.remove(f"{name}.{number}" for number in range(5))
-    return "the probe's objects are gone"
-
-
-def _content(bucket: Bucket) -> Check:
-    what, store = "store: content", BackupStore(bucket)
-    try:
-        catalogues = [store.catalogue(each) for each in store.clusters()]
-    except RaftkvError as error:
-        return Check(what, "fail", str(error))
-    if not catalogues:
-        doubt = "If this cluster has sent some, this is the wrong place, or its file system isn't mounted"
-        return Check(what, "warn", f"no snapshot yet. {doubt}")
-    snapshots = [upload for each in catalogues for upload in each.snapshots]
-    if not snapshots:
-        return Check(what, "ok", "no snapshot yet")
-    age_s = time.time() - max(each.time_ms for each in snapshots) / 1000
-    return Check(what, "ok", f"{len(snapshots)} snapshots, the newest {age_s:.0f} s old")
-
-
-# --- nodes -----------------------------------------------------------------------------------------------
+    yield from check_store(lambda: open_bucket(url, os.environ, backup_keys()))
 
 
 async def _look(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:

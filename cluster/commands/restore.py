@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import click
@@ -17,21 +18,51 @@ from cluster.commands.store import (
 from cluster.local import LocalCluster
 from cluster.local.data_directory import NODES_MAX, claimed, shape_of
 from raftkv.backup.recovery import Target
+from raftkv.config.load import load
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.model import Member
 
 
+def _use_config(ctx: click.Context, option: click.Parameter, path: Path | None) -> None:
+    """Makes a node's settings the defaults of the other options."""
+    if path is None:
+        return
+    from raftkv.server.wiring import store_environment
+
+    with exit_on_refusal():
+        config = load({}, os.environ, config_file=path)
+    os.environ.update(store_environment(config))
+    defaults = {
+        "url": config.snapshots,
+        "backup_key_file": config.backup_key_file,
+        "encrypt_data_dir": config.encrypt_data_dir,
+        "data_dir": config.data_dir,
+        "member": [f"{each.name}={each.peer},{each.client_url}" for each in config.members],
+        "only": config.name,
+    }
+    ctx.default_map = {name: value for name, value in defaults.items() if value is not None}
+
+
 @click.command(
     epilog="""\b
-Examples: for `raftkv up`, for three machines at once, and on one of three machines:
+Examples: for `raftkv up`, for three machines at once, and on each of three machines:
   raftkv restore --from rados://raftkv/prod --data-dir raftkv-data
   raftkv restore --from rados://raftkv/prod --data-dir restored \\
     --member n1=10.0.0.1:8401,http://10.0.0.1:8400 --member n2=… --member n3=…
-  raftkv restore --from rados://raftkv/prod --data-dir /var/lib/raftkv \\
-    --member n1=… --member n2=… --member n3=… --only n2 --new-cluster-id "$(cat id)"
+  raftkv restore --config /etc/raftkv/raftkv.toml --new-cluster-id "$(cat id)"
 
 Exit codes: 0 done, 2 refused or wrong usage, 3 nothing to restore, 4 this member was restored already, 5 the
 store can't be reached, 1 this state can't be restored, or anything else."""
+)
+@click.option(
+    "--config",
+    type=click.Path(path_type=Path, dir_okay=False),
+    callback=_use_config,
+    expose_value=False,
+    is_eager=True,
+    metavar="FILE",
+    help="Restore the member that this file of `raftkv serve` describes: it supplies the store, the keys, "
+    "--data-dir, --member and --only.",
 )
 @store_option
 @encrypt_option
@@ -80,8 +111,13 @@ def restore(
     """
     if new_cluster_id and not CLUSTER_ID.fullmatch(new_cluster_id):
         raise click.UsageError("--new-cluster-id is 32 hex digits, as `openssl rand -hex 16` makes them")
-    if only is not None and not (member and new_cluster_id):
-        raise click.UsageError("--only needs --member for all members, and --new-cluster-id")
+    if only is not None and not member:
+        raise click.UsageError("--only needs --member for all members")
+    if only is not None and len(member) > 1 and not new_cluster_id:
+        raise click.UsageError(
+            "restoring one member of several needs --new-cluster-id: make an id with `openssl rand -hex 16`, "
+            "and give the same one on every machine"
+        )
     if member and (nodes or base_port):
         raise click.UsageError("--member names the members; --nodes and --base-port are for `raftkv up`")
     with exit_on_refusal():

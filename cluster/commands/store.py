@@ -47,12 +47,14 @@ _KEY_FILE = "raftkv.backup_key_file"
 _ENCRYPT = "raftkv.encrypt_data_dir"
 
 
-def store_option(command: _Command, flags: Sequence[str] = ("--from", "--store")) -> _Command:
+def store_option(
+    command: _Command, flags: Sequence[str] = ("--from", "--store"), *, required: bool = True
+) -> _Command:
     """Given to the command as `url`. Also `backup_key_option`."""
     return click.option(
         *flags,
         "url",
-        required=True,
+        required=required,
         envvar="RAFTKV_SNAPSHOTS",
         show_envvar=True,
         metavar="URL",

@@ -9,6 +9,8 @@ The binding is Debian's `python3-rados`, tested with 16.2 and 18.2. Surprises in
 - `list_objects` hides errors and returns nothing. No decision depends on a listing.
 - `aio_flush` doesn't report failed writes. Each completion is asked for its own result.
 - `read` returns 8192 bytes unless it gets a length.
+- An omap read returns at most `osd_max_omap_entries_per_request` entries, and does not say that there are
+  more. Only an empty page marks the end.
 - `rados.OSError` is not the builtin one. `rados.Error` is caught.
 - A handle hangs in a forked child. It is used only in the process that made it.
 - `open_ioctx` on a missing pool hangs while the monitor is down, despite every timeout. Connecting has its
@@ -23,6 +25,7 @@ import contextlib
 import errno
 import logging
 import os
+import secrets
 import threading
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -39,7 +42,7 @@ PACKAGE: Final = "python3-rados"
 VERSION: Final = "version"
 LOADS_MAX: Final = 5  # tries to read a register that changes between reading its version and its data
 INDEX_OBJECT_OF_FORMAT_1: Final = "raftkv.index"
-ENTRIES_MAX: Final = 100_000  # of an omap, in one operation; osd_max_omap_entries_per_request is 131072
+OMAP_PAGE_ENTRIES: Final = 1024
 
 # Limits for operations in flight. Four fill the line to one OSD. 32 MiB bounds the memory; the library itself
 # blocks only at 100 MB.
@@ -134,7 +137,11 @@ class RadosBucket:
         return self._location.url
 
     def prepare(self) -> None:
-        """Does nothing: an administrator makes the pool, and the first write makes the namespace."""
+        """Raises StoreUnavailable if the pool can't hold registers. An administrator creates the pool, and
+        the first write creates the namespace."""
+        name = f"raftkv.check.{secrets.token_hex(4)}"
+        self.swap(name, b"", None)
+        self.remove([name])
 
     def close(self) -> None:
         with self._lock:
@@ -213,7 +220,7 @@ class RadosBucket:
         version, data = "", b""
         for _ in range(LOADS_MAX):
             with self._io() as io:
-                version = self._omap(io, name).get(VERSION, b"").decode(errors="replace")
+                version = self._omap_page(io, name).get(VERSION, b"").decode(errors="replace")
             try:
                 data = self.read(name)
             except SnapshotMissing:
@@ -239,10 +246,10 @@ class RadosBucket:
                 raise
         return new
 
-    def _omap(self, io: Any, name: str) -> dict[str, bytes]:
+    def _omap_page(self, io: Any, name: str, after: str = "") -> dict[str, bytes]:
         operation = io.create_read_op()
         try:
-            pairs, _ = io.get_omap_vals(operation, "", "", ENTRIES_MAX)
+            pairs, _ = io.get_omap_vals(operation, after, "", OMAP_PAGE_ENTRIES)
             io.operate_read_op(operation, name)
             return {key: bytes(value) for key, value in pairs}
         except self._rados.ObjectNotFound:
@@ -253,8 +260,10 @@ class RadosBucket:
     # --- format 1 ----------------------------------------------------------------------------------
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
+        entries: dict[str, bytes] = {}
         with self._io() as io:
-            entries = self._omap(io, INDEX_OBJECT_OF_FORMAT_1)
+            while page := self._omap_page(io, INDEX_OBJECT_OF_FORMAT_1, after=max(entries, default="")):
+                entries |= page
         entries.pop("generation", None)
         return entries
 
@@ -413,6 +422,11 @@ def explain(error: Exception, location: Location) -> tuple[str, str]:
             return "full", (
                 f"pool {location.pool} is full: make room, raise its quota, or keep a shorter past "
                 "(--backup-window)"
+            )
+        case errno.EOPNOTSUPP:
+            return "erasure_coded", (
+                f"pool {location.pool} is erasure-coded, so it has no omap, which a store needs. Use a "
+                "replicated pool, or reach this one through Ceph's S3 gateway (s3://)"
             )
         case errno.EPERM:
             return "no_caps", (

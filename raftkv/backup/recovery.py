@@ -227,13 +227,18 @@ class History:
         newest, snapshots = self.newest, self.catalogue.snapshots
         return max(0 if newest is None else newest.last, snapshots[-1].index if snapshots else 0)
 
+    @property
+    def _end_is_unknown(self) -> bool:
+        """Whether the store may have had a log whose newest part is lost."""
+        log_expected = bool(self.catalogue.log) or self.catalogue.rebuilt
+        return log_expected and (self.newest is None or not self.newest.stated)
+
     def _latest(self) -> Recovered:
-        newest, last = self.newest, self._last_index
+        last = self._last_index
         if not last:
             raise SnapshotMissing("the store holds no snapshot and no log of this cluster")
         found = self._at_index(last)
-        log_expected = self.catalogue.log or self.catalogue.rebuilt
-        if log_expected and (newest is None or not newest.stated):
+        if self._end_is_unknown:
             if self.catalogue.written_by_format > 1:
                 raise NotRestorable(
                     f"{self.cluster}.log is gone, which says where the log ends: newer entries may have been "
@@ -369,22 +374,35 @@ class History:
             for page in pages:
                 made.tokens.table.extend(page.keys, page.records)
             break
-        try:
-            self._replay_tokens(made, index, last)
-        except (SnapshotDamaged, ValueError) as error:
-            self._say(f"tokens that were revoked lately may be valid again, see `raftkv token list`: {error}")
+        doubt = self._replay_tokens(made, index, last)
+        if not doubt and self._end_is_unknown:
+            doubt = f"{self.cluster}.log, the newest part of the log, is lost or damaged"
+        if doubt and list(made.tokens):
+            self._say(
+                f"WARNING: recently revoked tokens may be valid again, so check `raftkv token list`: {doubt}"
+            )
         return made
 
-    def _replay_tokens(self, machine: Machine, index: int, last: int) -> None:
-        """Starts with the entry `index`, of which only a part may have been applied: each command can be
-        repeated."""
-        stretch = self._stretch(index) if index < last else None
-        for each in () if stretch is None else self.log.walk(stretch, index - 1, self.newest):
-            for at, (_, payload) in enumerate(each.entries, each.head.first):
-                if index <= at <= last and payload[:1] == ranges.COMMANDS:
-                    for command in decode_entry(payload[1:])[1]:
-                        if isinstance(command, TokenCommand):
-                            command.apply(machine, machine.revision + 1)
+    def _replay_tokens(self, machine: Machine, index: int, last: int) -> str:
+        """Applies every token command that the store has from entry `index` to entry `last`. Returns why
+        some entries could not be read, or "".
+
+        Entry `index` may have been applied in part, so it is applied again: token commands are idempotent.
+        """
+        problem, reached = "", index
+        for stretch in self.catalogue.log:
+            if index >= last or stretch.first > last or 0 < stretch.last < index:
+                continue
+            try:
+                for each in self.log.walk(stretch, index - 1, self.newest):
+                    for at, (_, payload) in enumerate(each.entries, each.head.first):
+                        if index <= at <= last:
+                            _apply_token_commands(machine, payload)
+                    if each.head.first <= reached + 1:
+                        reached = max(reached, each.head.last)
+            except (SnapshotDamaged, ValueError) as error:
+                problem = str(error)
+        return "" if reached >= last else problem or f"log entry {reached + 1} is not in the store"
 
     # --- replaying ---------------------------------------------------------------------------------
 
@@ -493,6 +511,13 @@ class History:
             replay.time_ms,
             again,
         )
+
+
+def _apply_token_commands(machine: Machine, payload: bytes) -> None:
+    if payload[:1] == ranges.COMMANDS:
+        for command in decode_entry(payload[1:])[1]:
+            if isinstance(command, TokenCommand):
+                command.apply(machine, machine.revision + 1)
 
 
 def _moment(found: Recovered) -> Moment:

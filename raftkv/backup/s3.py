@@ -5,18 +5,22 @@
 S3's conditional writes carry the safety: `If-None-Match: *` writes only a new name, `If-Match: ETAG` only
 over that version. Some servers get them wrong, so `prepare` tries them before a store begins. SeaweedFS
 before 4.18 lets several writes at once through. MinIO of January 2025 ignores `If-Match` for a new name.
+Ceph's gateway (radosgw 16.2) sends ETags in quotes but matches them only without, so `prepare` also finds out
+which form the server needs.
 
 Credentials, region, endpoint and CA come from the places where every AWS tool looks, never from the URL.
 
 What this file does itself:
 
-- Retries. After a write without an answer, boto3 would send it again, be refused because of its own first
+- Retries. After a write without a response, boto3 would send it again, be refused because of its own first
   attempt, and report somebody else's write.
 - Messages. boto3's own can contain the endpoint's URL with a password, or what a credential program printed.
 """
 
 from __future__ import annotations
 
+import base64
+import hashlib
 import re
 import secrets
 import threading
@@ -47,16 +51,19 @@ AT_ONCE: Final = 4  # requests of one `write`, so it holds about 5 objects of 8 
 
 # Together less than 30 s, after which the status calls a store hanging.
 CONNECT_S: Final = 3.0
-ANSWER_S: Final = 10.0
-REPEAT_S: Final = 15.0  # no new attempt after this time
+RESPONSE_S: Final = 10.0
+RETRY_S: Final = 15.0  # no new attempt after this time
 PAUSE_S: Final = 0.1  # before the second attempt; doubles each time
 
 _CONFIG: Final = Config(
     connect_timeout=CONNECT_S,
-    read_timeout=ANSWER_S,
+    read_timeout=RESPONSE_S,
     retries={"total_max_attempts": 1},
     # Objects have hashes of their own. boto3 would report a damaged one as an error of the connection.
     response_checksum_validation="when_required",
+    # Over TLS, boto3 sends its checksum in a trailer, which older servers reject or store as part of the
+    # object. Every server understands Content-MD5.
+    request_checksum_calculation="when_required",
 )
 
 _URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?P<prefix>(/[\w.-]+)*)/?", re.ASCII)
@@ -64,6 +71,7 @@ _NOT_MET: Final = frozenset({"PreconditionFailed", "NoSuchKey"})  # the second: 
 _WRONG_KEY: Final = frozenset(
     {"ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "SignatureDoesNotMatch", "TokenRefreshRequired"}
 )
+_THROTTLED: Final = frozenset({"RequestLimitExceeded", "SlowDown", "Throttling", "ThrottlingException"})
 _FULL: Final = frozenset({"InsufficientStorage", "QuotaExceeded", "XMinioStorageFull"})
 
 
@@ -75,6 +83,7 @@ class S3Bucket:
         self._prefix = f"{prefix}/" if prefix else ""
         self._lock = threading.Lock()
         self._client: Any = None
+        self._bare_etags: bool | None = None  # whether If-Match needs ETags without quotes; None until probed
 
     @classmethod
     def at(cls, url: str) -> Self:
@@ -98,27 +107,42 @@ class S3Bucket:
             client.close()
 
     def prepare(self) -> None:
-        """Raises StoreUnavailable if the server doesn't honour the conditions, also among writes at once. An
-        administrator makes the bucket."""
+        """Probes the server's conditional writes, and raises StoreUnavailable if they are not safe. It does
+        not create the bucket: an administrator does."""
+        for bare_etags in (False, True):
+            if self._probe(bare_etags):
+                self._bare_etags = bare_etags
+                return
+        raise self._unsafe_conditions()
+
+    def _probe(self, bare_etags: bool) -> bool:
+        """Returns whether a write with the current ETag in this form succeeds. Raises StoreUnavailable if the
+        server accepts a write whose condition is false."""
         name = f"raftkv.check.{secrets.token_hex(4)}"
-        other = '"another version"'
-        made: list[str | None] = []
+        put = partial(self._put_if, name, bare_etags=bare_etags)
+        other = f'"{"0" * 32}"'
+        created: list[str | None] = []
 
         def create(data: bytes) -> None:
-            made.append(self.swap(name, data, None))
+            created.append(put(data, None))
 
         try:
-            missing = self.swap(name, b"", other)
+            if put(b"", other) is not None:
+                raise self._unsafe_conditions()
             self._at_once(partial(create, b"%d" % number) for number in range(AT_ONCE))
-            changed = self.swap(name, b"", other)
+            current = self.load(name)
+            if current is None or created.count(None) != AT_ONCE - 1 or put(b"", other) is not None:
+                raise self._unsafe_conditions()
+            return put(b"", current.version) is not None
         finally:
             self.remove([name])
-        if missing or changed or made.count(None) != AT_ONCE - 1:
-            raise StoreUnavailable(
-                f"{self.url}: the server doesn't honour If-None-Match and If-Match as S3 does, so two "
-                "leaders could destroy each other's backup there. Upgrade the server, or take another one",
-                reason="no_conditions",
-            )
+
+    def _unsafe_conditions(self) -> StoreUnavailable:
+        return StoreUnavailable(
+            f"{self.url}: the server doesn't honour If-None-Match and If-Match as S3 does, so two "
+            "leaders could destroy each other's backup there. Upgrade the server, or use another one",
+            reason="no_conditions",
+        )
 
     # --- objects -----------------------------------------------------------------------------------
 
@@ -141,7 +165,7 @@ class S3Bucket:
 
     def remove(self, names: Iterable[str]) -> None:
         def delete(name: str) -> None:
-            self._ask(lambda s3: s3.delete_object(Bucket=self._bucket, Key=self._prefix + name))
+            self._request(lambda s3: s3.delete_object(Bucket=self._bucket, Key=self._prefix + name))
 
         self._at_once(partial(delete, name) for name in names)
 
@@ -154,17 +178,17 @@ class S3Bucket:
             )
             return [each["Key"] for page in found for each in page.get("Contents", ())]
 
-        return sorted(key.removeprefix(self._prefix) for key in self._ask(pages))
+        return sorted(key.removeprefix(self._prefix) for key in self._request(pages))
 
     def _at_once(self, jobs: Iterable[Callable[[], object]]) -> None:
         """Does a few jobs at a time. After a failure, waits for those that have begun."""
-        on_way: deque[Future[object]] = deque()
+        in_flight: deque[Future[object]] = deque()
         with ThreadPoolExecutor(AT_ONCE, "raftkv-s3") as pool:
             for job in jobs:
-                if len(on_way) == AT_ONCE:
-                    on_way.popleft().result()
-                on_way.append(pool.submit(job))
-            for each in on_way:
+                if len(in_flight) == AT_ONCE:
+                    in_flight.popleft().result()
+                in_flight.append(pool.submit(job))
+            for each in in_flight:
                 each.result()
 
     # --- registers ---------------------------------------------------------------------------------
@@ -173,7 +197,17 @@ class S3Bucket:
         return self._get(name)
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
-        return self._put(name, data, **{"IfNoneMatch": "*"} if version is None else {"IfMatch": version})
+        bare_etags = self._bare_etags
+        written = self._put_if(name, data, version, bare_etags=bool(bare_etags))
+        if written is not None or version is None or bare_etags is not None:
+            return written
+        # Only the process that creates a store calls `prepare`. Every other one probes the server when it
+        # first rejects the current version.
+        current = self.load(name)
+        if current is None or current.version != version:
+            return None
+        self.prepare()
+        return self.swap(name, data, version)
 
     # --- format 1 ----------------------------------------------------------------------------------
 
@@ -187,8 +221,8 @@ class S3Bucket:
     def _get(self, name: str, **wanted: str) -> Register | None:
         def get(s3: Any) -> Register | None:
             try:
-                answer = s3.get_object(Bucket=self._bucket, Key=self._prefix + name, **wanted)
-                return Register(answer["ETag"], answer["Body"].read())
+                response = s3.get_object(Bucket=self._bucket, Key=self._prefix + name, **wanted)
+                return Register(response["ETag"], response["Body"].read())
             except ClientError as error:
                 match _code(error):
                     case "NoSuchKey":
@@ -197,32 +231,40 @@ class S3Bucket:
                         return Register("", b"")
                 raise
 
-        return self._ask(get)
+        return self._request(get)
+
+    def _put_if(self, name: str, data: bytes, version: str | None, *, bare_etags: bool) -> str | None:
+        if version is None:
+            return self._put(name, data, IfNoneMatch="*")
+        return self._put(name, data, IfMatch=version.strip('"') if bare_etags else version)
 
     def _put(self, name: str, data: bytes, **condition: str) -> str | None:
         """Returns the new version, or None if the condition isn't met."""
+        digest = base64.b64encode(hashlib.md5(data, usedforsecurity=False).digest()).decode()
 
         def put(s3: Any) -> str | None:
             try:
-                answer = s3.put_object(Bucket=self._bucket, Key=self._prefix + name, Body=data, **condition)
-                return str(answer["ETag"])
+                response = s3.put_object(
+                    Bucket=self._bucket, Key=self._prefix + name, Body=data, ContentMD5=digest, **condition
+                )
+                return str(response["ETag"])
             except ClientError as error:
                 if condition and _code(error) in _NOT_MET:
                     return None
                 raise
 
-        return self._ask(put, once=bool(condition))
+        return self._request(put, once=bool(condition))
 
-    def _ask(self, work: Callable[[Any], T], *, once: bool = False) -> T:
-        """Repeats what failed if that can help. With `once`, only if it was certainly not carried out."""
-        until = time.monotonic() + REPEAT_S
+    def _request(self, work: Callable[[Any], T], *, once: bool = False) -> T:
+        """Retries a failed request if that can help. With `once`, only if it certainly had no effect."""
+        until = time.monotonic() + RETRY_S
         pause_s = PAUSE_S
         while True:
             try:
                 return work(self._connected())
             except (BotoCoreError, ClientError) as error:
-                if not _may_repeat(error, once) or time.monotonic() + pause_s > until:
-                    raise self._told(error) from error
+                if not _may_retry(error, once) or time.monotonic() + pause_s > until:
+                    raise self._translate(error) from error
             time.sleep(pause_s)
             pause_s *= 2
 
@@ -237,7 +279,7 @@ class S3Bucket:
                     ) from error
             return self._client
 
-    def _told(self, error: BotoCoreError | ClientError) -> StoreUnavailable:
+    def _translate(self, error: BotoCoreError | ClientError) -> StoreUnavailable:
         reason, advice = explain(error, self._bucket)
         if reason == "wrong_key":
             with self._lock:
@@ -253,15 +295,20 @@ def _code(error: BotoCoreError | ClientError) -> str:
 
 
 def _status(error: BotoCoreError | ClientError) -> int:
-    """0 without an answer."""
+    """0 without a response."""
     if isinstance(error, ClientError):
         return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
     return 0
 
 
-def _may_repeat(error: BotoCoreError | ClientError, once: bool) -> bool:
-    """409: another request was changing the same object, so this one did nothing."""
-    if _status(error) == 409 or _code(error) == "SlowDown":
+def _is_throttled(error: BotoCoreError | ClientError) -> bool:
+    return _status(error) == 429 or _code(error) in _THROTTLED
+
+
+def _may_retry(error: BotoCoreError | ClientError, once: bool) -> bool:
+    """With `once`, only a request that certainly had no effect may be retried: one that was throttled, that
+    conflicted with another (409), or whose body did not arrive in time."""
+    if _is_throttled(error) or _status(error) in (408, 409) or _code(error) == "RequestTimeout":
         return True
     return not once and (_status(error) >= 500 or isinstance(error, HTTPClientError))
 
@@ -291,7 +338,7 @@ def explain(error: BotoCoreError | ClientError, bucket: str) -> tuple[str, str]:
         )
     if status == 409:
         return "contended", "others change the same object all the time"
-    if code == "SlowDown":
+    if _is_throttled(error):
         return "busy", "the server asks for fewer requests"
     if status >= 500:
         return "timed_out", f"the server failed with status {status}"

@@ -10,6 +10,7 @@ never read back.
 
 from __future__ import annotations
 
+import contextlib
 import hashlib
 import secrets
 from collections.abc import Callable, Iterator, Sequence
@@ -106,8 +107,8 @@ class PublishedSnapshots:
             self._bucket.write(_objects(source, manifest, upload, going_on))
             self._create(upload.manifest_object, encode_with_places(manifest, upload.shared))
             self._change(lambda known: decisions.commit(known, upload))
-        except (StoreFenced, SnapshotDamaged, SnapshotMissing, StoreUnavailable):
-            self._clean_up(upload)
+        except (StoreFenced, SnapshotDamaged, SnapshotMissing, StoreUnavailable) as error:
+            self._clean_up(upload, may_be_committed=not _is_full(error))
             raise
         return replace(upload, state="whole")
 
@@ -133,7 +134,7 @@ class PublishedSnapshots:
         after = self._change(lambda known: decisions.claim(known, asked, self._store.now_ms()))
         shared = next(each.shared for each in after.uploads if each.name == upload.name)
         if other is not None and shared:
-            self._bucket.read(other.manifest_object)  # `_remove` says why
+            self._bucket.read(other.manifest_object)  # `_discard` says why
         return with_places(upload, manifest, shared)
 
     def _to_share(self, manifest: Manifest) -> tuple[Upload | None, Shared]:
@@ -169,13 +170,13 @@ class PublishedSnapshots:
             if self._bucket.read(name) != data:
                 raise SnapshotDamaged(f"{self.location(name)} is not what was written") from error
 
-    def _clean_up(self, upload: Upload) -> None:
-        """Cleans up as far as the store can be reached; a later prune does the rest."""
-        try:
-            self._change(lambda known: decisions.give_up(known, upload, self._store.now_ms()))
+    def _clean_up(self, upload: Upload, *, may_be_committed: bool) -> None:
+        """Removes a failed upload as far as the store can be reached; a later prune does the rest. A commit
+        that timed out may still arrive, so then no object is removed before the catalogue says so."""
+        change = self._change if may_be_committed else self._discard
+        with contextlib.suppress(StoreUnavailable, StoreFenced, SnapshotDamaged):
+            change(lambda known: decisions.give_up(known, upload, self._store.now_ms()))
             self._sweep([each for each in self.catalogue().uploads if each.name == upload.name])
-        except (StoreUnavailable, StoreFenced, SnapshotDamaged):
-            pass
 
     # --- removing ----------------------------------------------------------------------------------
 
@@ -198,67 +199,72 @@ class PublishedSnapshots:
     ) -> Pruned:
         """Removes everything that `keep` doesn't need: snapshots, the log before them, and unfinished
         uploads. With `term`, the caller leads in that term and has no upload in progress."""
-        now_ms = self._store.now_ms()
         if term is not None:
             decisions.check_leads(self.catalogue(), term, "this node")
-        self._change(lambda known: decisions.give_up_abandoned(known, term, now_ms))
-        unfinished = [each.name for each in self.catalogue().uploads if each.state == "gone"]
-        self._sweep(decisions.to_sweep(self.catalogue(), now_ms))
+        unfinished: list[str] = []
+        with _unless_full():  # deleting snapshots makes room, and the next prune finishes this
+            unfinished = self._remove_unfinished(term)
         removed: list[Upload] = []
         if keep is not None:
-            doomed, log_index = self._doomed(keep, now_log_ms)
-            self._remove(doomed)
-            removed = doomed
+            removed, log_index = self._doomed(keep, now_log_ms)
+            self._remove(removed)
             ArchivedLog(self._store, self.cluster).prune(log_index)
         return Pruned(tuple(each.snapshot for each in removed), tuple(unfinished))
 
+    def _remove_unfinished(self, term: int | None) -> list[str]:
+        now_ms = self._store.now_ms()
+        self._discard(lambda known: decisions.give_up_abandoned(known, term, now_ms))
+        unfinished = [each.name for each in self.catalogue().uploads if each.state == "gone"]
+        self._sweep(decisions.to_sweep(self.catalogue(), now_ms))
+        return unfinished
+
     def _doomed(self, keep: Window | Newest, now_log_ms: int) -> tuple[list[Upload], int]:
         """Each round reads back one snapshot that replaces others, until all of those are verified."""
+        damage: dict[str, str] = {}  # by snapshot id, since a full store can't record it
         while True:
             catalogue = self.catalogue()
+            for each in catalogue.snapshots:
+                if each.snapshot in damage:
+                    catalogue = _with_verdict(catalogue, each.snapshot, damage[each.snapshot])
             now_log_ms = max([now_log_ms, *(each.log_time_ms for each in catalogue.snapshots)])
             doomed, log_index = decisions.doomed(catalogue, keep, now_log_ms)
             heir = next((each.heir for each in doomed if not each.heir.verified), None)
             if heir is None:
                 return [each.upload for each in doomed], log_index
-            self.verify(heir.snapshot)
+            damage[heir.snapshot] = self.verify(heir.snapshot)
 
     def verify(self, snapshot: str) -> str:
-        """Reads it back and notes the result in the catalogue: what is wrong, or "". Raises SnapshotMissing,
-        StoreUnavailable."""
+        """Reads the snapshot back, and returns what is wrong with it, or "". The catalogue records the result
+        unless the store is full. Raises SnapshotMissing, StoreUnavailable."""
         damage = ""
         try:
             check(self, self.manifest(snapshot))
         except SnapshotDamaged as error:
             damage = str(error)
-        self._change(
-            lambda known: known.with_uploads(
-                replace(known.snapshot(snapshot), verified=not damage, damage=damage)
-            )
-        )
+        with _unless_full():
+            self._change(lambda known: _with_verdict(known, snapshot, damage))
         return damage
 
     def _remove(self, gone: Sequence[Upload]) -> None:
-        """If the store is full, the objects are deleted first, because the catalogue has no room to record
-        the deletion. Another process may be about to share these objects. So the manifests go first, and only
-        then we look which chunks are shared. `_claim` does the opposite: it enters the chunks in the
-        catalogue, and then looks whether the manifest is still there. So one of the two notices the other."""
-        if not gone:
-            return
         names = [each.snapshot for each in gone]
+        if names:
+            self._discard(lambda known: decisions.delete(known, names, self._store.now_ms()))
+            self._sweep([each for each in self.catalogue().uploads if each.snapshot in names])
 
-        def delete(known: Catalogue) -> Catalogue:
-            return decisions.delete(known, names, self._store.now_ms())
+    def _discard(self, decide: Callable[[Catalogue], Catalogue]) -> Catalogue:
+        """Stores a decision that marks uploads as gone.
 
-        try:
-            self._change(delete)
-        except StoreUnavailable as error:
-            if error.reason != "full":
-                raise
-            self._bucket.remove([each.manifest_object for each in gone])
-            self._remove_objects(delete(self.catalogue()), gone)
-            self._change(delete)
-        self._sweep([each for each in self.catalogue().uploads if each.snapshot in names])
+        A full store has no room to record it, so their objects are deleted first. Another process may be
+        about to share these objects. So the manifests go first, and only then we look which chunks are
+        shared. `_claim` does the opposite: it enters the chunks in the catalogue, and then looks whether the
+        manifest is still there. So one of the two notices the other.
+        """
+        with _unless_full():
+            return self._change(decide)
+        gone = [each for each in decide(self.catalogue()).uploads if each.state == "gone"]
+        self._bucket.remove([each.manifest_object for each in gone])
+        self._remove_objects(decide(self.catalogue()), gone)
+        return self._change(decide)
 
     def _sweep(self, uploads: Sequence[Upload]) -> None:
         gone = [each for each in uploads if each.state == "gone"]
@@ -340,6 +346,24 @@ class PublishedSnapshots:
         listed = {each.name for each in after.snapshots}
         self._known = {name: each for name, each in self._known.items() if each.name in listed}
         return after
+
+
+def _is_full(error: Exception) -> bool:
+    return isinstance(error, StoreUnavailable) and error.reason == "full"
+
+
+@contextlib.contextmanager
+def _unless_full() -> Iterator[None]:
+    """Skips the rest of the block if the store has no room for it."""
+    try:
+        yield
+    except StoreUnavailable as error:
+        if not _is_full(error):
+            raise
+
+
+def _with_verdict(catalogue: Catalogue, snapshot: str, damage: str) -> Catalogue:
+    return catalogue.with_uploads(replace(catalogue.snapshot(snapshot), verified=not damage, damage=damage))
 
 
 def _outline(upload: Upload, cluster: str) -> Manifest:

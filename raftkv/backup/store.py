@@ -283,22 +283,31 @@ class BackupStore:
         return described(replace(found, state="whole"), data)
 
     def _stretches(self, cluster: str, names: list[str]) -> Iterator[Stretch]:
-        """Each head says where its range ends. If the next range begins later, there is a gap."""
+        """A range that begins later than right after the one before it begins a new stretch."""
         begins = ends = 0
-        for name in names:
-            if not name.startswith(f"{cluster}.") or not name.endswith(".range"):
-                continue
-            first = int(name.split(".")[1])
-            if first != ends + 1:
+        for first, last in self._range_bounds(cluster, names):
+            if first > ends + 1:
                 if begins:
                     yield Stretch(begins, last=ends)
                 begins = first
-            try:
-                ends = ranges.read_head(self.bucket, cluster, first).last
-            except SnapshotDamaged:
-                ends = first  # a reader will report the damage
+            ends = max(ends, last)
         if begins:
             yield Stretch(begins)
+
+    def _range_bounds(self, cluster: str, names: list[str]) -> Iterator[tuple[int, int]]:
+        """Yields the first and last index of each sealed range, and then of the newest range."""
+        for name in names:
+            if name.startswith(f"{cluster}.") and name.endswith(".range"):
+                first = int(name.split(".")[1])
+                try:
+                    yield first, ranges.read_head(self.bucket, cluster, first).last
+                except SnapshotDamaged:
+                    yield first, first  # a reader will report the damage
+        newest = self.bucket.load(f"{cluster}.log")
+        if newest is not None:
+            with contextlib.suppress(SnapshotDamaged):
+                head = ranges.decode_range(newest.data).head
+                yield head.first, head.last
 
     # --- format 1 ----------------------------------------------------------------------------------
 

@@ -5,6 +5,7 @@ Runs with shorter timeouts than a node's, so that each case takes seconds.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import os
 import random
@@ -22,6 +23,7 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from raftkv.backup import rados as rados_module
+from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.catalogue import Newest
 from raftkv.backup.rados import Location, RadosBucket
 from raftkv.backup.snapshots import PublishedSnapshots
@@ -423,3 +425,47 @@ def test_a_publisher_killed_at_any_time_leaves_nothing_half(
     store.publish(local, local.list()[-1].id, term=10, publisher="n9")
     assert manifests(store)[-1] == local.list()[-1]
     bucket.close()
+
+
+# --- limits of pools, and the S3 gateway -------------------------------------------------------------------
+
+
+def test_index_of_format_1_is_read_beyond_one_page(location):
+    entries = {f"s/{number:05}": b"x" for number in range(2500)}
+    bucket = RadosBucket(location)
+    with bucket._io() as io, bucket._write_op(io) as operation:
+        io.set_omap(operation, tuple(entries), tuple(entries.values()))
+        io.operate_write_op(operation, rados_module.INDEX_OBJECT_OF_FORMAT_1)
+    assert bucket.index_of_format_1() == entries
+    bucket.close()
+
+
+def test_erasure_coded_pool_is_rejected_by_name(ceph, location):
+    ceph.create_erasure_coded_pool("coded")
+    keyring = ceph.user("coder", "allow rwx pool=coded")
+    where = replace(location, pool="coded", keyring=str(keyring), user="coder")
+    shown = CliRunner().invoke(cli, ["doctor", "--snapshots", ceph.url(where)])
+    assert shown.exit_code == 1
+    assert "pool coded is erasure-coded" in shown.stdout
+
+
+def test_backups_work_through_the_s3_gateway(ceph, local, monkeypatch):
+    import boto3
+
+    with ceph.s3_gateway() as environment:
+        for name in [name for name in os.environ if name.startswith("AWS_")]:
+            monkeypatch.delenv(name)
+        for name, value in environment.items():
+            monkeypatch.setenv(name, value)
+        with contextlib.closing(boto3.session.Session().client("s3")) as s3:
+            s3.create_bucket(Bucket="raftkv")
+        url = "s3://raftkv/prod"
+        shown = CliRunner().invoke(cli, ["doctor", "--snapshots", url])
+        assert shown.exit_code == 0, shown.stdout
+        made = [publish(local, a_machine(1, keys)) for keys in (5, 30)]
+        for term, manifest in enumerate(made, 1):  # only the first leader creates the store
+            with contextlib.closing(open_bucket(url, {})) as bucket:
+                store = opened(bucket)
+                store.publish(local, manifest.id, term=term, publisher=f"n{term}")
+                verify(store, manifest.id)
+                assert manifests(store) == made[:term]

@@ -9,9 +9,11 @@ import sys
 import threading
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from botocore.awsrequest import AWSResponse
 from botocore.exceptions import ReadTimeoutError
 from botocore.httpsession import URLLib3Session
 from click.testing import CliRunner
@@ -63,6 +65,32 @@ def test_a_server_that_lets_writes_at_once_through_gets_no_store(bucket: S3Bucke
     events(bucket).register("before-call.s3.PutObject", leave_out_together)
     with pytest.raises(StoreUnavailable, match="as S3 does"):
         bucket.prepare()
+
+
+def respond(status, code):
+    body = f"<Error><Code>{code}</Code></Error>".encode()
+    return AWSResponse("", status, {}, SimpleNamespace(stream=lambda: [body]))
+
+
+@pytest.mark.parametrize(
+    ("status", "code"), [(429, "TooManyRequests"), (503, "SlowDown"), (400, "RequestTimeout")]
+)
+def test_conditional_write_that_had_no_effect_is_retried(bucket, status, code):
+    failures = [respond(status, code) for _ in range(2)]
+    events(bucket).register("before-send.s3.PutObject", lambda **_: failures.pop() if failures else None)
+    assert bucket.swap("register", b"1", None) is not None
+    assert not failures
+
+
+def test_server_that_matches_no_etag_is_rejected_by_name(bucket):
+    version = bucket.swap("register", b"1", None)
+
+    def reject(request, **_):
+        return respond(412, "PreconditionFailed") if "If-Match" in request.headers else None
+
+    events(bucket).register("before-send.s3.PutObject", reject)
+    with pytest.raises(StoreUnavailable, match="as S3 does"):
+        bucket.swap("register", b"2", version)
 
 
 def lose_answers(request: Any, **_: object) -> None:

@@ -81,6 +81,7 @@ def parse(command: click.Command, words: list[str], *, elided: bool = False) -> 
     assert not rest, f"{command.name} takes no {rest}"
     if "--help" in words:  # which asks for nothing else
         return
+    elided = elided or "--config" in words  # the file supplies required options
     for parameter in command.params:
         value = values.get(str(parameter.name))
         given = value if isinstance(value, list | tuple) else [value]

@@ -269,6 +269,41 @@ def test_snapshots_that_are_left_alone_are_not_taken_for_the_newest_state(
     assert same(source.recover().machine, source.machine(25))
 
 
+@pytest.mark.parametrize("seal_bytes", [300, 1 << 20], ids=["sealed ranges", "no sealed range"])
+@pytest.mark.parametrize("gap", [False, True], ids=["no gap", "after a gap"])
+def test_lost_catalogue_is_rebuilt_with_the_newest_range(source, monkeypatch, seal_bytes, gap):
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", seal_bytes)
+    source.publish(8)
+    newest = source.archive(11)
+    if gap:
+        source.publish(18)
+        newest = source.begin(18, newest)
+    source.archive(20, newest=newest)
+    del source.memory.objects[f"{CLUSTER}.catalogue"]
+    assert same(source.recover().machine, source.machine(20))
+
+
+@pytest.mark.parametrize("seal_bytes", [300, 1 << 20], ids=["sealed ranges", "no sealed range"])
+@pytest.mark.parametrize("log_begins", [1, 8, 12])
+def test_revoked_token_never_returns_without_a_warning(source, monkeypatch, seal_bytes, log_begins):
+    """Whichever one or two objects are lost, and wherever the log begins."""
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", seal_bytes)
+    token = make(("read", b"")).record
+    for index, command in {6: CreateToken(token), 20: RevokeToken(token.id)}.items():
+        source.log[index] = (TERM, b"\0" + encode_entry(log_time_ms(index), [encode(command)]))
+    snapshot = source.publish(8).id
+    source.archive(14, 17, 20, newest=source.begin(log_begins))
+    intact = dict(source.memory.objects)
+    names = [name for name in intact if name.endswith((".log", ".catalogue", ".range"))]
+    for lost in itertools.chain.from_iterable(itertools.combinations(names, count) for count in (0, 1, 2)):
+        source.memory.objects = {name: data for name, data in intact.items() if name not in lost}
+        messages = []
+        tokens = list(recover(source.store, Target(snapshot), messages.append).machine.tokens)
+        assert not tokens or any("revoked tokens may be valid" in each for each in messages), lost
+        if lost in ((), (f"{CLUSTER}.catalogue",)):
+            assert not tokens, lost
+
+
 def test_a_log_behind_the_newest_snapshot_does_not_hide_it(source: Source) -> None:
     """The store took the snapshot while it refused the log."""
     source.archive(8)

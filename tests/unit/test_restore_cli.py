@@ -10,6 +10,8 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from cluster.commands.store import _time
+from raftkv.backup.bucket_url import open_bucket
+from tests.unit.backup_samples import Source
 
 MEMBER = ("--member", "n1=127.0.0.1:8401,http://127.0.0.1:8400")
 
@@ -37,7 +39,7 @@ def test_times_are_iso_8601_or_unix_seconds(text: str | None, time_ms: int | Non
         (("--to-time", "inf"), "nor Unix seconds"),
         (("--to-revision", "0"), "--to-revision"),
         (("--only", "n1"), "--only needs --member"),
-        ((*MEMBER, "--only", "n1"), "--new-cluster-id"),
+        ((*MEMBER, "--member", "n2=h:1,http://h:2", "--only", "n1"), "--new-cluster-id"),
         ((*MEMBER, "--only", "n9", "--new-cluster-id", "ab" * 16), "none of n1"),
         (("--new-cluster-id", "abc"), "32 hex digits"),
         ((*MEMBER, "--nodes", "3"), "--member names the members"),
@@ -65,3 +67,28 @@ def test_a_store_without_anything_is_said(tmp_path: Path, url: str, exit_code: i
     assert result.exit_code == exit_code, result.output
     assert said in result.output
     assert not (tmp_path / "data").exists()
+
+
+def test_config_file_supplies_store_key_members_and_directory(tmp_path):
+    url, key = (tmp_path / "store").as_uri(), bytes(range(32))
+    source = Source(tmp_path, bucket=open_bucket(url, {}, [key]))
+    source.archive(20)
+    for name, text in {"keys": key.hex(), "secret": "s" * 32}.items():
+        (tmp_path / name).write_text(text)
+        (tmp_path / name).chmod(0o600)
+    (tmp_path / "n2.toml").write_text(
+        f"""
+        name = "n2"
+        data_dir = "{tmp_path}/data"
+        secret_file = "{tmp_path}/secret"
+        backup_key_file = "{tmp_path}/keys"
+        snapshots = "{url}"
+        member = ["n1=[::1]:1,http://[::1]:2", "n2=b:1,http://b:2"]
+        """
+    )
+    words = ["restore", "--config", str(tmp_path / "n2.toml"), "--new-cluster-id", "ab" * 16]
+    result = CliRunner().invoke(cli, words, env=dict.fromkeys(["RAFTKV_CEPH_USER"]))
+    assert result.exit_code == 0, result.output
+    assert f"revision {source.machine(20).revision}" in result.output
+    assert "1 of 2 members" in result.output
+    assert '"n2"' in (tmp_path / "data" / "identity.json").read_text()
