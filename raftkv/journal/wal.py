@@ -142,11 +142,11 @@ class Wal:
         self._term = recovered.term
         self._voted_for = recovered.voted_for
         self._commit_index = self._commit_index_written = recovered.commit_index
-        self._log = recovered.entries
-        self._positions = array("Q", bytes(8 * len(self._log)))  # where each entry of _log was staged
-        self._ends = array("Q")  # for each entry of _log: the bytes of all entries ever, up to its end
-        self._bytes_before = 0  # the same at the start of _log
-        for payload, _, _ in self._log:
+        self.entries = recovered.entries  # for reading only; a compaction replaces the list
+        self._positions = array("Q", bytes(8 * len(self.entries)))  # where each entry was staged
+        self._ends = array("Q")  # for each entry: the bytes of all entries ever, up to its end
+        self._bytes_before = 0  # the same at the start of the log
+        for payload, _, _ in self.entries:
             self._ends.append(self._total_bytes + len(payload))
         self._parts: list[bytes] = []
         self._record_count = 0
@@ -155,13 +155,13 @@ class Wal:
         self._released: list[list[LogEntry]] = []
         self._before = self._carry()
         self._on_its_way: Batch | None = None
-        self._durable_first_index = self._log[0][1] if self._log else 0
+        self._durable_first_index = self.entries[0][1] if self.entries else 0
         self._note_figures()
 
     # --- PySyncObj's journal ---------------------------------------------------------------------------
 
     def add(self, command: bytes, idx: int, term: int) -> None:
-        log = self._log
+        log = self.entries
         if log:
             assert idx == log[-1][1] + 1, (idx, log[-1][1])
             assert term >= log[-1][2], (term, log[-1][2])
@@ -171,13 +171,13 @@ class Wal:
     def deleteEntriesFrom(self, entryFrom: int) -> None:
         """Truncates: list position `entryFrom` is the first entry to go."""
         assert entryFrom >= 0
-        if entryFrom >= len(self._log):
+        if entryFrom >= len(self.entries):
             return
-        index = self._log[entryFrom][1]
+        index = self.entries[entryFrom][1]
         self._stage(encode_truncate(index))
         self._forget_from(index)
-        self._released.append(self._log[entryFrom:])
-        del self._log[entryFrom:], self._positions[entryFrom:], self._ends[entryFrom:]
+        self._released.append(self.entries[entryFrom:])
+        del self.entries[entryFrom:], self._positions[entryFrom:], self._ends[entryFrom:]
         self._commit_index = min(self._commit_index, index - 1)
 
     @overload
@@ -187,10 +187,10 @@ class Wal:
     def __getitem__(self, item: slice) -> list[LogEntry]: ...
 
     def __getitem__(self, item: int | slice) -> LogEntry | list[LogEntry]:
-        return self._log[item]
+        return self.entries[item]
 
     def __len__(self) -> int:
-        return len(self._log)
+        return len(self.entries)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
         """A hint. It goes to disk with the next batch, but doesn't cause one."""
@@ -218,9 +218,9 @@ class Wal:
         """Drops the entries before `index`, whose entry stays as the log's first. Call it only once a
         snapshot at `index` or later is durable. Later batches delete the segments that are no longer needed.
         """
-        at = index - self._log[0][1]
-        assert 0 <= at < len(self._log), (index, self._log[0][1], len(self._log))
-        payload, _, own_term = self._log[at]
+        at = index - self.entries[0][1]
+        assert 0 <= at < len(self.entries), (index, self.entries[0][1], len(self.entries))
+        payload, _, own_term = self.entries[at]
         assert own_term == term, (index, own_term, term)
         if at == 0:
             return
@@ -228,16 +228,16 @@ class Wal:
         self._bytes_before = self._ends[at - 1]
         # Copy the entries that stay. After a snapshot they are far fewer than the dropped ones, which the
         # worker frees.
-        self._released.append(self._log)
-        self._log, self._positions, self._ends = self._log[at:], self._positions[at:], self._ends[at:]
+        self._released.append(self.entries)
+        self.entries, self._positions, self._ends = self.entries[at:], self._positions[at:], self._ends[at:]
 
     def reset(self, index: int, term: int, payload: bytes) -> None:
         """Replaces the whole log by the one entry at a snapshot's index."""
         self._stage(payload_head(KIND_RESET, index, term, len(payload)), payload)
         self._forget_from(1)
-        self._released.append(self._log)
+        self._released.append(self.entries)
         self._bytes_before = self._total_bytes
-        self._log, self._positions, self._ends = [], array("Q"), array("Q")
+        self.entries, self._positions, self._ends = [], array("Q"), array("Q")
         self._keep((payload, index, term))
 
     # --- group commit ------------------------------------------------------------------------------------
@@ -259,7 +259,7 @@ class Wal:
             self._before,
             self._cut_below,
             self._staged_index,
-            self._log[0][1] if self._log else 0,
+            self.entries[0][1] if self.entries else 0,
             self._released,
         )
         self._parts, self._record_count, self._released = [], 0, []
@@ -320,17 +320,17 @@ class Wal:
     def durable_index(self) -> int:
         """The highest index up to which all entries of the current log are durable. If not even the first
         entry is, the index before it. 0 for an empty log. O(log n), and correct after truncations."""
-        if not self._log:
+        if not self.entries:
             return 0
-        return self._log[0][1] - 1 + bisect_right(self._positions, self.durable_position)
+        return self.entries[0][1] - 1 + bisect_right(self._positions, self.durable_position)
 
     def bytes_behind(self, index: int) -> int:
         """Bytes of the payloads after an entry of the current log."""
-        return self._total_bytes - self._ends[index - self._log[0][1]]
+        return self._total_bytes - self._ends[index - self.entries[0][1]]
 
     def index_with_behind(self, size: int) -> int:
         """The first entry that is followed by at most `size` bytes of payloads."""
-        return self._log[0][1] + bisect_left(self._ends, self._total_bytes - size)
+        return self.entries[0][1] + bisect_left(self._ends, self._total_bytes - size)
 
     def close(self) -> None:
         """Releases the directory. Don't call it while a batch is being written. Staged records are dropped:
@@ -351,7 +351,7 @@ class Wal:
 
     def _keep(self, entry: LogEntry) -> None:
         self._ends.append(self._total_bytes + len(entry[0]))
-        self._log.append(entry)
+        self.entries.append(entry)
         self._positions.append(self.position)
         self._staged_index = max(self._staged_index, entry[1])
 
@@ -361,13 +361,13 @@ class Wal:
         self._staged_index = min(self._staged_index, index - 1)
 
     def _commit_hint(self) -> int:
-        if not self._log:
+        if not self.entries:
             return 0
-        return max(self._log[0][1], min(self._commit_index, self._log[-1][1]))
+        return max(self.entries[0][1], min(self._commit_index, self.entries[-1][1]))
 
     def _carry(self) -> Carry:
-        base = self._log[0] if self._log else None
-        next_index = self._log[-1][1] + 1 if self._log else 0
+        base = self.entries[0] if self.entries else None
+        next_index = self.entries[-1][1] + 1 if self.entries else 0
         return Carry(self._term, self._voted_for, self._commit_index_written, next_index, base)
 
     def _cut_group(self) -> Group:

@@ -84,8 +84,7 @@ def _peer_status(
     core = None if links.engine is None else links.engine.core
     match: int | None = None
     if core is not None and core.is_leader:
-        progress = core.progress.get(member.name)
-        match = core.last_index if itself else 0 if progress is None else progress.match_index
+        match = core.last_index if itself else core.match_index.get(member.name, 0)
     heard = None if core is None else core.last_contact.get(member.name)
     contact_ms = 0 if itself else None if heard is None else int((now_s() - heard) * 1000)
     leads = leadership.leader == member.name

@@ -1,32 +1,36 @@
-"""Raft: the rules by which one member votes, copies the log and commits. Sans-IO.
+"""One Raft member: PySyncObj's rules, the guards around them, and the extensions that it lacks. No I/O.
 
-The names are those of the papers. "§" is a section of Raft (Ongaro, Ousterhout 2014), "thesis §" one of
-Ongaro's thesis. PySyncObj keeps the state (`pysyncobj_state.py`). Its own rules lose acknowledged writes, so
-none of them runs here: numbers in brackets are the rows of `docs/pysyncobj.md` that explain each.
+Three kinds of call make up this module:
+
+    self.pysyncobj_*()   PySyncObj decides: elections, votes, replication, commits, the order of applying
+    guards.*()           one of its bugs is kept from firing; `docs/pysyncobj.md` has the table
+    everything else      raftkv's additions: pre-vote, flow control, ReadIndex, learners and snapshots
+
+"§" cites the Raft paper (Ongaro and Ousterhout, 2014), and "thesis §" cites Ongaro's dissertation.
 
 Invariants:
-- A message that claims something durable is handed to `send` with the journal position that must be on disk
-  before it leaves: a candidate's own vote, a granted vote, an accepted append, an installed snapshot [7].
-- A follower commits only what the message at hand verified against its leader's log [1]. It truncates only
-  from the first entry whose term differs, and never at or below its commit index [2].
-- The leader counts its own log only as far as its own disk has it [7]. Only entries of its own term are
-  committed by counting (§5.4.2).
-- The membership in effect is the newest in the log, committed or not (thesis §4.1) [9]. It names the voters
-  and the learners.
-- Each member's answer counts once, in its own term, and only from the disk that this log names for the
-  member [6]. If a member was removed and added again with an empty disk, that disk knows nothing of the old
-  one's votes and entries.
+- A vote, a vote request or an acknowledgement is passed to `send` together with the journal position that
+  must be durable before it may leave.
+- A follower commits only entries that the current message has verified against the leader's log. It
+  truncates only from the first conflicting entry, and never at or below its commit index.
+- A leader commits only entries that its own disk holds. It is always a voter, because it hands over before
+  it is removed.
+- The membership in effect is the latest one in the log, whether committed or not (thesis §4.1).
+- A response counts once, in its own term, and only if it comes from the disk that the log names.
 """
 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from operator import attrgetter
 
 from raftkv.errors import JournalDamaged
+from raftkv.journal.record import LogEntry
 from raftkv.model import Membership
-from raftkv.raft.entries import MEMBERSHIP, NO_OP
+from raftkv.raft import guards
+from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.messages import (
     AppendEntries,
@@ -44,22 +48,18 @@ from raftkv.raft.messages import (
     VoteReply,
 )
 from raftkv.raft.progress import Progress
-from raftkv.raft.pysyncobj_state import Log, PySyncObjState, Role
-from raftkv.raft.quorum import majority, missing_quorum, quorum_index
+from raftkv.raft.pysyncobj_adapter import Log, PySyncObjAdapter, Role
+from raftkv.raft.quorum import is_majority, missing_quorum, quorum_index
 
-# What a peer grants or acknowledges.
-ANSWERS = frozenset((AppendReply, Echo, PreVoteReply, SnapshotInstalled, VoteReply))
+RESPONSES = frozenset((AppendReply, Echo, PreVoteReply, SnapshotInstalled, VoteReply))
 
-# A member without a leader asks all others once an election timeout. A peer that misses this many is silent.
+# Without a leader, each voter sends a pre-vote per election timeout. One that misses this many is silent.
 SILENT_ELECTIONS = 3
-
-# One append_entries message carries at most this many bytes of entries (and at least one entry).
-APPEND_BYTES_MAX = 1 << 20
 
 
 @dataclass(frozen=True, slots=True)
 class Timing:
-    """Seconds. An election starts after a random wait between the two timeouts without a leader."""
+    """A member that hears from no leader starts an election after a random time between the two timeouts."""
 
     election_timeout_s_min: float = 0.5
     election_timeout_s_max: float = 1.0
@@ -67,15 +67,16 @@ class Timing:
     read_lease: bool = False  # see `read_lease.py`
 
 
-class Core(PySyncObjState):
-    """One member. Every input is a call; `send` and `apply` are the outputs.
+class Core(PySyncObjAdapter):
+    """Every input is a method call, and every output is a callback.
 
-    `send(peer, message, position)`: the message may leave once the journal is durable up to `position`.
-    `apply(index, term, payload)` is called for each committed entry in order; what it raises stops the node.
-    `offer_snapshot(peer, sequence)` is called where a peer needs entries that the log no longer has.
-    `broadcast_due` asks the owner to call `broadcast` once the input at hand has been dealt with, so that
-    one message carries what several reasons asked for; `commit_to_tell` asks for `tell_commit`, where that is
-    all there is to say.
+    `configurations` holds (index, membership) for the memberships in the log, oldest first.
+    `send(peer, message, position)` may send the message once the journal is durable up to `position`.
+    `apply(index, term, payload)` receives each committed entry in order.
+    `offer_snapshot(peer, sequence)` is called when a peer needs entries that have been compacted.
+
+    After each input, the owner calls `broadcast` if `broadcast_due` is set, or else `broadcast_commit` if
+    `commit_due` is. So one message serves all the reasons that the input produced.
     """
 
     def __init__(
@@ -94,84 +95,60 @@ class Core(PySyncObjState):
         on_role: Callable[[], None],
         on_membership: Callable[[], None],
     ) -> None:
-        """`configurations`: (index, membership) of what the log holds of them, oldest first; the first one
-        stands for all that came before."""
         self.name = name
         self.instance = instance
         self.clock = clock
         self.rng = rng
         self.timing = timing
         self.send = send
-        self.apply_entry = apply
+        self.apply = apply
         self.offer_snapshot = offer_snapshot
         self.on_role = on_role
         self.on_membership = on_membership
         self.configurations = list(configurations)
-        self._read_membership()
         self.connected: set[str] = set()
+        self.last_contact: dict[str, float] = {}
         self.last_leader_contact = float("-inf")
-        self._part_at = float("-inf")  # when a part of a leader's message was last answered
-        self.last_contact: dict[str, float] = {}  # with each peer
+        self._partial_message_at = float("-inf")
         self._awake_since = self._ticked_at = clock()
-        self._silent_ms: tuple[tuple[str, int], ...] = ()  # as the leader says, also to itself
-        self._votes: set[str] = set()
-        self._handed_over = False  # the election that this member stands for
-        self._pre_votes: set[str] | None = None  # None: this member asks for none
+        self._silent_ms: tuple[tuple[str, int], ...] = ()  # as reported by the leader
         self._reported: tuple[Role, str | None, int] | None = None
-        # Of a leader.
+        # Candidate state.
+        self._pre_votes: set[str] | None = None  # None unless a pre-vote is in progress
+        self._votes: set[tuple[str, int]] = set()  # (voter, term)
+        self._vote_request = RequestVote(0, 0, 0)
+        self._handed_over = False  # the leader asked for this election
+        # Leader state.
         self.progress: dict[str, Progress] = {}
-        self.sequence = 0  # of the newest message that followers answer
-        self.noop_index = 0
-        self.successor_told = False  # to campaign, in this term
+        self.sequence = 0  # of the latest message that followers echo
+        self.successor_told = False  # a TimeoutNow was sent in this term
         self.broadcast_due = False
-        self.commit_to_tell = False
+        self.commit_due = False
         self._next_heartbeat = 0.0
-        self._message_for: tuple[int, ...] | None = None
-        self._message: tuple[AppendEntries, int]
-        super().__init__(name, log, self._draw_election_timeout)
-        self._restart_election_timer()
+        self._last_append: tuple[tuple[int, ...], AppendEntries, int] | None = None
+        self._read_membership()
+        super().__init__(name, log)
+        self._share_membership()
+        guards.never_split_entries(self)
 
     def start_from(self, index: int) -> None:
-        """At start: the state machine was loaded from a snapshot at `index`; the log starts there or earlier.
-        Entry 1, the founding membership, counts as applied. A persisted commit index beyond the log is not
-        believed [8]: the next leader will tell it."""
+        """Starts the member, whose state machine was loaded from a snapshot at `index`.
+
+        Entry 1, the founding membership, always counts as applied.
+        """
         self.last_applied = max(index, 1)
-        self.commit_index = max(index, 1, min(self.commit_index, self.last_index))
+        self.commit_index = max(index, 1, guards.commit_index_within_log(self))
+        self._restart_election_timer()
 
-    # --- terms and roles (§5.1) ---------------------------------------------------------------------------
-
-    @property
-    def is_leader(self) -> bool:
-        return self.role == "leader"
-
-    @property
-    def leading(self) -> bool:
-        """Leader, and the no-op of its term is applied: its state covers all that was acknowledged (§8)."""
-        return self.role == "leader" and self.last_applied >= self.noop_index
-
-    def _set_role(self, role: Role, leader: str | None) -> None:
-        self.role, self.leader = role, leader
-        if self._reported != (role, leader, self.term):
-            self._reported = (role, leader, self.term)
-            self.on_role()
-
-    def _become_follower(self, term: int, leader: str | None) -> None:
-        if term > self.term:
-            self.set_term(term, voted_for=None)
-        self._pre_votes = None
-        if self.is_leader:
-            self._restart_election_timer()
-        self._set_role("follower", leader)
+    # --- inputs -------------------------------------------------------------------------------------------
 
     def receive(self, peer: str, instance: str, message: Message) -> None:
-        """One message from `peer`, which runs on the disk `instance`.
+        """Handles a message from the authenticated `peer`, which runs on the disk `instance`.
 
-        The transport has authenticated the peer, perhaps by a newer membership than ours. Answers count only
-        from the members that our own log names [6]; others are dropped, with their term. Requests and a
-        leader's messages are accepted from any peer that the transport admits, because the leader may have
-        joined after the end of this log.
+        Requests are accepted even from a peer that our log does not name, because the leader may have joined
+        after our last entry.
         """
-        if type(message) in ANSWERS and self.disks.get(peer) != instance:
+        if type(message) in RESPONSES and not guards.is_from_member(self.disks, peer, instance):
             return
         self.last_contact[peer] = self.clock()
         match message:
@@ -181,10 +158,10 @@ class Core(PySyncObjState):
                 self._on_append_reply(peer, message)
             case Echo():
                 self._on_echo(peer, message)
-            case Heartbeat():
-                self.accept_leader(peer, message.term, message.sequence)
             case Commit():
                 self._on_commit(peer, message)
+            case Heartbeat():
+                self.accept_leader(peer, message.term, message.sequence)
             case PreVote():
                 self._on_pre_vote(peer, message)
             case PreVoteReply():
@@ -201,271 +178,208 @@ class Core(PySyncObjState):
             case _:
                 raise AssertionError(f"not a message of the core: {message!r}")
 
-    # --- time ---------------------------------------------------------------------------------------------
-
     def tick(self) -> None:
-        """Call it several times in a heartbeat."""
+        """Runs the timers. Call it several times per heartbeat."""
         now = self.clock()
         if now - self._ticked_at > self.timing.election_timeout_s_max:  # the process was paused
             self._awake_since = now
         self._ticked_at = now
         if self.is_leader:
             self._silent_ms = tuple((peer, int(gone * 1000)) for peer, gone in self.silent_s().items())
-            self._step_down_without_quorum()
-        elif now >= self.election_deadline:
+            guards.report_silent_peers(self, self.peers, self.reachable)
+            self._run_leader_rules()
+        elif now >= self._election_deadline:
             self._on_election_timeout()
+        if self.is_leader and now >= self._next_heartbeat:
+            self.broadcast_due = True
+
+    def peer_connected(self, peer: str) -> None:
+        """Sends again whatever may have been lost with the previous connection."""
+        self.connected.add(peer)
+        if peer not in self.peers:
+            return
         if self.is_leader:
-            self.advance_commit()
-            if now >= self._next_heartbeat:
-                self.broadcast_due = True
+            match_index = self.match_index[peer]
+            self._restart_replication(peer, match_index + 1 if match_index else self.next_index[peer])
+        elif self._pre_votes is not None:
+            self._request_pre_vote(peer)
+        elif self.role == "candidate" and peer in self.voters:
+            self.send(peer, self._vote_request, guards.after_sync(self))
 
-    def _step_down_without_quorum(self) -> None:
-        """Without answers from a majority for an election timeout, a leader steps down (thesis §6.2) [14]."""
-        if not self._are_majority(self.reachable):
-            self._become_follower(self.term, leader=None)
+    def peer_disconnected(self, peer: str) -> None:
+        self.connected.discard(peer)
 
-    @property
-    def reachable(self) -> frozenset[str]:
-        """Of a leader: the members that answered it within an election timeout, itself among them."""
-        oldest = self.clock() - self.timing.election_timeout_s_max
-        heard = (peer for peer, progress in self.progress.items() if progress.last_response > oldest)
-        return frozenset((self.name, *heard))
+    # --- terms and roles (§5.1) ---------------------------------------------------------------------------
 
     @property
-    def matched_by_all(self) -> int:
-        """Up to there, each member that answers this leader has the log. On others, the end of their own."""
-        if not self.is_leader:
-            return self.last_index
-        answering = self.reachable
-        matches = (progress.match_index for peer, progress in self.progress.items() if peer in answering)
-        return min(matches, default=self.last_index)
+    def leading(self) -> bool:
+        """Whether this member is the leader and its state includes every acknowledged write (§8)."""
+        return self.is_leader and self.last_applied >= self.noop_index
 
-    def _draw_election_timeout(self) -> float:
-        """Random, so that two members seldom campaign at once (§5.2)."""
-        return self.rng.uniform(self.timing.election_timeout_s_min, self.timing.election_timeout_s_max)
+    def _role_changed(self, previous: Role) -> None:
+        self._pre_votes = None
+        if self.is_leader:
+            self.progress = {peer: Progress(self.clock(), self.sequence) for peer in self.peers}
+            self.next_index, self.match_index = {}, {}
+            self.successor_told = False
+            self.broadcast_due = True
+        elif previous == "leader":
+            assert self.leader == self.name or self.term > self.last_term, f"two leaders in term {self.term}"
+            self._restart_election_timer()
+
+    def _report_role(self) -> None:
+        current = (self.role, self.leader, self.term)
+        if current != self._reported:
+            self._reported = current
+            self.on_role()
+
+    def _step_down(self, term: int) -> None:
+        """Becomes a follower without a leader. PySyncObj cannot learn a newer term from a response."""
+        if term > self.term:
+            self.set_term(term)
+        self.set_role("follower")
+        self.leader = None
+        self._report_role()
+
+    # --- pre-vote (thesis §9.6) ---------------------------------------------------------------------------
 
     def _restart_election_timer(self) -> None:
-        self.election_deadline = self.clock() + self._draw_election_timeout()
-
-    # --- who is silent ------------------------------------------------------------------------------------
-
-    def silent_s(self) -> dict[str, float]:
-        """For each peer that does not answer: for how long.
-
-        A leader hears from every member, and tells its followers. These hear of one another only while nobody
-        leads. So without a leader, silence begins at the earliest when the leader was last heard."""
-        if self.leader is not None and not self.is_leader:
-            return {peer: silent_ms / 1000 for peer, silent_ms in self._silent_ms if peer in self.peers}
-        answering = self.reachable if self.is_leader else frozenset()
-        if len(answering) > len(self.peers):
-            return {}
-        now, began = self.clock(), max(self._awake_since, self.last_leader_contact)
-        silent_s = {peer: now - max(began, self.last_contact.get(peer, began)) for peer in self.peers}
-        if self.is_leader:
-            return {peer: seconds for peer, seconds in silent_s.items() if peer not in answering}
-        least = SILENT_ELECTIONS * self.timing.election_timeout_s_max
-        return {peer: seconds for peer, seconds in silent_s.items() if seconds > least}
-
-    def missing_quorum(self) -> str:
-        """As `quorum.missing_quorum`. While there is a leader, a majority answers it."""
-        return "" if self.leader is not None else missing_quorum(self.voters, self.silent_s())
-
-    def why_no_leader(self) -> str:
-        return self.missing_quorum() or "no leader is known here; an election takes about a second"
-
-    # --- elections (§5.2) ---------------------------------------------------------------------------------
+        """The timeout is random, so that two members seldom campaign at the same time (§5.2)."""
+        timeout_s = self.rng.uniform(self.timing.election_timeout_s_min, self.timing.election_timeout_s_max)
+        self._election_deadline = self.clock() + timeout_s
 
     def _on_election_timeout(self) -> None:
+        self._restart_election_timer()
         if self.is_voter:
             self._start_pre_vote()
-        else:  # a learner, or a removed member: it waits for a leader, and never campaigns
-            self._restart_election_timer()
-            self._become_follower(self.term, leader=None)
+        else:
+            self._step_down(self.term)
 
     def _start_pre_vote(self) -> None:
-        """Asks first, without changing term or vote. So a member that can't win doesn't disturb the leader
-        (thesis §9.6) [14]."""
-        self._restart_election_timer()
-        self._set_role("candidate", leader=None)
+        """Polls the voters without changing the term, so that a member that cannot win disturbs nobody."""
+        self.set_role("candidate")
+        self.leader = None
+        self._report_role()
         self._pre_votes = {self.name}
         for peer in self.peers:
             self._request_pre_vote(peer)
-        self._campaign_if_pre_elected()
+        if is_majority(self._pre_votes, self.voters):
+            self.campaign()
 
     def _request_pre_vote(self, peer: str) -> None:
         self.send(peer, PreVote(self.term + 1, self.last_index, self.last_term), 0)
 
     def _on_pre_vote(self, peer: str, message: PreVote) -> None:
-        """Granted if this member would vote for the peer, and has not heard from a leader lately."""
         granted = (
             message.term > self.term
             and not self.is_leader
-            and not self._heard_lately()
-            and self._log_up_to_date(message.last_log_index, message.last_log_term)
+            and not self._heard_leader_recently()
+            and (message.last_log_term, message.last_log_index) >= (self.last_term, self.last_index)
         )
         self.send(peer, PreVoteReply(message.term, granted, self.term), 0)
 
-    def _heard_lately(self) -> bool:
-        """From a leader. With leases, perhaps also before this process started or paused: a promise may still
-        hold."""
-        heard_at = max(self.last_leader_contact, self._part_at)
+    def _on_pre_vote_reply(self, peer: str, message: PreVoteReply) -> None:
+        if message.current_term > self.term:
+            self._step_down(message.current_term)
+        elif message.granted and self._pre_votes is not None and message.term == self.term + 1:
+            self._pre_votes.add(peer)
+            if is_majority(self._pre_votes, self.voters):
+                self.campaign()
+
+    def _heard_leader_recently(self) -> bool:
+        """With read leases, a promise made before this process started or was paused may still hold."""
+        heard_at = max(self.last_leader_contact, self._partial_message_at)
         if self.timing.read_lease:
             heard_at = max(heard_at, self._awake_since)
         return self.clock() - heard_at < self.timing.election_timeout_s_min
 
-    def _on_pre_vote_reply(self, peer: str, message: PreVoteReply) -> None:
-        if message.current_term > self.term:
-            self._become_follower(message.current_term, leader=None)
-        elif message.granted and self._pre_votes is not None and message.term == self.term + 1:
-            self._pre_votes.add(peer)
-            self._campaign_if_pre_elected()
-
-    def _campaign_if_pre_elected(self) -> None:
-        if self._pre_votes is not None and self._are_majority(self._pre_votes):
-            self.campaign()
+    # --- elections (§5.2) ---------------------------------------------------------------------------------
 
     def campaign(self, *, handed_over: bool = False) -> None:
-        """Starts an election in the next term. A leader that hands over asks for it (thesis §3.10)."""
-        if not self.is_voter:
+        """Starts an election, after a pre-vote or because the leader hands over (thesis §3.10)."""
+        if not self.is_voter or self.is_leader:
             return
         self._handed_over = handed_over
-        self._pre_votes = None
-        self._restart_election_timer()
-        self.set_term(self.term + 1, voted_for=self.name)
-        self._set_role("candidate", leader=None)
-        self._votes = {self.name}
-        for peer in self.peers:
-            self._request_vote(peer)
-        self._lead_if_elected()
+        self._pre_votes, self._votes = None, set()
+        guards.hide_unsynced_entries(self)  # a sole voter goes on to commit
+        self.pysyncobj_start_election()
+        self._report_role()
 
-    def _request_vote(self, peer: str) -> None:
-        """Its own vote must be durable before the request leaves [7]."""
-        message = RequestVote(self.term, self.last_index, self.last_term, self._handed_over)
-        self.send(peer, message, self.log.position)
+    def _send_vote_request(self, peer: str, term: int, last_log_index: int, last_log_term: int) -> None:
+        self._vote_request = RequestVote(term, last_log_index, last_log_term, self._handed_over)
+        self.send(peer, self._vote_request, guards.after_sync(self))
 
     def _on_request_vote(self, peer: str, message: RequestVote) -> None:
-        """One vote in each term, and only for a candidate whose log lacks nothing of ours (§5.4.1). With
-        leases, none while a leader may still rely on our promise (thesis §4.2.3)."""
-        if self.timing.read_lease and not message.handed_over and self._heard_lately():
-            return
-        if message.term > self.term:
-            self._become_follower(message.term, leader=None)
-        granted = (
-            message.term == self.term
-            and self.voted_for in (None, peer)
-            and self._log_up_to_date(message.last_log_index, message.last_log_term)
-        )
-        if granted:
-            self.set_term(self.term, voted_for=peer)
+        if self.timing.read_lease and not message.handed_over and self._heard_leader_recently():
+            return  # the leader's lease may rest on our promise (thesis §4.2.3)
+        granted = self.pysyncobj_vote(peer, message.term, message.last_log_index, message.last_log_term)
+        self._report_role()
+        if not granted and (message.term, peer) == (self.term, self.voted_for):
+            granted = True  # PySyncObj sends a vote only once, but that response may have been lost
             self._restart_election_timer()
-        self.send(peer, VoteReply(self.term, granted), self.log.position if granted else 0)
-
-    def _log_up_to_date(self, last_index: int, last_term: int) -> bool:
-        """Whether a log that ends so is at least as up to date as ours (§5.4.1)."""
-        return (last_term, last_index) >= (self.last_term, self.last_index)
+        self.send(peer, VoteReply(self.term, granted), guards.after_sync(self) if granted else 0)
 
     def _on_vote_reply(self, peer: str, message: VoteReply) -> None:
+        vote = (peer, message.term)
         if message.term > self.term:
-            self._become_follower(message.term, leader=None)
-        elif message.granted and message.term == self.term and self._awaits_votes:
-            self._votes.add(peer)
-            self._lead_if_elected()
+            self._step_down(message.term)
+        elif (
+            message.granted and self._pre_votes is None and guards.is_new_vote(vote, self.voters, self._votes)
+        ):
+            self._votes.add(vote)
+            self.pysyncobj_count_vote(peer, message.term)
+            self._report_role()
 
-    @property
-    def _awaits_votes(self) -> bool:
-        """A candidate in its own term, not one that still asks for pre-votes."""
-        return self.role == "candidate" and self._pre_votes is None and self.voted_for == self.name
-
-    def _lead_if_elected(self) -> None:
-        if self._are_majority(self._votes):
-            self._become_leader()
-
-    def _become_leader(self) -> None:
-        """Its first entry is a no-op. Once that is committed, so are all entries before it (§8)."""
-        now = self.clock()
-        self.progress = {peer: Progress(self.last_index + 1, now, self.sequence) for peer in self.peers}
-        self.successor_told = False
-        self.noop_index = self.last_index + 1
-        self.log.add(NO_OP, self.noop_index, self.term)
-        self._set_role("leader", leader=self.name)
-        self.broadcast_due = True
-
-    # --- a follower's log (§5.3) --------------------------------------------------------------------------
+    # --- following a leader (§5.3) ------------------------------------------------------------------------
 
     def accept_leader(self, peer: str, term: int, sequence: int) -> bool:
-        """Follows the leader of `term`, and echoes. False if that term is over: then drop the message."""
-        if not self._follow(peer, term, sequence):
+        """Handles a leader's message that names no log position. Returns False if its term is stale."""
+        self.pysyncobj_follow(peer, term, commit_index=0)
+        if not self._leader_accepted(peer, term, sequence):
             return False
         self.send(peer, Echo(term, sequence, self.promise_ms), 0)
         return True
 
-    @property
-    def promise_ms(self) -> int:
-        """For this long after a leader's message, this member votes for nobody else."""
-        return int(self.timing.election_timeout_s_min * 1000) if self.timing.read_lease else 0
-
-    def _follow(self, peer: str, term: int, sequence: int) -> bool:
-        if term < self.term:
-            # Tell the sender of the newer term, or it would lead on until it hears it elsewhere.
-            self.send(peer, AppendReply(self.term, sequence, False, self.last_index), 0)
-            return False
-        assert not (term == self.term and self.is_leader), f"two leaders in term {term}: {self.name}, {peer}"
-        if term > self.term or self.leader != peer or self.role != "follower":
-            self._become_follower(term, leader=peer)
-        self._restart_election_timer()
-        self.last_leader_contact = self.clock()
-        return True
-
-    def part_received(self, peer: str) -> None:
-        """More of a long message from `peer` has arrived. On a slow line it may need longer than an election
-        timeout, and heartbeats wait behind it. So a leader that is sending one is alive, and has to learn
-        that it is heard."""
-        now = self.clock()
-        if peer == self.leader and now >= self._part_at + self.timing.heartbeat_s:
-            self._part_at = now
-            self._restart_election_timer()
-            self.send(peer, Echo(self.term, 0, self.promise_ms), 0)
+    def _on_commit(self, peer: str, message: Commit) -> None:
+        self.pysyncobj_follow(peer, message.term, guards.matching_commit_index(self, message))
+        self._leader_accepted(peer, message.term, 0)
 
     def _on_append_entries(self, peer: str, message: AppendEntries) -> None:
-        if not self.accept_leader(peer, message.term, message.sequence):
+        term, sequence = message.term, message.sequence
+        prev_index, prev_term, entries = guards.skip_known_entries(self, message)
+        verified_index = prev_index + len(entries)
+        commit_index = guards.verified_commit_index(message, verified_index)
+        guards.hide_unverified_entries(self, verified_index)
+        success, index = self.pysyncobj_append(peer, term, prev_index, prev_term, entries, commit_index)
+        if not self._leader_accepted(peer, term, sequence):
             return
         self._silent_ms = message.silent_ms
-        previous, entries = self._beyond_commit(message)
-        if previous == message.prev_log_index:
-            hint = self._mismatch(previous, message.prev_log_term)
-            if hint is not None:
-                if message.acknowledged:
-                    raise self._forgotten(peer, previous)
-                self.send(peer, AppendReply(self.term, message.sequence, False, hint), 0)
-                return
-        self._append_from(previous, entries)
-        verified = previous + len(entries)
-        self._commit(min(message.commit_index, verified))
-        self.send(peer, AppendReply(self.term, message.sequence, True, verified), self.log.position)
+        self.send(peer, Echo(term, sequence, self.promise_ms), 0)
+        if success:
+            self.send(peer, AppendReply(term, sequence, True, index), guards.after_sync(self))
+        elif message.acknowledged:
+            raise self._lost_entry_error(peer, prev_index)
+        else:
+            self.send(peer, AppendReply(term, sequence, False, self._skip_term(index, prev_index)), 0)
 
-    def _beyond_commit(self, message: AppendEntries) -> tuple[int, tuple[Entry, ...]]:
-        """What of the message lies beyond our commit index: up to there every leader's log equals ours
-        (leader completeness, §5.4.3), and the entries may be compacted away here."""
-        known = self.commit_index - message.prev_log_index
-        if known <= 0:
-            return message.prev_log_index, message.entries
-        return self.commit_index, message.entries[known:]
+    def _leader_accepted(self, peer: str, term: int, sequence: int) -> bool:
+        """Returns whether PySyncObj followed `peer`. It ignores a stale leader, which is told our term."""
+        if term != self.term:
+            self.send(peer, AppendReply(self.term, sequence, False, self.last_index), 0)
+            return False
+        self.last_leader_contact = self.clock()
+        self._report_role()
+        return True
 
-    def _mismatch(self, previous: int, previous_term: int) -> int | None:
-        """None where our log holds (previous, previous_term); else where the leader should probe next."""
-        term = self.term_at(previous)
-        if term == previous_term:
-            return None
-        if term is None:
-            return self.last_index
-        # Skip the whole conflicting term at once (§5.3), but nothing committed can conflict.
-        probe = previous
-        while probe > self.commit_index and self.term_at(probe) == term:
-            probe -= 1
-        return probe
+    def _skip_term(self, probe_index: int, conflict_index: int) -> int:
+        """Moves the next probe before the conflicting term, saving a round trip for each entry (§5.3)."""
+        conflict_term = self.term_at(conflict_index)
+        while probe_index > self.commit_index and self.term_at(probe_index) == conflict_term:
+            probe_index -= 1
+        return probe_index
 
-    def _forgotten(self, leader: str, index: int) -> JournalDamaged:
-        """With this disk, that entry may have been committed. Its votes may be forgotten as well."""
+    def _lost_entry_error(self, leader: str, index: int) -> JournalDamaged:
+        """The entry may have been committed on the strength of this disk, which may have lost votes too."""
         return JournalDamaged(
             f"the journal of {self.name} ends at index {self.last_index} and lacks entry {index}, but it has "
             f"told {leader} that this entry is on its disk: the data directory is an older copy, or the disk "
@@ -473,133 +387,161 @@ class Core(PySyncObjState):
             "empty disk"
         )
 
-    def _append_from(self, previous: int, entries: tuple[Entry, ...]) -> None:
-        """Truncates from the first entry whose term differs [2], and appends what is new."""
-        for number, entry in enumerate(entries):
-            index = previous + 1 + number
-            term = self.term_at(index)
-            if term == entry.term:
-                continue
-            if term is not None:
-                assert index > self.commit_index, f"entry {index} is committed and conflicts"
-                self._truncate_from(index)
-            for offset, fresh in enumerate(entries[number:]):
-                self._add(fresh.payload, index + offset, fresh.term)
-            return
+    def part_received(self, peer: str) -> None:
+        """Treats a part of a long message from the leader as a heartbeat.
 
-    def _on_commit(self, peer: str, message: Commit) -> None:
-        if self._follow(peer, message.term, 0) and self.term_at(message.index) == message.index_term:
-            self._commit(message.index)
+        On a slow link, one message can take longer than an election timeout, and heartbeats queue behind it.
+        """
+        now = self.clock()
+        if peer == self.leader and now >= self._partial_message_at + self.timing.heartbeat_s:
+            self._partial_message_at = now
+            self._restart_election_timer()
+            self.send(peer, Echo(self.term, 0, self.promise_ms), 0)
 
-    # --- the leader's messages (§5.3) ---------------------------------------------------------------------
+    # --- replicating as leader (§5.3) ---------------------------------------------------------------------
 
     def append(self, payload: bytes) -> int:
-        """Appends to our own log, as its leader; returns the index. `broadcast` sends it."""
+        """Appends an entry to the leader's log and returns its index. The next `broadcast` sends it."""
         assert self.is_leader
         index = self.last_index + 1
-        self._add(payload, index, self.term)
+        self._append_entry(payload, index, self.term)
         return index
 
     def broadcast(self) -> None:
-        """To every connected peer: the entries it lacks, as far as its window allows, or a heartbeat."""
-        self.broadcast_due = self.commit_to_tell = False
+        """Sends every connected peer the entries that it lacks, or else a heartbeat."""
+        self.broadcast_due = self.commit_due = False
         self._next_heartbeat = self.clock() + self.timing.heartbeat_s
         self.sequence += 1
         for peer in self.peers:
             if peer in self.connected:
-                self._send_entries(peer, self.progress[peer], at_least_one=True)
+                self._replicate(peer)
 
-    def tell_commit(self) -> None:
-        """To every connected peer: how far it may apply; for when there is nothing else to send."""
-        self.commit_to_tell = False
-        index = self.commit_index
-        index_term = self.term_at(index)
-        if self.is_leader and index_term is not None:
-            self._send_to_connected(Commit(self.term, index, index_term))
-
-    def ask_for_echoes(self) -> None:
-        """A fresh sequence to every connected peer, for a majority to echo (thesis §6.4). Unless entries or a
-        commit are due anyway, it names no place in the log: so each peer gives one short answer, not two."""
-        if self.broadcast_due:
-            self.broadcast()
-            return
-        self.sequence += 1
-        self._send_to_connected(Heartbeat(self.term, self.sequence))
+    def broadcast_commit(self) -> None:
+        """Sends the commit index, so that followers apply now instead of after the next heartbeat."""
+        self.commit_due = False
+        term = self.term_at(self.commit_index)
+        if self.is_leader and term is not None:
+            self._send_to_connected(Commit(self.term, self.commit_index, term))
 
     def _send_to_connected(self, message: Message) -> None:
         for peer in self.peers:
             if peer in self.connected:
                 self.send(peer, message, 0)
 
-    def _send_entries(self, peer: str, progress: Progress, at_least_one: bool = False) -> None:
-        while at_least_one or (progress.next_index <= self.last_index and progress.window_open):
-            previous_term = self.term_at(progress.next_index - 1)
-            if previous_term is None:
-                if at_least_one:
-                    self.offer_snapshot(peer, self.sequence)
-                return
-            message, size = self._append_message(
-                progress.next_index, previous_term, progress.window_open, progress.recalls
-            )
-            self.send(peer, message, 0)
-            if message.entries:
-                progress.sent(message.prev_log_index + len(message.entries), size)
-            at_least_one = False
+    def _replicate(self, peer: str) -> None:
+        """Sends `peer` at least one message: a snapshot offer, entries, or a heartbeat."""
+        prev_index = self.next_index[peer] - 1
+        prev_term = self.term_at(prev_index)
+        if prev_term is None:
+            self.offer_snapshot(peer, self.sequence)
+        elif self.progress[peer].window_open:
+            self.pysyncobj_send_entries(peer)
+        else:
+            self._send_append(peer, prev_index, prev_term, [])
 
-    def _append_message(
-        self, next_index: int, previous_term: int, with_entries: bool, acknowledged: bool
-    ) -> tuple[AppendEntries, int]:
-        """And the bytes of its entries. Peers that stand at the same place get the same object, which the
-        transport encodes once."""
-        where = (next_index, with_entries, acknowledged)
-        wanted = (self.term, self.sequence, self.commit_index, self.last_index, *where)
-        if self._message_for != wanted:
-            entries, size = self._entries_from(next_index) if with_entries else ((), 0)
+    def _restart_replication(self, peer: str, next_index: int) -> None:
+        self.sequence += 1
+        self.progress[peer].restart(self.sequence)
+        self.pysyncobj_track(peer, next_index, success=False)
+        self._replicate(peer)
+
+    def _send_append(self, peer: str, prev_index: int, prev_term: int, entries: list[LogEntry]) -> bool:
+        progress = self.progress[peer]
+        acknowledged = progress.probing and 0 < prev_index == self.match_index[peer]
+        # Peers at the same position get the same object, which the transport encodes only once.
+        key = (self.term, self.sequence, self.commit_index, prev_index, len(entries), acknowledged)
+        if self._last_append is None or self._last_append[0] != key:
+            batch, size_bytes = [], 0
+            for payload, _, term in entries:
+                batch.append(Entry(term, payload))
+                size_bytes += len(payload)
             message = AppendEntries(
                 self.term,
                 self.sequence,
-                next_index - 1,
-                previous_term,
+                prev_index,
+                prev_term,
                 self.commit_index,
-                entries,
+                tuple(batch),
                 self._silent_ms,
                 acknowledged,
             )
-            self._message_for, self._message = wanted, (message, size)
-        return self._message
-
-    def _entries_from(self, index: int) -> tuple[tuple[Entry, ...], int]:
-        chosen: list[Entry] = []
-        size = 0
-        offset = index - self.first_index
-        while offset < len(self.log):
-            payload, _, term = self.log[offset]
-            if chosen and size + len(payload) > APPEND_BYTES_MAX:
-                break
-            chosen.append(Entry(term, payload))
-            size += len(payload)
-            offset += 1
-        return tuple(chosen), size
+            self._last_append = (key, message, size_bytes)
+        _, message, size_bytes = self._last_append
+        self.send(peer, message, 0)
+        if entries:
+            progress.sent(prev_index + len(entries), size_bytes)
+        return progress.window_open
 
     def _on_append_reply(self, peer: str, message: AppendReply) -> None:
         if message.term > self.term:
-            self._become_follower(message.term, leader=None)
+            self._step_down(message.term)
+        elif not guards.is_for_this_term(self, message):
             return
-        if not self.is_leader or message.term != self.term:
+        elif message.success:
+            self._on_acknowledgement(peer, message.match_index)
+            if (
+                self.first_index < self.next_index[peer] <= self.last_index
+                and self.progress[peer].window_open
+            ):
+                self.pysyncobj_send_entries(peer)
+        elif message.sequence >= self.progress[peer].probe_sequence:
+            next_index = min(message.match_index + 1, self.next_index[peer] - 1)
+            self._restart_replication(peer, max(next_index, self.match_index[peer] + 1))
+
+    def _on_acknowledgement(self, peer: str, index: int) -> None:
+        if index > self.last_index:
+            return  # no follower can hold more of our log than we do
+        next_index = self.next_index[peer]
+        self.pysyncobj_track(peer, index + 1, success=True)
+        guards.keep_entries_in_flight(self, peer, next_index)
+        self.progress[peer].acknowledged(self.match_index[peer])
+        self.advance_commit()
+
+    # --- committing and applying (§5.3, §5.4) -------------------------------------------------------------
+
+    def advance_commit(self) -> None:
+        """Commits what a majority of disks holds. Call it after each sync of the journal."""
+        if not self.is_leader:
             return
-        progress = self.progress[peer]
-        if message.success:
-            if message.match_index > self.last_index:
-                return  # no member that follows us can hold more than we have
-            progress.matched(message.match_index)
-            self.advance_commit()
-        elif message.sequence >= progress.probe_sequence:
-            hint = min(message.match_index + 1, progress.next_index - 1)
-            self.sequence += 1
-            progress.resume(max(progress.match_index + 1, hint, 1), self.sequence)
+        if len(self.voters) > 1 and max(self.match_index.values()) <= self.commit_index:
+            return  # PySyncObj's tick is expensive, and without a new acknowledgement it has nothing to do
+        if self.commit_index < self.log.durable_index:
+            self._run_leader_rules()
+
+    def _run_leader_rules(self) -> None:
+        """Lets PySyncObj advance the commit index, and step down if it has lost its quorum (thesis §6.2)."""
+        commit_index = self.commit_index
+        guards.hide_unsynced_entries(self)
+        self.pysyncobj_tick()
+        if self.commit_index > commit_index:
+            self.commit_due = True
+        if not self.is_leader:
+            self._report_role()
+
+    def apply_committed(self) -> None:
+        """Applies the committed entries in order. If `apply` raises, the next call starts with that entry."""
+        self.pysyncobj_apply()
+
+    def _apply_entry(self, payload: bytes) -> None:
+        index = self.last_applied + 1
+        term = self.term_at(index)
+        assert term is not None
+        self.apply(index, term, payload)
+        if payload[:1] == MEMBERSHIP:
+            self._forget_memberships_before(index)
+
+    # --- confirming leadership for reads (thesis §6.4) ----------------------------------------------------
+
+    def request_echoes(self) -> None:
+        """Sends a new sequence number to every connected peer.
+
+        Unless a broadcast is due anyway, the message names no log position, so each peer responds only once.
+        """
+        if self.broadcast_due:
+            self.broadcast()
         else:
-            return
-        self._send_entries(peer, progress, at_least_one=not message.success)
+            self.sequence += 1
+            self._send_to_connected(Heartbeat(self.term, self.sequence))
 
     def _on_echo(self, peer: str, message: Echo) -> None:
         if self.is_leader and message.term == self.term and message.sequence <= self.sequence:
@@ -609,101 +551,111 @@ class Core(PySyncObjState):
             progress.last_response = self.clock()
 
     def confirmed_sequence(self) -> int:
-        """The highest sequence that a majority of voters, we among them, has accepted in our term: up to that
-        message, nobody else led (thesis §6.4)."""
+        """Returns the highest sequence number that a majority has echoed. Until then, nobody else led."""
         return self._majority_reached(self.sequence, _echoed)
 
     def is_majority_with(self, peer: str, instance: str) -> bool:
-        """Whether this member and `peer`, on the disk `instance`, are a majority of the voters. A new disk
-        doesn't know whom the member has voted for."""
-        both = (self.name, peer) if self.disks.get(peer) == instance else (self.name,)
-        return quorum_index([int(name in both) for name in self.voters]) == 1
+        """Returns whether this member and `peer`, on the disk `instance`, are a majority of the voters."""
+        is_member = guards.is_from_member(self.disks, peer, instance)
+        return is_majority((self.name, peer) if is_member else (self.name,), self.voters)
+
+    @property
+    def promise_ms(self) -> int:
+        """How long after a leader's message this member votes for nobody else."""
+        return int(self.timing.election_timeout_s_min * 1000) if self.timing.read_lease else 0
 
     def promised_ms(self, sequence: int) -> int:
-        """For how long a majority of voters, we among them, votes for nobody else. It counts from when the
-        message `sequence` was sent. 0: a majority has not accepted that yet, or promises nothing."""
+        """Returns how long after the message `sequence` was sent a majority votes for nobody else.
+
+        The result is 0 if no majority has echoed that message yet.
+        """
         return self._majority_reached(
             self.promise_ms, lambda progress: progress.promise_ms if progress.echoed >= sequence else 0
         )
 
-    # --- committing and applying (§5.3, §5.4) -------------------------------------------------------------
-
-    def advance_commit(self) -> None:
-        """Commits what a durable majority holds and our own term covers (§5.4.2) [7, 8]."""
-        if not self.is_leader:
-            return
-        durable = self.log.durable_index
-        # The leader is always among the majority: two quick followers don't commit what its own disk lacks.
-        index = min(durable, self._majority_reached(durable, _matched))
-        if index > self.commit_index and self.term_at(index) == self.term:
-            self._commit(index)
-            self.commit_to_tell = True  # so that followers apply now, not at the next heartbeat [13]
-
-    def _commit(self, index: int) -> None:
-        if index > self.commit_index:
-            self.commit_index = index
-            self.log.setRaftCommitIndex(index)
-
-    def apply_committed(self, entries_max: int) -> int:
-        """Applies at most `entries_max` committed entries, in order; returns how many."""
-        todo = min(self.commit_index - self.last_applied, entries_max)
-        for _ in range(todo):
-            index = self.last_applied + 1
-            payload, _, term = self.log[index - self.first_index]
-            self.apply_entry(index, term, payload)
-            self.last_applied = index
-            if payload[:1] == MEMBERSHIP:
-                self._forget_memberships_before(index)
-        return todo
-
-    # --- membership (thesis §4) ---------------------------------------------------------------------------
-
-    @property
-    def membership(self) -> Membership:
-        """The one in effect: the newest in the log, committed or not (thesis §4.1)."""
-        return self.configurations[-1][1]
-
-    @property
-    def membership_index(self) -> int:
-        """The index of the entry that it came with."""
-        return self.configurations[-1][0]
-
-    def membership_at(self, index: int) -> Membership:
-        """What was in effect up to `index`, which is applied."""
-        return next(membership for at, membership in reversed(self.configurations) if at <= index)
-
-    @property
-    def committed_membership(self) -> Membership:
-        """The newest that is known here to be committed."""
-        return self.membership_at(max(self.commit_index, self.configurations[0][0]))
-
-    @property
-    def is_voter(self) -> bool:
-        """With the very disk that the membership names: a log that is catching up may still hold one in which
-        the disk before it, under the same name, had a vote."""
-        return self.name in self.voters and self.disks[self.name] == self.instance
-
-    def _are_majority(self, names: Collection[str]) -> bool:
-        """Of the voters; learners and strangers don't count."""
-        return len(self.voters.intersection(names)) >= majority(len(self.voters))
-
     def _majority_reached(self, own: int, of_peer: Callable[[Progress], int]) -> int:
-        """The highest number that a majority of voters has reached, ours among them if we are one."""
+        """Returns the highest value that a majority of the voters has reached."""
         reached = [
             own if name == self.name else of_peer(self.progress[name]) if name in self.progress else 0
             for name in self.voters
         ]
         return quorum_index(reached)
 
-    def _add(self, payload: bytes, index: int, term: int) -> None:
-        """A membership is in effect as soon as it stands in the log (thesis §4.1)."""
+    # --- liveness -----------------------------------------------------------------------------------------
+
+    @property
+    def reachable(self) -> frozenset[str]:
+        """On a leader, the members that have responded within an election timeout, including itself."""
+        oldest = self.clock() - self.timing.election_timeout_s_max
+        heard = (peer for peer, progress in self.progress.items() if progress.last_response > oldest)
+        return frozenset((self.name, *heard))
+
+    @property
+    def matched_by_all(self) -> int:
+        """On a leader, the last index that every reachable member holds. Otherwise, our own last index."""
+        if not self.is_leader:
+            return self.last_index
+        reachable = self.reachable
+        matches = (index for peer, index in self.match_index.items() if peer in reachable)
+        return min(matches, default=self.last_index)
+
+    def silent_s(self) -> dict[str, float]:
+        """Returns the peers that do not respond, and for how many seconds each has been silent.
+
+        A leader hears from every member and tells its followers. Followers hear from each other only while
+        there is no leader, so then silence is counted from the leader's last message at the earliest.
+        """
+        if self.leader is not None and not self.is_leader:
+            return {peer: silent_ms / 1000 for peer, silent_ms in self._silent_ms if peer in self.peers}
+        reachable = self.reachable if self.is_leader else frozenset()
+        if len(reachable) > len(self.peers):
+            return {}
+        now, began = self.clock(), max(self._awake_since, self.last_leader_contact)
+        silent_s = {peer: now - max(began, self.last_contact.get(peer, began)) for peer in self.peers}
+        if self.is_leader:
+            return {peer: seconds for peer, seconds in silent_s.items() if peer not in reachable}
+        threshold_s = SILENT_ELECTIONS * self.timing.election_timeout_s_max
+        return {peer: seconds for peer, seconds in silent_s.items() if seconds > threshold_s}
+
+    def missing_quorum(self) -> str:
+        """Describes the loss of quorum, or returns "" if a leader is known or a majority responds."""
+        return "" if self.leader is not None else missing_quorum(self.voters, self.silent_s())
+
+    def why_no_leader(self) -> str:
+        return self.missing_quorum() or "no leader is known here; an election takes about a second"
+
+    # --- membership (thesis §4) ---------------------------------------------------------------------------
+
+    @property
+    def membership(self) -> Membership:
+        """The membership in effect: the latest one in the log, whether committed or not."""
+        return self.configurations[-1][1]
+
+    @property
+    def membership_index(self) -> int:
+        return self.configurations[-1][0]
+
+    def membership_at(self, index: int) -> Membership:
+        """Returns the membership that was in effect at `index`, which must not precede `last_applied`."""
+        return next(membership for at, membership in reversed(self.configurations) if at <= index)
+
+    @property
+    def committed_membership(self) -> Membership:
+        return self.membership_at(max(self.commit_index, self.configurations[0][0]))
+
+    @property
+    def is_voter(self) -> bool:
+        """The disk must match too: a lagging log may still name an earlier disk of ours as a voter."""
+        return self.name in self.voters and self.disks[self.name] == self.instance
+
+    def _append_entry(self, payload: bytes, index: int, term: int) -> None:
         self.log.add(payload, index, term)
         if payload[:1] == MEMBERSHIP:
             self.configurations.append((index, decode_membership(payload)))
             self._membership_changed()
 
-    def _truncate_from(self, index: int) -> None:
-        """And out of effect when its entry goes."""
+    def _truncate_log(self, index: int) -> None:
+        assert index > self.commit_index, f"entry {index} is committed and conflicts"
         self.log.deleteEntriesFrom(index - self.first_index)
         if self.membership_index >= index:
             self.configurations = [each for each in self.configurations if each[0] < index]
@@ -711,74 +663,49 @@ class Core(PySyncObjState):
 
     def _membership_changed(self) -> None:
         self._read_membership()
-        if self.role == "candidate":  # a snapshot came: its votes were counted by another membership
-            self._become_follower(self.term, leader=None)
+        self._share_membership()
+        if self.role == "candidate":  # a snapshot arrived, and the votes were counted by another membership
+            self._step_down(self.term)
         if self.is_leader:
-            now = self.clock()
+            assert self.is_voter, "PySyncObj counts the leader towards every majority"
             self.progress = {
-                peer: self.progress.get(peer) or Progress(self.last_index + 1, now, self.sequence)
-                for peer in self.peers
+                peer: self.progress.get(peer) or Progress(self.clock(), self.sequence) for peer in self.peers
             }
+            self.next_index = {peer: self.next_index.get(peer, self.last_index + 1) for peer in self.peers}
+            self.match_index = {peer: self.match_index.get(peer, 0) for peer in self.peers}
         self.on_membership()
 
     def _read_membership(self) -> None:
         membership = self.membership
         self.peers: tuple[str, ...] = tuple(name for name in membership.names if name != self.name)
         self.voters = frozenset(membership.voters)
-        self.disks = dict(membership.instances)  # name -> the disk whose answers count
+        self.disks = dict(membership.instances)
+
+    def _share_membership(self) -> None:
+        self.set_members(
+            voters=(peer for peer in self.peers if peer in self.voters),
+            learners=(peer for peer in self.peers if peer not in self.voters),
+        )
 
     def _forget_memberships_before(self, index: int) -> None:
-        """The one in effect at `index`, and what follows, is all that may be asked for."""
         covered = [each for each in self.configurations if each[0] <= index]
         self.configurations = covered[-1:] + self.configurations[len(covered) :]
 
     # --- snapshots (§7) -----------------------------------------------------------------------------------
 
     def installed(self, index: int, membership: Membership) -> None:
-        """The state machine now stands at `index`, above what was committed here; the log was aligned [4].
-        `membership` was in effect there; what the log holds of later ones counts on."""
+        """Continues after a snapshot at `index` has replaced the state, and the log was aligned with it."""
         assert index > self.commit_index
         later = [each for each in self.configurations if index < each[0] <= self.last_index]
         self.configurations = [(index, membership), *later]
         self._membership_changed()
-        self.last_applied = index
-        self._commit(index)
+        self.commit_index = self.last_applied = index
+        self.log.setRaftCommitIndex(index)
 
     def _on_snapshot_installed(self, peer: str, message: SnapshotInstalled) -> None:
-        """A follower has the snapshot durably: exactly that much is matched [1]."""
-        if self.is_leader and message.term == self.term and message.index <= self.last_index:
-            progress = self.progress[peer]
-            progress.matched(message.index)
-            self.sequence += 1
-            progress.resume(progress.match_index + 1, self.sequence)
-            self.advance_commit()
-            self._send_entries(peer, progress, at_least_one=True)
-
-    # --- connections --------------------------------------------------------------------------------------
-
-    def peer_connected(self, peer: str) -> None:
-        """A fresh connection: what was on its way over the old one may be lost, so it is sent again."""
-        self.connected.add(peer)
-        if peer not in self.peers:
-            return
-        if self.is_leader:
-            progress = self.progress[peer]
-            known = progress.match_index + 1 if progress.match_index else progress.next_index
-            self.sequence += 1
-            progress.resume(known, self.sequence)
-            self._send_entries(peer, progress, at_least_one=True)
-        elif self._pre_votes is not None:
-            self._request_pre_vote(peer)
-        elif self._awaits_votes:
-            self._request_vote(peer)
-
-    def peer_disconnected(self, peer: str) -> None:
-        self.connected.discard(peer)
+        if guards.is_for_this_term(self, message) and message.index <= self.last_index:
+            self._on_acknowledgement(peer, message.index)
+            self._restart_replication(peer, self.match_index[peer] + 1)
 
 
-def _matched(progress: Progress) -> int:
-    return progress.match_index
-
-
-def _echoed(progress: Progress) -> int:
-    return progress.echoed
+_echoed = attrgetter("echoed")

@@ -64,6 +64,10 @@ HISTORY = Window(changes=100_000, bytes=64 << 20, age_ms=86_400_000)
 SYNC_S_MAX = 5.0  # until a disk hangs: a slow one needs less than a second, also for the largest entry
 
 
+class _ApplyPaused(Exception):
+    """Breaks out of PySyncObj's apply loop, which has no bound of its own."""
+
+
 class Engine:
     """Inputs are the methods of the first section. Each also does everything that it made possible."""
 
@@ -324,8 +328,8 @@ class Engine:
                 self.agreement.tell_followers()
             if core.broadcast_due:
                 core.broadcast()
-            elif core.commit_to_tell:
-                core.tell_commit()
+            elif core.commit_due:
+                core.broadcast_commit()
             self._start_sync()
         except Exception as error:  # noqa: BLE001 the edge, as in `handle`
             self.fail(error)
@@ -377,7 +381,7 @@ class Engine:
 
     def _on_role(self) -> None:
         self._role_changed = True
-        if self.core.role == "candidate" and self.core.term != self._reported_term:
+        if self.core.role != "follower" and self.core.term != self._reported_term:
             self.campaigns += 1
         self._reported_term = self.core.term
 
@@ -481,11 +485,10 @@ class Engine:
         core = self.core
         self._applied_commands = self._applied_bytes = 0
         began = self._clock()
-        while core.last_applied < core.commit_index:
-            if self._applied_commands >= APPLY_COMMANDS_MAX or self._applied_bytes >= APPLY_BYTES_MAX:
-                self._advance_soon()
-                break
-            core.apply_committed(1)
+        try:
+            core.apply_committed()
+        except _ApplyPaused:
+            self._advance_soon()
         self.apply_seconds.add(self._clock() - began)
         if core.last_applied > self._found_index:
             self.applied_commands += self._applied_commands
@@ -502,6 +505,8 @@ class Engine:
         self.deadlines.restart(leads=True)
 
     def _apply_entry(self, index: int, term: int, payload: bytes) -> None:
+        if self._applied_commands >= APPLY_COMMANDS_MAX or self._applied_bytes >= APPLY_BYTES_MAX:
+            raise _ApplyPaused
         results: list[Applied] = []
         if payload[:1] == COMMANDS:
             log_time_ms, commands = decode_entry(payload[1:])

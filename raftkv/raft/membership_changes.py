@@ -78,11 +78,11 @@ class MembershipChanges:
 
     def _check_caught_up(self, name: str) -> None:
         core = self._core
-        progress = core.progress[name]
+        match_index = core.match_index[name]
         answers = name in core.reachable
-        if not answers or core.commit_index - progress.match_index > CAUGHT_UP_ENTRIES:
+        if not answers or core.commit_index - match_index > CAUGHT_UP_ENTRIES:
             raise NotCaughtUp(
-                f"{name} has the log up to {progress.match_index} of {core.commit_index}"
+                f"{name} has the log up to {match_index} of {core.commit_index}"
                 f"{'' if answers else ', and does not answer'}: as a voter it would hold "
                 "commits back. Try again when it has caught up, or add it with auto_promote"
             )
@@ -127,7 +127,7 @@ class MembershipChanges:
         core = self._core
         now = self._clock()
         index, since = self._catch_up_to.get(name, (core.commit_index, now))
-        if core.progress[name].match_index < index:
+        if core.match_index[name] < index:
             self._catch_up_to[name] = (index, since)
             return False
         self._catch_up_to[name] = (core.commit_index, now)

@@ -2,13 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 
 def majority(voters: int) -> int:
     """How many of `voters` are a majority: 1 of 1, 2 of 2 or 3, 3 of 4 or 5."""
     return voters // 2 + 1
+
+
+def is_majority(names: Iterable[str], voters: frozenset[str]) -> bool:
+    """Returns whether `names` include a majority of `voters`."""
+    return len(voters.intersection(names)) >= majority(len(voters))
 
 
 def quorum_index(matches: Collection[int]) -> int:

@@ -164,7 +164,7 @@ class ReadIndex:
             return
         if core.last_applied < core.noop_index:
             return
-        core.ask_for_echoes()
+        core.request_echoes()
         self.rounds += 1
         self._round = _Round(
             core.commit_index, core.sequence, core.term, self._clock(), self._new, self._questions

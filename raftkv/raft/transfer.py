@@ -28,7 +28,7 @@ class Transfer:
         if not core.is_leader or not voters or (to is not None and to not in voters):
             return False
         reachable = core.reachable
-        self.to = to or max(voters, key=lambda peer: (peer in reachable, core.progress[peer].match_index))
+        self.to = to or max(voters, key=lambda peer: (peer in reachable, core.match_index[peer]))
         self._until = self._clock() + core.timing.election_timeout_s_max
         self._told_in_term = 0
         return True
@@ -45,7 +45,7 @@ class Transfer:
         core = self._core
         if self.to is None or not core.is_leader or self.to not in core.progress:
             return
-        caught_up = core.progress[self.to].match_index == core.last_index
+        caught_up = core.match_index[self.to] == core.last_index
         if caught_up and self._told_in_term != core.term:
             self._told_in_term = core.term
             core.successor_told = True

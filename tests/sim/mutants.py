@@ -4,7 +4,8 @@ A mutant is a few words of production code replaced while a run lasts: the funct
 stands, changed, compiled and put in its place. Where the words are no longer there, `planted` raises, so a
 mutant can't quietly turn into a run of correct code. Nothing in `raftkv` knows of mutants.
 
-Numbers in brackets are rows of docs/pysyncobj.md: what stock PySyncObj does.
+Some mutants edit PySyncObj's own source. That they are found shows that its rules are the ones that run.
+Numbers in brackets are rows of docs/pysyncobj.md.
 """
 
 from __future__ import annotations
@@ -19,6 +20,8 @@ from dataclasses import dataclass
 from typing import Any
 from unittest import mock
 
+from pysyncobj import SyncObj
+
 from raftkv.journal import recovery, wal, writer
 from raftkv.kv import machine
 from raftkv.node import startup
@@ -29,6 +32,7 @@ from raftkv.raft import (
     core,
     durability_gate,
     engine,
+    guards,
     membership_changes,
     proposals,
     read_index,
@@ -84,10 +88,10 @@ MUTANTS: tuple[Mutant, ...] = (
         "commit-without-match",
         "a follower commits up to its own last index, not to what the message verified [1]",
         (
-            core.Core,
-            "_on_append_entries",
-            "min(message.commit_index, verified)",
-            "min(message.commit_index, self.last_index)",
+            guards,
+            "verified_commit_index",
+            "min(message.commit_index, verified_index)",
+            "message.commit_index",
         ),
         seed=148,
     ),
@@ -95,66 +99,49 @@ MUTANTS: tuple[Mutant, ...] = (
         "told-commit-unverified",
         "a follower believes the leader's word on the commit index for whatever entry stands there [1]",
         (
-            core.Core,
-            "_on_commit",
-            "and self.term_at(message.index) == message.index_term:",
-            "and message.index <= self.last_index:",
+            guards,
+            "matching_commit_index",
+            "raft.term_at(message.index) == message.index_term",
+            "message.index <= raft.last_index",
         ),
         seed=633,
     ),
     _mutant(
         "snapshot-acks-whole-log",
         "a follower's installed snapshot counts for all of the leader's log [1]",
-        (
-            core.Core,
-            "_on_snapshot_installed",
-            "progress.matched(message.index)",
-            "progress.matched(self.last_index)",
-        ),
+        (core.Core, "_on_snapshot_installed", "(peer, message.index)", "(peer, self.last_index)"),
     ),
     _mutant(
         "acknowledge-last-index",
         "a follower acknowledges its last index instead of what was verified [2]",
-        (
-            core.Core,
-            "_on_append_entries",
-            "message.sequence, True, verified)",
-            "message.sequence, True, self.last_index)",
-        ),
+        (core.Core, "_on_append_entries", "sequence, True, index)", "sequence, True, self.last_index)"),
         seed=148,
     ),
     _mutant(
         "truncate-without-conflict",
         "any append drops all that follows it, conflict or not [2]",
-        (
-            core.Core,
-            "_append_from",
-            "for number, entry in enumerate(entries):",
-            "if previous + len(entries) < self.last_index:\n"
-            "        self.log.deleteEntriesFrom(previous + 1 - self.first_index)\n"
-            "    for number, entry in enumerate(entries):",
-        ),
+        (guards, "hide_unverified_entries", "raft.visible_index = verified_index", "pass"),
         seed=974,
     ),
     _mutant(
         "skip-log-match",
         "a follower appends without asking whether the entry before is the leader's",
-        (core.Core, "_mismatch", "if term == previous_term:", "if term is not None:"),
+        (SyncObj, "_SyncObj__onMessageReceived", "if prevEntries[0][2] != prevLogTerm:", "if False:"),
         seed=49,
     ),
     _mutant(
         "old-term-commit",
         "a leader commits an older term's entry by counting (Raft figure 8)",
-        (core.Core, "advance_commit", "and self.term_at(index) == self.term", ""),
+        (SyncObj, "_onTick", "if commitTerm != self.__raftCurrentTerm:", "if False:"),
     ),
     _mutant(
         "minority-commit",
         "half of the voters is taken for a majority",
         (
-            core.Core,
-            "advance_commit",
-            "self._majority_reached(durable, _matched)",
-            "max(_matched(p) for p in self.progress.values())",
+            SyncObj,
+            "_onTick",
+            "if self.__raftMatchIndex[node] >= commitIdx:",
+            "if max(self.__raftMatchIndex.values()) >= commitIdx:",
         ),
         nodes=5,
     ),
@@ -162,43 +149,55 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "votes-counted-twice",
         "two answers of one voter are two votes [6]",
-        (core.Core, "_on_vote_reply", "self._votes.add(peer)", "self._votes.add(object())"),
+        (guards, "is_new_vote", " and vote not in counted", ""),
         nodes=5,
         seed=79,
     ),
     _mutant(
         "vote-twice",
         "a follower votes for whoever asks, again in the same term",
-        (core.Core, "_on_request_vote", "and self.voted_for in (None, peer)", ""),
+        (SyncObj, "_SyncObj__onMessageReceived", "if self.__votedForNodeId is not None:", "if False:"),
     ),
     _mutant(
         "vote-for-shorter-log",
         "votes go to candidates whose log lacks entries",
         (
-            core.Core,
-            "_log_up_to_date",
-            "return (last_term, last_index) >= (self.last_term, self.last_index)",
-            "return True",
+            SyncObj,
+            "_SyncObj__onMessageReceived",
+            "lastLogTerm = message['last_log_term']",
+            "lastLogTerm = message['term']",
         ),
+        (core.Core, "_on_pre_vote", ">= (self.last_term, self.last_index)", ">= (0, 0)"),
     ),
     _mutant(
         "stale-votes",
         "votes of an older term count",
-        (core.Core, "_on_vote_reply", "and message.term == self.term", ""),
+        (
+            SyncObj,
+            "_SyncObj__onMessageReceived",
+            "'response_vote' and message['term'] == self.__raftCurrentTerm",
+            "'response_vote'",
+        ),
         seed=85,
     ),
     _mutant(
         "stale-acknowledgements",
         "acknowledgements of an older term count [6]",
-        (core.Core, "_on_append_reply", "or message.term != self.term", ""),
-        (core.Core, "_on_append_reply", "if message.match_index > self.last_index:", "if False:"),
+        (guards, "is_for_this_term", " and message.term == raft.term", ""),
+        (core.Core, "_on_acknowledgement", "if index > self.last_index:", "if False:"),
         nodes=5,  # of three, who acknowledged and whom it was told are a majority: nobody else can be elected
         seed=324,
     ),
     _mutant(
         "stale-leader-obeyed",
         "appends of a deposed leader are taken [6]",
-        (core.Core, "_follow", "if term < self.term:", "if False:"),
+        (
+            SyncObj,
+            "_SyncObj__onMessageReceived",
+            "'append_entries' and message['term'] >= self.__raftCurrentTerm",
+            "'append_entries'",
+        ),
+        (core.Core, "_leader_accepted", "if term != self.term:", "if False:"),
         seed=114,
     ),
     _mutant(
@@ -226,28 +225,30 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "acknowledge-before-sync",
         "a follower's acknowledgement does not wait for its disk [7]",
-        (core.Core, "_on_append_entries", "True, verified), self.log.position)", "True, verified), 0)"),
+        (core.Core, "_on_append_entries", "guards.after_sync(self)", "0"),
     ),
     _mutant(
         "leader-counts-unsynced",
         "a leader counts its own log before it is on its disk [7]",
-        (core.Core, "advance_commit", "durable = self.log.durable_index", "durable = self.last_index"),
+        (guards, "hide_unsynced_entries", "raft.log.durable_index", "raft.last_index"),
+        (core.Core, "advance_commit", "self.log.durable_index", "self.last_index"),
     ),
     _mutant(
         "single-voter-unsynced",
         "a cluster of one answers before its sync",
-        (core.Core, "advance_commit", "durable = self.log.durable_index", "durable = self.last_index"),
+        (guards, "hide_unsynced_entries", "raft.log.durable_index", "raft.last_index"),
+        (core.Core, "advance_commit", "self.log.durable_index", "self.last_index"),
         nodes=1,
     ),
     _mutant(
         "vote-before-sync",
         "a vote leaves before it is on disk [7]",
-        (core.Core, "_on_request_vote", "self.log.position if granted else 0", "0"),
+        (core.Core, "_on_request_vote", "guards.after_sync(self) if granted else 0", "0"),
     ),
     _mutant(
         "candidate-before-sync",
         "a candidate asks for votes before its own is on disk [7]",
-        (core.Core, "_request_vote", "message, self.log.position)", "message, 0)"),
+        (core.Core, "_send_vote_request", "guards.after_sync(self)", "0"),
     ),
     _mutant(
         "gate-counts-indexes",
@@ -400,11 +401,11 @@ MUTANTS: tuple[Mutant, ...] = (
         "learner-acknowledges",
         "what a learner has on disk counts for a commit",
         (
-            core.Core,
-            "_majority_reached",
-            "return quorum_index(reached)",
-            "reached += [of_peer(p) for n, p in self.progress.items() if n not in self.voters]\n"
-            "    return sorted(reached, reverse=True)[len(self.voters) // 2]",
+            SyncObj,
+            "_onTick",
+            "if count <= (len(self.__otherNodes) + 1) / 2:\n                break",
+            "count += sum(self.__raftMatchIndex[node] >= commitIdx for node in self.__readonlyNodes)\n"
+            "            if count <= (len(self.__otherNodes) + 1) / 2:\n                break",
         ),
         members=True,
         seed=6,
@@ -437,7 +438,7 @@ MUTANTS: tuple[Mutant, ...] = (
             "",
         ),
         (core.Core, "is_voter", "and self.disks[self.name] == self.instance", ""),
-        (core.Core, "receive", "type(message) in ANSWERS", "False"),
+        (core.Core, "receive", "type(message) in RESPONSES", "False"),
         members=True,
         seed=4,
     ),
@@ -462,10 +463,10 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "votes-by-name",
         "votes and acknowledgements count by name, so those of an empty disk pass for the lost one's",
-        (core.Core, "receive", "self.disks.get(peer) != instance", "peer not in self.disks"),
+        (guards, "is_from_member", "disks.get(peer) == instance", "peer in disks"),
         nodes=5,
         members=True,
-        seed=151,
+        seed=9,
     ),
     _mutant(
         "refusal-teaches-nothing",
@@ -477,7 +478,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "truncated-membership-stays",
         "a membership counts on after its entry was truncated",
-        (core.Core, "_truncate_from", "if self.membership_index >= index:", "if False:"),
+        (core.Core, "_truncate_log", "if self.membership_index >= index:", "if False:"),
         members=True,
         seed=9,
     ),
@@ -486,9 +487,9 @@ MUTANTS: tuple[Mutant, ...] = (
         "a follower takes a membership for its own only once it is applied, its leader at once",
         (
             core.Core,
-            "_append_from",
-            "self._add(fresh.payload, index + offset, fresh.term)",
-            "self.log.add(fresh.payload, index + offset, fresh.term)",
+            "_append_entry",
+            "if payload[:1] == MEMBERSHIP:",
+            "if payload[:1] == MEMBERSHIP and self.is_leader:",
         ),
         members=True,
     ),
@@ -631,9 +632,13 @@ def _edited(edit: Edit) -> Any:
         return source
     namespace: dict[str, Any] = {}
     flags = __future__.annotations.compiler_flag
-    code = compile(source, f"<mutant of {edit.name}>", "exec", flags=flags, dont_inherit=True)
+    if edit.owner is SyncObj:  # its private names are mangled only inside the class statement
+        source_to_compile = "class SyncObj:\n" + textwrap.indent(source, "    ")
+    else:
+        source_to_compile = source
+    code = compile(source_to_compile, f"<mutant of {edit.name}>", "exec", flags=flags, dont_inherit=True)
     exec(code, {**sys.modules[function.__module__].__dict__, "contextlib": contextlib}, namespace)
-    changed = namespace[edit.name]
+    changed = (vars(namespace["SyncObj"]) if edit.owner is SyncObj else namespace)[edit.name]
     if not isinstance(changed, property):
         changed.mutated_source = source
     return changed

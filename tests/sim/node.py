@@ -36,7 +36,7 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import Applied, Member, Membership
 from raftkv.node.startup import configurations_of, found, open_state
-from raftkv.raft import catch_up, compaction, core, messages, progress, proposals
+from raftkv.raft import catch_up, compaction, messages, progress, proposals, pysyncobj_adapter
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.core import Timing
 from raftkv.raft.engine import Engine
@@ -281,7 +281,7 @@ class NodeProcess:
 
     def matches(self) -> list[tuple[str, int]]:
         disks = self._core.disks
-        return [(disks[peer], each.match_index) for peer, each in self._core.progress.items()]
+        return [(disks[peer], index) for peer, index in self._core.match_index.items()]
 
     @property
     def owes_answers(self) -> bool:
@@ -561,7 +561,7 @@ def small_bounds(rng: random.Random) -> Iterator[None]:
     """Bounds made for megabytes, made for a few bytes: so that messages, batches, pages and chunks are
     many."""
     bounds: tuple[tuple[Any, str, tuple[int, ...]], ...] = (
-        (core, "APPEND_BYTES_MAX", (1, 1, 100, core.APPEND_BYTES_MAX)),
+        (pysyncobj_adapter, "APPEND_BYTES_MAX", (1, 1, 100, pysyncobj_adapter.APPEND_BYTES_MAX)),
         (progress, "IN_FLIGHT_MESSAGES_MAX", (1, 2, 8, progress.IN_FLIGHT_MESSAGES_MAX)),
         (proposals, "BATCH_COMMANDS_MAX", (1, 3, proposals.BATCH_COMMANDS_MAX)),
         (compaction, "PAGE_RECORDS", (1, 3, compaction.PAGE_RECORDS)),

@@ -54,6 +54,10 @@ class MemoryLog(MemoryJournal):  # type: ignore[misc]
         self._durable_index = self[-1][1]
 
     @property
+    def entries(self) -> list[tuple[bytes, int, int]]:
+        return self[:]
+
+    @property
     def durable_index(self) -> int:
         return self._durable_index
 
@@ -135,11 +139,11 @@ class Bench:
         self.settle()
 
     def settle(self) -> None:
-        self.core.apply_committed(1000)
+        self.core.apply_committed()
         if self.core.broadcast_due:
             self.core.broadcast()
-        elif self.core.commit_to_tell:
-            self.core.tell_commit()
+        elif self.core.commit_due:
+            self.core.broadcast_commit()
 
     def receive(self, peer: str, message: Message, *, instance: str = "") -> list[Message]:
         """What it sends to `peer` in answer. `instance`: another disk than the one that the log names."""

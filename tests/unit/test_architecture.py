@@ -79,7 +79,7 @@ COMPOSITION_ROOTS = {"server"}
 
 # Where a library may be imported. Everything that starts with one of the prefixes is such a place.
 LIBRARIES = {
-    "pysyncobj": ("raftkv.raft.pysyncobj_state",),
+    "pysyncobj": ("raftkv.raft.pysyncobj_adapter",),
     "aiohttp": ("raftkv.client", "cluster"),
     "rados": ("raftkv.backup.rados",),
     "boto3": ("raftkv.backup.s3",),
@@ -256,7 +256,7 @@ def test_a_planted_violation_is_found(module: str, source: str) -> None:
     ("module", "source"),
     [
         ("raftkv.kv.machine", "from raftkv.model import Item\nfrom . import command\nimport struct"),
-        ("raftkv.raft.pysyncobj_state", "import pysyncobj\nfrom ..journal.wal import Wal"),
+        ("raftkv.raft.pysyncobj_adapter", "import pysyncobj\nfrom ..journal.wal import Wal"),
         (
             "raftkv.http.app",
             "import msgspec\nfrom raftkv.service.kv_service import KVService",

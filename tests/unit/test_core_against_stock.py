@@ -1,7 +1,7 @@
-"""Each thing that PySyncObj 0.3.17 gets wrong, put to the stock class and to ours.
+"""Each bug of PySyncObj 0.3.17, reproduced in the stock class and shown to be absent from our core.
 
-The stock half of a test asserts the fault: it proves that the situation is the right one, and it will fail,
-and so tell us, when an upgrade mends it. Numbers are the rows of docs/pysyncobj.md.
+The stock half of a test asserts the bug. That proves that the scenario is the right one, and it fails once an
+upgrade fixes the bug. Numbers are the rows of docs/pysyncobj.md.
 """
 
 from __future__ import annotations
@@ -10,20 +10,21 @@ import hashlib
 import inspect
 import os
 import pickle
-import re
 from pathlib import Path
 from typing import Any
 
 import pysyncobj
 import pysyncobj.journal
+import pysyncobj.pickle
 import pysyncobj.syncobj
-import pysyncobj.tcp_connection
-import pysyncobj.transport
 import pytest
 from pysyncobj.journal import FileJournal
 from pysyncobj.node import Node
 
+from raftkv.errors import ChangeInFlight
+from raftkv.model import Member
 from raftkv.raft.core import Timing
+from raftkv.raft.membership import Add
 from raftkv.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -38,6 +39,7 @@ from raftkv.raft.messages import (
     VoteReply,
 )
 from tests.unit.core_bench import Bench, MemoryLog, StockNode
+from tests.unit.test_engine import Trio
 
 X, Y, Z = b"\x00x", b"\x00y", b"\x00z"
 
@@ -109,11 +111,18 @@ def test_resent_range_does_not_shorten_the_log(monkeypatch: pytest.MonkeyPatch) 
 
     ours = Bench()
     ours.receive("n2", append(1, (1, 0), (1, X), (1, Y), (1, Z)))
-    answers = ours.receive("n2", append(1, (1, 0), (1, X)))
+    responses = ours.receive("n2", append(1, (1, 0), (1, X)))
     assert ours.core.last_index == 4
-    assert AppendReply(1, 1, True, 2) in answers, (
+    assert AppendReply(1, 1, True, 2) in responses, (
         "it acknowledges what this message verified, not its whole log"
     )
+
+
+def test_late_heartbeat_does_not_shorten_the_log() -> None:
+    ours = Bench()
+    ours.receive("n2", append(1, (1, 0), (1, X), (1, Y)))
+    ours.receive("n2", append(1, (2, 1)))
+    assert ours.core.last_index == 3
 
 
 def test_conflict_truncates_from_the_first_differing_term() -> None:
@@ -132,9 +141,9 @@ def test_committed_entries_are_never_truncated(monkeypatch: pytest.MonkeyPatch) 
 
     ours = Bench()
     ours.receive("n2", append(1, (1, 0), (1, X), (1, Y), commit=3))
-    answers = ours.receive("n2", append(1, (1, 0)))
+    responses = ours.receive("n2", append(1, (1, 0)))
     assert ours.core.last_index == 3
-    assert AppendReply(1, 1, True, 3) in answers
+    assert AppendReply(1, 1, True, 3) in responses
 
 
 def test_mismatch_is_refused_with_a_place_to_probe() -> None:
@@ -145,17 +154,39 @@ def test_mismatch_is_refused_with_a_place_to_probe() -> None:
     assert ours.core.last_index == 3
 
 
-# --- 6: who answers, and when ----------------------------------------------------------------------
+# --- 4: snapshots ----------------------------------------------------------------------------------
+
+
+def test_stock_installs_a_snapshot_that_is_older_than_its_state(
+    monkeypatch: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
+    """Row 4. Our half is test_engine.py::test_snapshot_at_or_below_commit_is_not_installed."""
+    no_ops = [(b"\x01", index, 1) for index in range(2, 10)]
+    stock = StockNode(
+        monkeypatch,
+        fullDumpFile=str(tmp_path / "dump"),
+        serializer=lambda *_: None,
+        deserializer=lambda _: (no_ops[1], no_ops[0], set()),
+    )
+    stock.receive("n2", stock_append(1, (1, 0), *no_ops, commit=9))
+    stock.tick()
+    assert stock.node.raftLastApplied == 9
+    snapshot = {"type": "append_entries", "term": 1, "commit_index": 9, "serialized": (b"", True, True)}
+    stock.receive("n2", snapshot)
+    assert (stock.node.raftLastApplied, stock.log[-1][1]) == (3, 3), "stock loses six applied entries"
+
+
+# --- 6: whose responses count ----------------------------------------------------------------------
 
 
 def test_acknowledgement_of_another_term_is_not_counted(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Row 6: an answer to an earlier term's message must not commit this term's entries."""
+    """Row 6: a response to an earlier term's message must not commit this term's entries."""
     stock = StockNode(monkeypatch)
     stock.lead()
     late = {"type": "next_node_idx", "next_node_idx": 3, "reset": False, "success": True}
     stock.receive("n2", late)
     stock.tick()
-    assert stock.node.raftCommitIndex == 2, "stock can't tell which term the answer belongs to"
+    assert stock.node.raftCommitIndex == 2, "stock can't tell which term the response belongs to"
 
     ours = Bench()
     ours.lead()
@@ -192,7 +223,7 @@ def test_a_voter_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", ["stranger", "learner"])
-def test_answers_of_strangers_and_learners_do_not_count(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_responses_of_strangers_and_learners_do_not_count(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """Row 6: stock counts the votes of any node that connected as read-only. Who may speak at all is the
     transport's to say (`handshake.judge`): a leader may be newer than what this node's log says."""
     stock = StockNode(monkeypatch)
@@ -279,6 +310,7 @@ def test_leader_counts_itself_only_after_its_own_sync(monkeypatch: pytest.Monkey
     ours = Bench(log=MemoryLog(automatic=False))
     ours.lead()
     ours.receive("n2", AppendReply(1, 1, True, 2))
+    ours.tick()
     assert ours.core.commit_index == 1
     ours.log.sync()
     ours.tick()
@@ -286,7 +318,7 @@ def test_leader_counts_itself_only_after_its_own_sync(monkeypatch: pytest.Monkey
 
 
 def test_the_leaders_own_disk_is_among_the_majority() -> None:
-    """Two followers would be a majority; the promise is stronger, so that the node which answered can
+    """Two followers would be a majority; the promise is stronger, so that the node which responded can
     always show what it acknowledged."""
     ours = Bench(log=MemoryLog(automatic=False))
     ours.lead()
@@ -294,8 +326,12 @@ def test_the_leaders_own_disk_is_among_the_majority() -> None:
     ours.receive("n3", AppendReply(1, 1, True, 2))
     assert ours.core.commit_index == 1
     ours.log.sync()
-    ours.tick()
+    ours.receive("n2", AppendReply(1, 1, True, ours.core.append(X)))
+    ours.receive("n3", AppendReply(1, 1, True, 3))
     assert ours.core.commit_index == 2
+    ours.log.sync()
+    ours.tick()
+    assert ours.core.commit_index == 3
 
 
 def test_single_voter_commits_only_what_its_disk_has(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -353,11 +389,11 @@ def test_membership_is_not_changed_behind_the_cluster(monkeypatch: pytest.Monkey
     stock.tick()
     assert {"n4", "n5", "n6"} <= {node.id for node in stock.node.otherNodes}
 
-    ours = Bench()
-    ours.lead()
-    with pytest.raises(AssertionError, match="membership"):
-        ours.core._SyncObj__changeCluster(["add", "n4", Node("n4")])
-    assert ours.core.peers == ("n2", "n3")  # it changes by log entries alone: tests/unit/test_membership.py
+    leader = Trio().elect()
+    new = [Add(Member(name, f"{name}:1", f"http://{name}:2")) for name in ("n4", "n5")]
+    leader.engine.change_membership(new[0], lambda _: None)
+    with pytest.raises(ChangeInFlight):
+        leader.engine.change_membership(new[1], lambda _: None)
 
 
 # --- 10, 11: applying, unpickling ------------------------------------------------------------------
@@ -377,21 +413,32 @@ def test_raising_apply_stops_instead_of_repeating(monkeypatch: pytest.MonkeyPatc
     def fail(index: int, term: int, payload: bytes) -> None:
         raise ValueError("an entry of a newer release")
 
-    ours.core.apply_entry = fail
+    ours.core.apply = fail
     with pytest.raises(ValueError, match="newer release"):  # Engine.fail then stops the node: see test_engine
         ours.receive("n2", append(1, (1, 0), (1, X), commit=2))
 
 
-def test_no_frame_is_unpickled(tmp_path: Path) -> None:
-    """Row 11: stock unpickles whatever reaches its port. No module of ours imports pickle (see
-    test_architecture), and PySyncObj's own methods that would are cut off."""
-    assert "pickle.loads" in inspect.getsource(pysyncobj.tcp_connection) or re.search(
-        r"loads\(", inspect.getsource(pysyncobj.tcp_connection)
-    )
+def test_no_frame_is_unpickled(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Row 11: stock unpickles what a peer sends. No module of ours imports pickle (see test_architecture)."""
+    unpickled: list[bytes] = []
+
+    def loads(data: bytes) -> object:
+        unpickled.append(data)
+        return pickle.loads(data)
+
+    monkeypatch.setattr(pysyncobj.pickle, "loads", loads)
+    payload = b"\x00" + pickle.dumps("a method")
+    stock = StockNode(monkeypatch)
+    stock.receive("n2", stock_append(1, (1, 0), (payload, 2, 1), commit=2))
+    with pytest.raises(KeyError, match="a method"):
+        stock.tick()
+    assert unpickled == [payload[1:]]
+
+    unpickled.clear()
     ours = Bench()
-    for name in ("doApplyCommand", "parseChangeClusterRequest"):
-        with pytest.raises(AssertionError, match="unpickle"):
-            getattr(ours.core, "_SyncObj__" + name)(b"\x02" + pickle.dumps(["add", "n9"]))
+    ours.receive("n2", append(1, (1, 0), (1, payload), commit=2))
+    assert ours.applied == [(2, 1, payload)]
+    assert unpickled == []
 
 
 # --- 12: chunking ----------------------------------------------------------------------------------
@@ -459,6 +506,25 @@ def test_entries_and_commits_are_sent_at_once(monkeypatch: pytest.MonkeyPatch) -
     ours.sent.clear()
     ours.receive("n2", AppendReply(1, ours.core.sequence, True, index))
     assert [m for _, m, _ in ours.sent] == [Commit(1, index, 1)] * 2
+
+
+def test_an_acknowledgement_resends_nothing_in_flight(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Row 13: stock rewinds to the acknowledged entry, although it has already sent the next one."""
+    stock = StockNode(monkeypatch)
+    stock.lead()
+    stock.node._applyCommand(b"x", None, 0)
+    stock.tick()
+    stock.clock.now += 0.2
+    stock.tick()
+    assert stock.get("raftNextIndex")[Node("n2")] == 4
+    stock.receive("n2", {"type": "next_node_idx", "next_node_idx": 3, "reset": False, "success": True})
+    assert stock.get("raftNextIndex")[Node("n2")] == 3
+
+    ours = Bench()
+    ours.lead()
+    ours.core.append(X)
+    ours.core.broadcast()
+    assert ours.receive("n2", AppendReply(1, 1, True, 2)) == [Commit(1, 2, 1)]
 
 
 def test_a_commit_counts_only_where_the_log_has_that_very_entry() -> None:

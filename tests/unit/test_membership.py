@@ -209,9 +209,9 @@ def test_a_member_that_was_added_again_starts_anew() -> None:
         membership = changed(membership, change, term=1, index=ours.core.last_index + 1)
         ours.core.append(encode_membership(membership))
     ours.receive("n3", AppendReply(1, 1, True, 2))
-    assert ours.core.progress["n3"].match_index == 0
+    assert ours.core.match_index["n3"] == 0
     ours.receive("n3", AppendReply(1, 1, True, 2), instance=EMPTY_DISK)
-    assert ours.core.progress["n3"].match_index == 2
+    assert ours.core.match_index["n3"] == 2
 
 
 def test_votes_do_not_outlast_the_membership_that_counted_them() -> None:

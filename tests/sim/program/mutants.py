@@ -10,7 +10,7 @@ from raftkv.api.forwarding import forwarder, pool
 from raftkv.backup import log_shipper, restore_plan
 from raftkv.http import http1_connection
 from raftkv.kv.operations import transaction
-from raftkv.raft import core, proposals, read_index
+from raftkv.raft import guards, proposals, read_index
 from raftkv.rest import batch
 from raftkv.service import idempotency
 from raftkv.wire import pause_detector, problems
@@ -21,7 +21,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "answers-by-name",
         "votes and acknowledgements count by the name of the member, whichever disk it has",
-        (Edit(core.Core, "receive", "self.disks.get(peer) != instance", "peer not in self.disks"),),
+        (Edit(guards, "is_from_member", "disks.get(peer) == instance", "peer in disks"),),
         nodes=5,
     ),
     Mutant(

@@ -248,7 +248,7 @@ class Node:
         return self.wal[:]
 
     def matches(self) -> list[tuple[str, int]]:
-        return [(self.core.disks[peer], each.match_index) for peer, each in self.core.progress.items()]
+        return [(self.core.disks[peer], index) for peer, index in self.core.match_index.items()]
 
     def fingerprint(self) -> Hashable:
         return fingerprint(self.engine.machine)

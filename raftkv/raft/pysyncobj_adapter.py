@@ -1,0 +1,383 @@
+"""PySyncObj's Raft behind a typed interface. This is the only module that knows its private names.
+
+PySyncObj 0.3.17 is a whole server: it opens sockets, reads the clock, pickles commands and writes its own
+files. This subclass keeps its consensus rules and replaces its surroundings. Each `pysyncobj_*` method runs
+one of PySyncObj's own, unmodified methods. Nothing in its module or classes is patched, so a program that
+embeds raftkv can also use PySyncObj directly.
+
+The adapter decides nothing and fixes nothing: `core.py` calls it, and `guards.py` keeps PySyncObj's bugs from
+firing. A test pins PySyncObj's source by its hash, so an upgrade starts with reading it.
+
+PySyncObj reads the real clock, which would make a simulation unrepeatable. So every time that it compares
+with the clock is set to plus or minus infinity, meaning "not yet" or "now", and the real timers are ours.
+"""
+
+from __future__ import annotations
+
+import sys
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterable
+from math import inf
+from operator import attrgetter
+from typing import Any, Literal, Protocol
+
+from pysyncobj import SyncObj, SyncObjConf
+from pysyncobj.dns_resolver import globalDnsResolver
+from pysyncobj.node import Node
+from pysyncobj.transport import Transport
+
+from raftkv.journal.record import LogEntry
+from raftkv.raft.messages import Entry
+
+Role = Literal["follower", "candidate", "leader"]
+ROLES: tuple[Role, ...] = ("follower", "candidate", "leader")  # indexed by PySyncObj's _RAFT_STATE
+
+# One AppendEntries carries at most this many bytes of entries, or a single larger entry.
+APPEND_BYTES_MAX = 1 << 20
+
+_WHOLE_LOG = sys.maxsize
+
+
+class Log(Protocol):
+    """The journal, as `raftkv.journal.wal.Wal` implements it. The mixedCase names are PySyncObj's."""
+
+    @property
+    def entries(self) -> list[LogEntry]:
+        """The log in memory. It is never empty."""
+
+    @property
+    def position(self) -> int:
+        """The position of the latest change. The change is durable once a sync has reached it."""
+
+    @property
+    def durable_index(self) -> int:
+        """The index of the last entry that is on disk."""
+
+    def add(self, command: bytes, idx: int, term: int) -> None: ...
+    def deleteEntriesFrom(self, entryFrom: int) -> None: ...
+    def getCurrentTerm(self) -> int: ...
+    def getVotedForNodeId(self) -> str | None: ...
+    def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None: ...
+    def getRaftCommitIndex(self) -> int: ...
+    def setRaftCommitIndex(self, raftCommitIndex: int) -> None: ...
+
+
+class RaftState:
+    """The state of a member, under the names of the Raft paper's figure 2.
+
+    These are slots because a slot can have a second name, PySyncObj's, at no cost per access.
+    """
+
+    __slots__ = (  # noqa: RUF023 in the paper's order
+        "term", "voted_for", "commit_index", "last_applied", "next_index", "match_index",
+        "leader", "noop_index",
+    )  # fmt: skip
+
+    term: int
+    voted_for: str | None
+    commit_index: int
+    last_applied: int
+    next_index: dict[str, int]
+    match_index: dict[str, int]
+    leader: str | None
+    noop_index: int  # of the entry with which this member began its latest term as leader
+
+
+def _skip(*_: object) -> None:
+    """Stands in for a step of PySyncObj's that raftkv has no use for."""
+
+
+class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]
+    """One Raft member. A subclass drives it through `pysyncobj_*` and implements the abstract callbacks.
+
+    Setting `visible_index` hides the entries after it from PySyncObj for the duration of the next tick or
+    append.
+    """
+
+    _SyncObj__raftCurrentTerm = vars(RaftState)["term"]
+    _SyncObj__votedForNodeId = vars(RaftState)["voted_for"]
+    _SyncObj__raftCommitIndex = vars(RaftState)["commit_index"]
+    _SyncObj__raftLastApplied = vars(RaftState)["last_applied"]
+    _SyncObj__raftNextIndex = vars(RaftState)["next_index"]
+    _SyncObj__raftMatchIndex = vars(RaftState)["match_index"]
+    _SyncObj__raftLeader = vars(RaftState)["leader"]
+    _SyncObj__noopIDx = vars(RaftState)["noop_index"]
+
+    def __init__(self, name: str, log: Log) -> None:
+        """Restores the term, the vote and the commit index from `log`."""
+        self.name = name
+        self.log = log
+        self.role: Role = "follower"
+        self.is_leader = False
+        self.visible_index = _WHOLE_LOG
+        self._journal = _Journal(log, self._append_entry, self._truncate_log)
+        self._response: dict[str, Any] = {}
+        settings = SyncObjConf(autoTick=False, onStateChanged=self._state_changed)
+        transport = _Transport(self._route)
+        # The constructor reconfigures a process-wide resolver, which belongs to the host program.
+        resolver = vars(globalDnsResolver())
+        host_settings = dict(resolver)
+        super().__init__(Node(name), [], settings, transport=transport)
+        resolver.update(host_settings)
+        settings.appendEntriesPeriod = settings.leaderFallbackTimeout = inf
+        self._poller = transport
+        self.noop_index = 0
+
+    # --- what PySyncObj decides ---------------------------------------------------------------------------
+
+    def pysyncobj_start_election(self) -> None:
+        """Enters the next term, votes for itself and requests votes. A sole voter takes office at once."""
+        self._SyncObj__raftElectionDeadline = -inf
+        self.pysyncobj_tick()
+
+    def pysyncobj_vote(self, candidate: str, term: int, last_log_index: int, last_log_term: int) -> bool:
+        """Handles a vote request, and returns whether the vote was granted."""
+        self._response = {}
+        self._SyncObj__onMessageReceived(
+            Node(candidate),
+            {
+                "type": "request_vote",
+                "term": term,
+                "last_log_index": last_log_index,
+                "last_log_term": last_log_term,
+            },
+        )
+        return bool(self._response)
+
+    def pysyncobj_count_vote(self, voter: str, term: int) -> None:
+        """Counts a granted vote. With a majority, takes office and appends a no-op."""
+        self._SyncObj__onMessageReceived(voter, {"type": "response_vote", "term": term})
+
+    def pysyncobj_follow(self, leader: str, term: int, commit_index: int) -> None:
+        """Follows `leader` and commits up to `commit_index`, unless `term` is stale."""
+        message = {"type": "append_entries", "term": term, "commit_index": commit_index}
+        self._SyncObj__onMessageReceived(leader, message)
+
+    def pysyncobj_append(
+        self,
+        leader: str,
+        term: int,
+        prev_index: int,
+        prev_term: int | None,
+        entries: Iterable[Entry],
+        commit_index: int,
+    ) -> tuple[bool, int]:
+        """Like `pysyncobj_follow`, but first checks the log at `prev_index` and replaces what follows it.
+
+        Returns (True, the last index that matches the leader's log) or (False, the index to probe next). The
+        result is meaningless if `term` is stale.
+        """
+        log_entries, index = [], prev_index
+        for entry in entries:
+            index += 1
+            log_entries.append((entry.payload, index, entry.term))
+        self._response = _IGNORED
+        self._SyncObj__onMessageReceived(
+            leader,
+            {
+                "type": "append_entries",
+                "term": term,
+                "prevLogIdx": prev_index,
+                "prevLogTerm": prev_term,
+                "entries": log_entries,
+                "commit_index": commit_index,
+            },
+        )
+        self.visible_index = _WHOLE_LOG
+        return self._response["success"], self._response["next_node_idx"] - 1
+
+    def pysyncobj_send_entries(self, peer: str) -> None:
+        """Sends `peer` the log from its `next_index` on, or one empty message if it has been sent all of it.
+
+        The log must still hold the entry before `next_index`.
+        """
+        self._SyncObj__connectedNodes.add(peer)  # to PySyncObj, only a peer that may be sent to is connected
+        self._SyncObj__sendAppendEntries()
+        self._SyncObj__connectedNodes.clear()
+
+    def pysyncobj_track(self, peer: str, next_index: int, *, success: bool) -> None:
+        """Records that `peer` holds the log before `next_index` or, without `success`, rewinds to it."""
+        self._SyncObj__onMessageReceived(
+            peer,
+            {"type": "next_node_idx", "next_node_idx": next_index, "success": success, "reset": not success},
+        )
+
+    def pysyncobj_tick(self) -> None:
+        """On a leader, advances the commit index, and steps down unless a majority is responsive."""
+        self._onTick()
+        self.visible_index = _WHOLE_LOG
+
+    def pysyncobj_apply(self) -> None:
+        """Applies the committed entries in order. If `_apply_entry` raises, that entry remains unapplied."""
+        SyncObj._SyncObj__applyLogEntries(self)
+
+    # --- what it calls back -------------------------------------------------------------------------------
+
+    @abstractmethod
+    def _restart_election_timer(self) -> None: ...
+
+    @abstractmethod
+    def _role_changed(self, previous: Role) -> None:
+        """Called in the middle of PySyncObj's methods, when `term` and `leader` may not be final yet."""
+
+    @abstractmethod
+    def _send_vote_request(self, peer: str, term: int, last_log_index: int, last_log_term: int) -> None: ...
+
+    @abstractmethod
+    def _send_append(self, peer: str, prev_index: int, prev_term: int, entries: list[LogEntry]) -> bool:
+        """Sends one AppendEntries, and returns whether `peer` may be sent more."""
+
+    @abstractmethod
+    def _append_entry(self, payload: bytes, index: int, term: int) -> None: ...
+
+    @abstractmethod
+    def _truncate_log(self, index: int) -> None:
+        """Removes the entry at `index` and all that follow it."""
+
+    @abstractmethod
+    def _apply_entry(self, payload: bytes) -> None:
+        """Applies the entry after `last_applied`."""
+
+    # --- what it is told ----------------------------------------------------------------------------------
+
+    def set_members(self, voters: Iterable[str], learners: Iterable[str]) -> None:
+        """Names the other members. PySyncObj calls learners read-only nodes."""
+        # Dicts serve as ordered sets, so that messages leave in the same order in every run.
+        self._SyncObj__otherNodes = dict.fromkeys(voters)
+        self._SyncObj__readonlyNodes = dict.fromkeys(learners)
+        self._SyncObj__lastResponseTime = dict.fromkeys(self._SyncObj__otherNodes, inf)
+
+    def set_responsive(self, peer: str, responsive: bool) -> None:
+        self._SyncObj__lastResponseTime[peer] = inf if responsive else -inf
+
+    def set_role(self, role: Role) -> None:
+        self._SyncObj__setState(ROLES.index(role))
+
+    def set_term(self, term: int) -> None:
+        """Enters `term` without a vote."""
+        self._SyncObj__setCurrentTerm(term, None)
+
+    # --- the log ------------------------------------------------------------------------------------------
+
+    @property
+    def first_index(self) -> int:
+        """The index of the oldest entry in the log. Only the entries after it can be sent."""
+        return self.log.entries[0][1]
+
+    @property
+    def last_index(self) -> int:
+        return self.log.entries[-1][1]
+
+    @property
+    def last_term(self) -> int:
+        return self.log.entries[-1][2]
+
+    def term_at(self, index: int) -> int | None:
+        """Returns the term of the entry at `index`, or None if the log does not hold it."""
+        entries = self.log.entries
+        offset = index - entries[0][1]
+        return entries[offset][2] if 0 <= offset < len(entries) else None
+
+    # --- PySyncObj's surroundings, replaced ---------------------------------------------------------------
+
+    # The constructor creates a journal and then reads the term and the vote from it. It gets ours instead.
+    _SyncObj__raftLog = property(attrgetter("_journal"), _skip)
+    _SyncObj__getCurrentLogIndex = vars()["last_index"].fget
+
+    # The engine queues commands, takes snapshots and chooses when to apply, so the tick does not.
+    _checkCommandsToApply = _SyncObj__tryLogCompaction = _SyncObj__applyLogEntries = _skip
+
+    def _SyncObj__doApplyCommand(self, command: bytes) -> None:
+        self._apply_entry(command)  # the original unpickles it
+
+    def _SyncObj__generateRaftTimeout(self) -> float:
+        self._restart_election_timer()
+        return inf
+
+    def _SyncObj__connectedToAnyone(self) -> bool:
+        return True  # an election follows a pre-vote or a leader's request
+
+    def _SyncObj__getEntries(
+        self, index: int, count: int | None = None, batch_bytes: float | None = None
+    ) -> list[LogEntry]:
+        """Reads the log from `index` on. The original copies the whole rest of the log for each message."""
+        entries = self.log.entries
+        first_index = entries[0][1]
+        start = index - first_index
+        if start < 0:
+            return []
+        if batch_bytes is not None:
+            return entries[start : _end_of_batch(entries, start)]
+        if count is not None and index + count <= self.visible_index:
+            return entries[start : start + count]
+        return entries[start : self.visible_index + 1 - first_index]
+
+    def _state_changed(self, _: int, state: int) -> None:
+        previous, self.role = self.role, ROLES[state]
+        self.is_leader = self.role == "leader"
+        if self.is_leader:
+            self.leader = self.name  # PySyncObj has stored its Node
+        self._role_changed(previous)
+
+    def _route(self, peer: str, message: dict[str, Any]) -> None:
+        """Receives everything that PySyncObj sends."""
+        kind = message["type"]
+        if kind == "append_entries":
+            if not self._send_append(peer, message["prevLogIdx"], message["prevLogTerm"], message["entries"]):
+                self._SyncObj__connectedNodes.clear()
+        elif kind == "request_vote":
+            self._send_vote_request(
+                peer, message["term"], message["last_log_index"], message["last_log_term"]
+            )
+        else:
+            self._response = message
+
+
+_IGNORED: dict[str, Any] = {"success": False, "next_node_idx": 0}
+
+
+def _end_of_batch(entries: list[LogEntry], start: int) -> int:
+    end, size = start + 1, len(entries[start][0])
+    while end < len(entries):
+        size += len(entries[end][0])
+        if size > APPEND_BYTES_MAX:
+            break
+        end += 1
+    return end
+
+
+class _Journal:
+    """The log as PySyncObj sees it. Appends and truncations are callbacks, since they change memberships."""
+
+    def __init__(
+        self, log: Log, append: Callable[[bytes, int, int], None], truncate: Callable[[int], None]
+    ) -> None:
+        self._log = log
+        self._truncate = truncate
+        self.add = append
+        self.getCurrentTerm = log.getCurrentTerm
+        self.getVotedForNodeId = log.getVotedForNodeId
+        self.setCurrentTerm = log.setCurrentTerm
+        self.getRaftCommitIndex = log.getRaftCommitIndex
+        self.setRaftCommitIndex = log.setRaftCommitIndex
+        self.onOneSecondTimer = _skip
+
+    def __len__(self) -> int:
+        return len(self._log.entries)
+
+    def __getitem__(self, offset: int) -> LogEntry:
+        return self._log.entries[offset]
+
+    def deleteEntriesFrom(self, offset: int) -> None:
+        self._truncate(self[offset][1])
+
+
+class _Transport(Transport):  # type: ignore[misc]
+    """Hands PySyncObj's messages to a function. It has no sockets, so it is also the poller."""
+
+    ready = True
+    poll = _skip
+
+    def __init__(self, send: Callable[[str, dict[str, Any]], None]) -> None:
+        super().__init__(None, None, ())
+        self.send = send
