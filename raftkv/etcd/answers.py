@@ -80,7 +80,8 @@ def signed(lease: int) -> int:
 
 
 def compacted(machine: Machine) -> int:
-    """The revision of the last compaction; 0: there was none. Its own changes can still be watched, but
-    nothing before it can be read: so it is the one after our oldest."""
+    """Returns the revision of the last compaction, or 0 if there was none. Its own changes can still be
+    watched, but nothing before it can be read, so it is the one after our floor. The current revision can
+    always be read, even if its changes did not fit into the history."""
     history = machine.history
-    return 0 if history.is_whole else history.floor + 1
+    return 0 if history.is_whole else min(history.floor + 1, machine.revision)

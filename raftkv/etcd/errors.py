@@ -78,6 +78,7 @@ WRONG_PASSWORD: Final = "etcdserver: authentication failed, invalid user ID or p
 NO_USER: Final = "etcdserver: user name is empty"
 EMPTY_WATCH: Final = "mvcc: watcher range is empty"
 DUPLICATE_WATCH: Final = "mvcc: duplicate watch ID provided on the WatchStream"
+STALE_MEMBER: Final = "raftkv: this member is cut off from the leader; retry on another member"
 TTL_TOO_LARGE: Final = "etcdserver: too large lease TTL"
 NOT_LEADER_OF_ELECTION: Final = "election: not leader"
 NO_LEADER_OF_ELECTION: Final = "election: no leader"
@@ -86,6 +87,7 @@ _REFUSALS: Final[dict[str, Code]] = {
     FUTURE_REVISION: Code.OUT_OF_RANGE,
     COMPACTED: Code.OUT_OF_RANGE,
     TTL_TOO_LARGE: Code.OUT_OF_RANGE,
+    STALE_MEMBER: Code.UNAVAILABLE,
     NO_MEMBER: Code.NOT_FOUND,
     NO_SERVICE: Code.NOT_FOUND,
     NO_AUTH: Code.FAILED_PRECONDITION,

@@ -1,8 +1,8 @@
-"""All watches of one stream.
+"""etcd's `Watch`: the watches of one bidirectional stream.
 
-A stream carries requests in one direction, which create and cancel watches, and their responses in the other.
-Each watch is a cursor like those of our own API (`service/watches.py`). When it has something to take, it
-stands in `_ready`, and `responses` takes it: so a client that reads slowly keeps nothing here but its place.
+Requests create and cancel watches. Each watch is a watcher of `service/watches.py`, which decides when it
+takes events and when it reports progress. All responses pass through one queue, so progress never overtakes
+an event. While that queue is full, the watches take nothing and keep only their positions.
 """
 
 from __future__ import annotations
@@ -10,291 +10,326 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from time import monotonic
+from itertools import islice
 from typing import Final
 
 from raftkv.errors import Compacted, NoLeader, Overloaded, RaftkvError
-from raftkv.etcd.answers import header, stored
-from raftkv.etcd.errors import COMPACTED, DUPLICATE_WATCH, EMPTY_WATCH, Refused, status_of
-from raftkv.etcd.messages_pb2 import Event, KeyValue, WatchCreateRequest, WatchRequest, WatchResponse
+from raftkv.etcd.answers import compacted, header
+from raftkv.etcd.encoding import split_events, watch_event
+from raftkv.etcd.errors import COMPACTED, DUPLICATE_WATCH, EMPTY_WATCH, STALE_MEMBER, Refused, status_of
+from raftkv.etcd.messages_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv.etcd.ranges import bounds
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.operations import GetRange
+from raftkv.service.feeds import Feed, Range, Revision
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_kept
-from raftkv.service.watches import Feed, Revision
 
-LOOK_S: Final = 1.0  # between looks at the caller's rights, the leader, and who is due a word of progress
-PROGRESS_S: Final = 10.0  # between two such words
-NO_LEADER_S: Final = 3.0  # then streams that ask for a leader end
-WATCHES_MAX: Final = 10_000  # on one stream
-ANSWERS_MAX: Final = 100  # that wait for the client; until it takes them, its requests wait too. 4 ms
+RECHECK_S: Final = 1.0  # how often an idle stream checks that its caller is still there and still authorized
+QUEUED_RESPONSES_MAX: Final = 100  # beyond this, the stream's requests and watches wait for the client
+QUEUED_BYTES_MAX: Final = 64 << 10
+WATCHES_PER_SLOT: Final = 32  # so many watches take as much memory as a connection
 FRAGMENT_BYTES: Final = 1 << 20
-ALL_WATCHES: Final = -1  # the id in an answer that is about all of them
+ALL_WATCHES: Final = -1  # the watch id of a response that is about the whole stream
 
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """What a watch wants to see of a change. Watches of the same range and form share their events."""
+    """Which events a watch wants. Events of the revision `compacted` have no `prev_kv`, because etcd has
+    dropped the previous values by then."""
 
     previous: bool
     puts: bool
     deletes: bool
+    compacted: int = 0
+
+    def encode(self, changes: Sequence[Change]) -> bytes:
+        previous = self.previous and changes[0].revision != self.compacted
+        wanted = (each for each in changes if (self.deletes if is_gone(each.new) else self.puts))
+        return b"".join([watch_event(each, previous=previous) for each in wanted])
 
     def changes(self, revisions: Sequence[Revision]) -> bytes:
-        """A `WatchResponse` with nothing but the events. Appended to one without, it becomes a whole one."""
-        events = [
-            self._event(change)
-            for _, changes in revisions
-            for change in changes
-            if (self.deletes if is_gone(change.new) else self.puts)
-        ]
-        return WatchResponse(events=events).SerializeToString()
-
-    def _event(self, change: Change) -> Event:
-        previous = stored(change.key, change.old) if self.previous and change.old is not None else None
-        if is_gone(change.new):
-            gone = KeyValue(key=change.key, mod_revision=change.revision)
-            return Event(type=Event.DELETE, kv=gone, prev_kv=previous)
-        return Event(kv=stored(change.key, change.new), prev_kv=previous)
+        """Returns a `WatchResponse` that has only events. Each watch puts its own header in front."""
+        return b"".join([part for _, parts in revisions for part in parts])
 
 
 class Watch:
-    """One of them: a `service.watches.Watcher`."""
+    """One watch of a stream. It implements `service.feeds.Watcher`."""
 
-    __slots__ = ("_ready", "feed", "fragment", "id", "position", "tells_progress")
+    __slots__ = ("_stream", "feed", "fragment", "id", "position", "progress_notify", "start_revision")
 
     feed: Feed
 
-    def __init__(
-        self, id: int, position: int, ready: Callable[[Watch], None], *, progress: bool, fragment: bool
-    ) -> None:
+    def __init__(self, stream: Watching, id: int, position: int, request: WatchCreateRequest) -> None:
         self.id = id
         self.position = position
-        self.tells_progress = progress
-        self.fragment = fragment
-        self._ready = ready
+        self.start_revision = request.start_revision
+        self.progress_notify = request.progress_notify
+        self.fragment = request.fragment
+        self._stream = stream
 
     def take(self, *, last: bool) -> bool | None:
-        if self.feed.is_whole(self.position) and not last:
-            return False
-        self._ready(self)
-        return None
+        return self._stream.take(self)
+
+    def progress(self, revision: int) -> None:
+        # A client resumes after the last revision it was told of, which must not lie before its start.
+        if self.progress_notify and revision >= self.start_revision:
+            self._stream.send_progress(self.id, revision)
+
+    def fail(self, error: RaftkvError) -> None:
+        self._stream.fail(error)
 
 
 class Watching:
-    """Give it the stream's requests (`ask`), and send what comes out of `responses`. `permit` raises if the
-    caller may not read a range; `still` if it may not read any more. `has_place`: whether the stream may have
-    so many watches. `wants_leader`: the stream ends when there is no leader."""
+    """Pass the stream's requests to `ask`, and send what `responses` yields.
+
+    `permit` raises if the caller may not read a range, and `recheck_token` if its token is no longer valid.
+    `has_place(slots)` reserves connection slots for the stream. `wants_leader` is etcd's `hasleader`.
+    """
 
     def __init__(
         self,
         service: KVService,
         permit: Callable[[GetRange], None],
-        still: Callable[[], None],
+        recheck_token: Callable[[], None],
         *,
-        has_place: Callable[[int], bool] = lambda count: True,
+        has_place: Callable[[int], bool] = lambda slots: True,
         wants_leader: bool = False,
     ) -> None:
         self._service = service
         self._permit = permit
-        self._still = still
+        self._recheck_token = recheck_token
         self._has_place = has_place
         self._wants_leader = wants_leader
         self._watches: dict[int, Watch] = {}
-        self._ready: dict[Watch, None] = {}
-        self._said: deque[WatchResponse] = deque()  # what comes before the next events
-        self._said_all = asyncio.Event()
+        # Watches start only once `responses` runs, because nothing else would end them.
+        self._unstarted: list[tuple[Watch, Range, Form]] | None = []
         self._next_id = 0
-        self._progress_asked = False
+        self._queue: deque[tuple[WatchResponse, bytes]] = deque()  # responses, with their encoded events
+        self._queued_bytes = 0
+        self._blocked: dict[Watch, None] = {}  # by the full queue
+        self._drained = asyncio.Event()
         self._woken = asyncio.Event()
-        self._over = False
-        self._wrong: RaftkvError | None = None
+        self._progress_requested = False
+        self._ended = False
+        self._error: RaftkvError | None = None
 
     # --- requests ----------------------------------------------------------------------------------
 
     def ask(self, request: WatchRequest) -> None:
+        if self._ended:
+            return
         match request.WhichOneof("request_union"):
             case "create_request":
                 self._create(request.create_request)
             case "cancel_request":
                 self._cancel(request.cancel_request.watch_id)
             case "progress_request":
-                self._progress_asked = True
-        self._woken.set()
+                self._progress_requested = True
+                self._woken.set()
 
     async def keep_pace(self) -> None:
-        """Returns once there is room for the answer to another request."""
-        while len(self._said) >= ANSWERS_MAX:
-            self._said_all.clear()
-            await self._said_all.wait()
+        """Returns once the queue has room for the response to another request."""
+        if len(self._queue) >= QUEUED_RESPONSES_MAX:
+            self._drained.clear()
+            await self._drained.wait()
+            await asyncio.sleep(0)
 
-    def end(self, wrong: RaftkvError | None = None) -> None:
-        """Ends the responses. `wrong`: with the client's last request."""
-        self._over = True
-        self._wrong = wrong
+    def end(self, error: RaftkvError | None = None) -> None:
+        """Ends `responses` after what is queued, with the error if there is one."""
+        self._ended = True
+        self._error = error
         self._woken.set()
 
-    def _create(self, asked: WatchCreateRequest) -> None:
+    def _create(self, request: WatchCreateRequest) -> None:
         service = self._service
         created = WatchResponse(header=header(service), created=True)
         try:
-            start, end = bounds(asked.key or b"\0", asked.range_end)
-            if end is not None and start >= end:
-                raise Refused(EMPTY_WATCH)
-            if (asked.watch_id and asked.watch_id in self._watches) or len(self._watches) >= WATCHES_MAX:
-                raise Refused(DUPLICATE_WATCH)
-            self._permit(GetRange(start, end, 1, 1))
-            check_kept(service.machine)
-            if not self._has_place(len(self._watches) + 1):
-                raise Overloaded("too many connections and watches are open")
+            keys = self._admit(request)
         except RaftkvError as error:
             created.canceled = True
             created.cancel_reason = status_of(error.code, str(error)).message
             created.watch_id = ALL_WATCHES
-            self._said.append(created)
+            self._send(created)
             return
-        number = created.watch_id = asked.watch_id or self._free_id()
-        self._said.append(created)
-        position = service.machine.revision
-        if asked.start_revision > 0:
-            history = service.machine.history
-            position = max(asked.start_revision - 1, history.floor if history.is_whole else 0)
-        watch = Watch(
-            number, position, self._is_ready, progress=asked.progress_notify, fragment=asked.fragment
-        )
+        created.watch_id = request.watch_id or self._free_id()
+        self._send(created)
+        machine, start = service.machine, request.start_revision
+        history = machine.history
+        position = max(start - 1, history.floor if history.is_whole else 0) if start else machine.revision
+        watch = Watch(self, created.watch_id, position, request)
+        if not history.has(position):
+            self._send_compacted(watch)
+            return
         form = Form(
-            asked.prev_kv,
-            WatchCreateRequest.NOPUT not in asked.filters,
-            WatchCreateRequest.NODELETE not in asked.filters,
+            request.prev_kv,
+            WatchCreateRequest.NOPUT not in request.filters,
+            WatchCreateRequest.NODELETE not in request.filters,
+            start if start == compacted(machine) else 0,
         )
-        self._watches[number] = watch
-        watch.feed = service.watches.follow(watch, ((start, end),), form)
+        if self._unstarted is None:
+            self._start(watch, keys, form)
+        else:
+            self._unstarted.append((watch, keys, form))
+
+    def _start(self, watch: Watch, keys: Range, form: Form) -> None:
+        self._watches[watch.id] = watch
+        watch.feed = self._service.watches.follow(watch, (keys,), form)
+
+    def _admit(self, request: WatchCreateRequest) -> Range:
+        """Returns the range to watch, or raises the reason for refusing the watch."""
+        if request.start_revision < 0:
+            raise Refused(COMPACTED)
+        start, end = bounds(request.key or b"\0", request.range_end)
+        if end is not None and start >= end:
+            raise Refused(EMPTY_WATCH)
+        if request.watch_id and request.watch_id in self._watches:
+            raise Refused(DUPLICATE_WATCH)
+        self._permit(GetRange(start, end, 1, 1))
+        check_kept(self._service.machine)
+        if not self._has_place(1 + len(self._watches) // WATCHES_PER_SLOT):
+            raise Overloaded("too many connections and watches are open")
+        return start, end
 
     def _free_id(self) -> int:
-        """One that this stream has not given before: late answers may still be on their way."""
+        """Never reuses an id, because responses for a cancelled watch may still be in flight."""
         while self._next_id in self._watches:
             self._next_id += 1
         self._next_id += 1
         return self._next_id - 1
 
-    def _cancel(self, number: int) -> None:
-        watch = self._watches.get(number)
+    def _cancel(self, watch_id: int) -> None:
+        watch = self._watches.get(watch_id)
         if watch is not None:
             self._leave(watch)
-            self._said.append(WatchResponse(header=header(self._service), watch_id=number, canceled=True))
+            self._send(WatchResponse(header=header(self._service), watch_id=watch_id, canceled=True))
 
     def _leave(self, watch: Watch) -> None:
         del self._watches[watch.id]
-        self._ready.pop(watch, None)
+        self._blocked.pop(watch, None)
         self._service.watches.leave(watch.feed, watch)
 
-    def _is_ready(self, watch: Watch) -> None:
-        if self._watches.get(watch.id) is watch:
-            self._ready[watch] = None
-            self._woken.set()
+    # --- called by the watches ---------------------------------------------------------------------
 
-    # --- responses ---------------------------------------------------------------------------------
-
-    async def responses(self) -> AsyncIterator[bytes]:
-        """Each a whole `WatchResponse`. Ends when this node is about to stop. Raises NoLeader, what is wrong
-        with a request, and the error of a caller that may not read any more."""
-        told_at = led_at = looked_at = monotonic()
-        try:
-            while not self._over:
-                self._woken.clear()
-                while self._said:
-                    yield self._said.popleft().SerializeToString()
-                self._said_all.set()
-                while self._ready:
-                    self._still()
-                    for response in self._next(next(iter(self._ready))):
-                        yield response
-                    if self._said:
-                        break
-                now = monotonic()
-                if now - looked_at >= LOOK_S:
-                    looked_at = now
-                    self._still()
-                    if self._service.leadership.leader is not None:
-                        led_at = now
-                    elif self._wants_leader and now - led_at > NO_LEADER_S:
-                        raise NoLeader("the leader is lost, and this stream asked for one")
-                    if now - told_at > PROGRESS_S:
-                        told_at = now
-                        for response in self._progress():
-                            yield response
-                if self._progress_asked and self._all_wait():
-                    self._progress_asked = False
-                    yield WatchResponse(
-                        header=header(self._service), watch_id=ALL_WATCHES
-                    ).SerializeToString()
-                if self._service.watches.closing and self._all_whole():
-                    return
-                await self._wait()
-            if self._wrong is not None:
-                raise self._wrong
-        finally:
-            for watch in list(self._watches.values()):
-                self._leave(watch)
-
-    async def _wait(self) -> None:
-        try:
-            async with asyncio.timeout(LOOK_S):
-                await self._woken.wait()
-        except TimeoutError:
-            pass
-
-    def _next(self, watch: Watch) -> Iterator[bytes]:
-        """Its next events."""
-        self._ready.pop(watch)
+    def take(self, watch: Watch) -> bool | None:
+        """See `Watcher.take`."""
+        if self._watches.get(watch.id) is not watch:
+            return None
+        self._woken.set()
+        if self._is_full() and not watch.feed.is_whole(watch.position):
+            self._blocked[watch] = None
+            return None
         try:
             piece = watch.feed.after(watch.position)
         except Compacted:
             self._leave(watch)
-            yield WatchResponse(
+            self._send_compacted(watch)
+            return None
+        watch.position = piece.position
+        if piece.message:
+            fragment = watch.fragment and len(piece.message) > FRAGMENT_BYTES
+            at = header(self._service, piece.position)
+            self._send(WatchResponse(header=at, watch_id=watch.id, fragment=fragment), piece.message)
+        return not watch.feed.is_whole(piece.position)
+
+    def send_progress(self, watch_id: int, revision: int) -> None:
+        if len(self._queue) <= len(self._watches):  # a client that does not read must not grow the queue
+            self._send(WatchResponse(header=header(self._service, revision), watch_id=watch_id))
+
+    def fail(self, error: RaftkvError) -> None:
+        # etcd's Go client gives up on "no leader", and resumes the watch after any other UNAVAILABLE.
+        self.end(error if self._wants_leader else Refused(STALE_MEMBER))
+
+    # --- responses ---------------------------------------------------------------------------------
+
+    async def responses(self) -> AsyncIterator[bytes]:
+        """Yields encoded `WatchResponse` messages, and ends when this node is about to stop.
+
+        Raises if the node is cut off, a request is malformed, or the caller's token is no longer valid."""
+        unstarted, self._unstarted = self._unstarted, None
+        try:
+            for each in unstarted or ():
+                self._start(*each)
+            if self._wants_leader and self._service.leadership.leader is None:
+                raise NoLeader("the stream requires a leader, and this node knows none")
+            while True:
+                self._woken.clear()
+                self._recheck_token()
+                while self._queue:
+                    response, events = self._queue[0]
+                    for message in _encoded(response, events):
+                        yield message
+                        self._recheck_token()
+                    self._queue.popleft()
+                    self._queued_bytes -= len(events)
+                    del events  # it may be large
+                if self._error is not None:
+                    raise self._error
+                if self._ended or (self._service.watches.closing and self._has_caught_up()):
+                    return
+                self._unblock()
+                if self._progress_requested:
+                    self._report_progress()
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(RECHECK_S):
+                        await self._woken.wait()
+        finally:
+            self._ended = True
+            for watch in list(self._watches.values()):
+                self._leave(watch)
+
+    def _send(self, response: WatchResponse, events: bytes = b"") -> None:
+        self._queue.append((response, events))
+        self._queued_bytes += len(events)
+        self._woken.set()
+
+    def _send_compacted(self, watch: Watch) -> None:
+        """`compact_revision` is the first revision that a watch can start from."""
+        history = self._service.machine.history
+        oldest = max((first for last, first in history.gaps if last < watch.position < first), default=0)
+        self._send(
+            WatchResponse(
                 header=header(self._service),
                 watch_id=watch.id,
                 canceled=True,
-                compact_revision=self._service.machine.history.floor + 1,
+                compact_revision=max(oldest, history.floor) + 1,
                 cancel_reason=COMPACTED,
-            ).SerializeToString()
-            return
-        watch.position = piece.position
-        if piece.message:
-            head = WatchResponse(header=header(self._service, piece.position), watch_id=watch.id)
-            if watch.fragment and len(piece.message) > FRAGMENT_BYTES:
-                yield from _fragments(head, piece.message)
-            else:
-                yield head.SerializeToString() + piece.message
-        self._service.watches.resume(watch.feed, watch)
+            )
+        )
 
-    def _progress(self) -> Iterator[bytes]:
-        """For watches that asked for it and have everything up to now."""
-        now = header(self._service)
-        for watch in list(self._watches.values()):
-            if watch.tells_progress and watch in watch.feed.waiting:
-                yield WatchResponse(header=now, watch_id=watch.id).SerializeToString()
+    def _is_full(self) -> bool:
+        return self._queued_bytes >= QUEUED_BYTES_MAX or len(self._queue) >= QUEUED_RESPONSES_MAX
 
-    def _all_whole(self) -> bool:
-        return all(watch.feed.is_whole(watch.position) for watch in self._watches.values())
+    def _unblock(self) -> None:
+        """Resumes as many of the blocked watches as the empty queue can take."""
+        self._drained.set()
+        for watch in list(islice(self._blocked, QUEUED_RESPONSES_MAX)):
+            del self._blocked[watch]
+            self._service.watches.resume(watch.feed, watch)
 
-    def _all_wait(self) -> bool:
-        return all(watch in watch.feed.waiting for watch in self._watches.values())
+    def _report_progress(self) -> None:
+        """Responds to a progress request once every watch has caught up. As in etcd, the request is dropped
+        if a watch starts in the future."""
+        watches, revision = self._watches.values(), self._service.machine.revision
+        reached = self._service.watches.reached
+        if all(reached(each.feed, each) is not None for each in watches):
+            self._progress_requested = False
+            if all(revision >= each.start_revision for each in watches):
+                self.send_progress(ALL_WATCHES, revision)
+
+    def _has_caught_up(self) -> bool:
+        return all(each in each.feed.waiting for each in self._watches.values())
 
 
-def _fragments(head: WatchResponse, message: bytes) -> Iterator[bytes]:
-    """The events in several responses, each but the last marked as a fragment."""
-    events = WatchResponse.FromString(message).events
-    head.fragment = True
-    size = 0
-    for event in events:
-        if size and size + event.ByteSize() > FRAGMENT_BYTES:
-            yield head.SerializeToString()
-            del head.events[:]
-            size = 0
-        head.events.append(event)
-        size += event.ByteSize()
-    head.fragment = False
-    yield head.SerializeToString()
+def _encoded(response: WatchResponse, events: bytes) -> Iterator[bytes]:
+    """Yields one message, or several if the response is to be fragmented. The last is not marked."""
+    if response.fragment:
+        fragments = split_events(events, FRAGMENT_BYTES)
+        events = next(fragments)
+        for following in fragments:
+            yield response.SerializeToString() + events
+            events = following
+        response.fragment = False
+    yield response.SerializeToString() + events

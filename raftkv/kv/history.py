@@ -14,6 +14,9 @@ window is bounded by what every replica knows alike: number, bytes, and the log'
 it is full, a 64th of it goes at once, by whole revisions; so what is here follows from the log alone, and
 not from how a node came by it.
 
+A single large write can overflow the whole window. Its changes then leave the history at once, but this node
+holds on to them for a moment (`overflow`), so that watchers that were up to date still get them.
+
 Nothing is kept before the log says so (`begin`): older releases would not know it, see `raft/protocol.py`.
 
 In a snapshot each change is one record, and the bounds stand in a table of their own:
@@ -39,9 +42,9 @@ from __future__ import annotations
 
 import struct
 from array import array
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
-from itertools import repeat
+from itertools import chain, repeat
 from typing import Final, NamedTuple
 
 import msgspec
@@ -96,7 +99,7 @@ class Segment:
     100,000 changes.
     """
 
-    __slots__ = ("keys", "news", "olds", "revisions", "times")
+    __slots__ = ("_sorted_keys", "keys", "news", "olds", "revisions", "sealed", "times")
 
     def __init__(
         self,
@@ -111,6 +114,18 @@ class Segment:
         self.keys = keys
         self.olds = olds
         self.news = news
+        self.sealed = False  # it is full, and will not change
+        self._sorted_keys: list[Key] | None = None
+
+    def may_have(self, start: Key, end: Key | None) -> bool:
+        """Returns False only if no key in `start <= key < end` changed here. This lets readers of a few keys
+        skip most of the history."""
+        if not self.sealed:
+            return True
+        if self._sorted_keys is None:
+            self._sorted_keys = sorted(self.keys)
+        at = bisect_left(self._sorted_keys, start)
+        return at < len(self._sorted_keys) and (end is None or self._sorted_keys[at] < end)
 
     def part(self, begin: int, end: int | None = None) -> Segment:
         """A copy of the changes from `begin` on."""
@@ -136,13 +151,16 @@ class History:
         "_changes",
         "_count",
         "_cut",
+        "_overflow_floor",
         "_segments",
         "_tail_bytes",
+        "announced",
         "bounds",
         "clock",
         "floor",
         "gaps",
         "new",
+        "overflow",
         "window",
     )
 
@@ -161,6 +179,10 @@ class History:
         self._bytes = 0
         self._tail_bytes = 0
         self._segments: list[Segment] = [_open()]
+        # The rest is this node's own, and no part of the replicated state.
+        self.announced: int | None = None  # its watchers know of the changes up to this revision
+        self.overflow: list[Segment] = []  # the changes after `_overflow_floor`, up to `floor`
+        self._overflow_floor = 0
 
     @property
     def count(self) -> int:
@@ -233,21 +255,24 @@ class History:
             self._drop_to(self.floor)
 
     def _take_in(self, log_time_ms: int) -> None:
-        tail, count = self._segments[-1], len(self.new)
-        revisions, keys, olds, news = zip(*self.new, strict=True)
+        """Readers work through one segment at a time, so a large revision is spread over several."""
+        for at in range(0, len(self.new), SEGMENT_CHANGES):
+            tail = self._segments[-1]
+            revisions, keys, olds, news = zip(*self.new[at : at + SEGMENT_CHANGES], strict=True)
+            tail.revisions.extend(revisions)
+            tail.times.extend(repeat(log_time_ms, len(keys)))
+            tail.keys += keys
+            tail.olds += olds
+            tail.news += news
+            added = _size_of(keys, olds, news)
+            self._count += len(keys)
+            self._bytes += added
+            self._tail_bytes += added
+            if len(tail.keys) >= SEGMENT_CHANGES or self._tail_bytes >= SEGMENT_BYTES:
+                tail.sealed = True
+                self._segments.append(_open())
+                self._tail_bytes = 0
         self.new.clear()
-        tail.revisions.extend(revisions)
-        tail.times.extend(repeat(log_time_ms, count))
-        tail.keys += keys
-        tail.olds += olds
-        tail.news += news
-        added = _size_of(keys, olds, news)
-        self._count += count
-        self._bytes += added
-        self._tail_bytes += added
-        if len(tail.keys) >= SEGMENT_CHANGES or self._tail_bytes >= SEGMENT_BYTES:
-            self._segments.append(_open())
-            self._tail_bytes = 0
 
     def _due(self, log_time_ms: int) -> int:
         """The revision up to which changes must go."""
@@ -274,6 +299,7 @@ class History:
         return floor
 
     def _drop_to(self, floor: int) -> None:
+        self._note_overflow(floor)
         self._cut = floor
         segments = self._segments
         while True:
@@ -288,9 +314,27 @@ class History:
                 break
             if end < len(first.revisions):
                 segments[0] = first.part(end)
+                segments[0].sealed = True
                 break
             del segments[0]
         self._forget_clocks()
+
+    def _note_overflow(self, floor: int) -> None:
+        """Keeps what is about to be dropped, if that includes changes that no watcher has heard of."""
+        if self.announced is None or floor <= self.announced:
+            self.drop_overflow()
+            return
+        if not self.overflow or self._cut <= self.announced:
+            self.overflow, self._overflow_floor = [], self._cut
+        for segment in self._segments:
+            end = bisect_right(segment.revisions, floor)
+            if not end:
+                break
+            whole = segment.sealed and end == len(segment.keys)
+            self.overflow.append(segment if whole else segment.part(0, end))
+
+    def drop_overflow(self) -> None:
+        self.overflow = []
 
     def _set_floor(self, floor: int) -> None:
         self._note_floor(floor)
@@ -312,16 +356,25 @@ class History:
 
     def has(self, revision: int) -> bool:
         """Whether the revision exists and is in the window."""
-        return revision >= self.floor and not any(last < revision < first for last, first in self.gaps)
+        return revision >= self.floor and not self._was_taken_back(revision)
+
+    def _was_taken_back(self, revision: int) -> bool:
+        return any(last < revision < first for last, first in self.gaps)
+
+    def for_watchers(self, revision: int) -> Iterator[Segment] | None:
+        """As `after`, but includes the overflow. Returns None if some of the changes are gone."""
+        if revision < (self._overflow_floor if self.overflow else self.floor):
+            return None
+        if self._was_taken_back(revision):
+            return None
+        if revision >= self.floor:
+            return self.after(revision)
+        return chain(_after(self.overflow, revision), self.after(revision))
 
     def after(self, revision: int) -> Iterator[Segment]:
-        """The changes after `revision`, which is not below the floor, oldest first."""
-        segments = self._segments
-        at = bisect_right(segments, revision, key=_last_revision)
-        for segment in segments[at:]:
-            begin = bisect_right(segment.revisions, revision)
-            if begin < len(segment.revisions):
-                yield segment if not begin and segment is not segments[-1] else segment.part(begin)
+        """The changes after `revision`, which is not below the floor, oldest first. Later writes do not
+        affect the result."""
+        return _after(self._segments, revision)
 
     def unix_ms(self, log_time_ms: int) -> int:
         """The Unix time of that log time, by the clock of the leader of that time."""
@@ -367,6 +420,7 @@ class History:
 
     def clear(self) -> None:
         self._segments = [_open()]
+        self.drop_overflow()
         self._count = self._bytes = self._tail_bytes = 0
 
 
@@ -423,6 +477,18 @@ class HistoryView:
 
     def close(self) -> None:
         self._left.clear()
+
+
+def _after(segments: list[Segment], revision: int) -> Iterator[Segment]:
+    found = segments[bisect_right(segments, revision, key=_last_revision) :]
+    if not found:
+        return iter(())
+    begin = bisect_right(found[0].revisions, revision)
+    if begin or not found[0].sealed:
+        found[0] = found[0].part(begin)
+    if len(found) > 1 and not found[-1].sealed:
+        found[-1] = found[-1].part(0)
+    return (segment for segment in found if segment.keys)
 
 
 def _loaded(place: bytes, stored: bytes, last: dict[Key, Record], items: Table) -> tuple[int, Change]:

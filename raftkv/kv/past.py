@@ -98,6 +98,9 @@ class Past:
         self._note_changes()  # later changes only replace records that were found already
         while self._changes:
             segment = self._changes.popleft()
+            if not segment.may_have(self._start, self._end):
+                yield
+                continue
             for key, old in zip(segment.keys, segment.olds, strict=True):
                 if old is not None and self._has(key) and record.mod_revision(old) <= self.revision:
                     row = self._row_of(key)

@@ -46,6 +46,14 @@ def revisions(record: Record) -> tuple[int, int, int]:
     return create_revision, mod_revision, version
 
 
+def fields(record: Record) -> tuple[int, int, int, int, int]:
+    """Returns `(create_revision, mod_revision, version, lease, offset of the value)`."""
+    create_revision, mod_revision, version, length = _unpack_head(record)
+    if length < _LEASED:
+        return create_revision, mod_revision, version, 0, HEAD_BYTES + length
+    return create_revision, mod_revision, version, _unpack_mod(record, HEAD_BYTES)[0], _type_at(length)[1]
+
+
 def mod_revision(record: Record) -> int:
     revision: int = _unpack_mod(record, 8)[0]
     return revision

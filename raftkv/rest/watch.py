@@ -1,7 +1,7 @@
 """`GET /v1/watch`: a stream of changes.
 
 The request is answered as any other: who asks, which range, how fresh. Then its connection leaves the request
-loop for a `Follower`, which has no task, no parser and no timer: ten thousand idle ones are ten thousand
+loop for a `WatchStream`, which has no task, no parser and no timer: ten thousand idle ones are ten thousand
 sockets. `raftkv/service/watches.py` says when there is something to take.
 
     text/event-stream                        application/x-ndjson: the same objects, one a line
@@ -9,8 +9,9 @@ sockets. `raftkv/service/watches.py` says when there is something to take.
       event: change
       data: {"revision":58,"changes":[…]}    {"revision":58,"changes":[…]}
 
-`items` (what there was at first, in pages), `ready`, `progress` and `compacted` are the other events. An id
-is a revision: everything up to it has been sent, so it is what to resume after, at any node.
+The other events are `items` (the initial items, in pages), `ready`, `progress`, and errors such as
+`compacted` or `no_leader`. An id is a revision: everything up to it has been sent, and any node can resume
+after it.
 """
 
 from __future__ import annotations
@@ -18,33 +19,32 @@ from __future__ import annotations
 import asyncio
 import logging
 import re
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from itertools import chain
 from typing import Any, Final, Protocol, cast
+
+from msgspec import Raw
 
 from raftkv.api.reads import reach
 from raftkv.api.request import Call, Streamed, no_body
 from raftkv.budget import Budget, Part
 from raftkv.errors import BadRequest, Compacted, RaftkvError
 from raftkv.kv import record
-from raftkv.kv.history import is_gone
+from raftkv.kv.history import Change, is_gone
 from raftkv.kv.machine import Machine
 from raftkv.net.tls.port import secured
 from raftkv.rest.history import change_body, range_of
+from raftkv.service.feeds import Range, Revision
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_after, check_kept
-from raftkv.service.watches import Range, Revision
 from raftkv.wire.parsing import shown, wants_ndjson
 from raftkv.wire.responses import EVENTS, NDJSON, Answer, encode_json, envelope
 
 log = logging.getLogger("raftkv.http")
 
-PROGRESS_S: Final = 9  # between messages to a client that is up to date; 10 s are promised
 PAGE_ITEMS: Final = 250  # of the items at the start; a page takes half a millisecond
 PAGE_BYTES: Final = 256 << 10
-BEATS_AT_ONCE: Final = 100
 _REVISION = re.compile(r"0|[1-9][0-9]{0,18}")
 _LAST = b"0\r\n\r\n"
 
@@ -59,17 +59,20 @@ class Form:
     previous: bool = False
     only: str | None = None
 
+    def encode(self, changes: Sequence[Change]) -> bytes:
+        bodies = [
+            change_body(change, previous=self.previous)
+            for change in changes
+            if self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
+        ]
+        return encode_json(bodies)[1:-1]
+
     def changes(self, revisions: Sequence[Revision]) -> bytes:
-        made = []
-        for revision, changes in revisions:
-            bodies = [
-                change_body(change, previous=self.previous)
-                for change in changes
-                if self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
-            ]
-            if bodies:
-                made.append(self._message("change", {"revision": revision, "changes": bodies}))
-        return self._framed(b"".join(made))
+        messages = [
+            self._message("change", {"revision": revision, "changes": Raw(b"[%b]" % b",".join(parts))})
+            for revision, parts in revisions
+        ]
+        return self._framed(b"".join(messages))
 
     def progress(self, revision: int) -> bytes:
         """Tells a client that it is up to date and that this node lives."""
@@ -90,7 +93,7 @@ class Form:
 
 
 class Server(Protocol):
-    """What a follower needs of its server."""
+    """What a `WatchStream` needs from its server."""
 
     service: KVService
     places: Budget
@@ -99,7 +102,7 @@ class Server(Protocol):
     followers: Followers
 
 
-class Follower(asyncio.Protocol):
+class WatchStream(asyncio.Protocol):
     """The connection of one watch, from its first change on. `check` raises if the caller may no longer
     read. `who`: whose share of the connections it takes up."""
 
@@ -156,8 +159,8 @@ class Follower(asyncio.Protocol):
     def eof_received(self) -> bool:
         """The client will send nothing more, but may still read. If it doesn't, the second of these two
         messages fails. With TLS, both directions have ended."""
-        self.beat()
-        asyncio.get_running_loop().call_later(1.0, self.beat)
+        self._probe()
+        asyncio.get_running_loop().call_later(1.0, self._probe)
         return not secured(self._transport)
 
     def pause_writing(self) -> None:
@@ -174,14 +177,14 @@ class Follower(asyncio.Protocol):
             self._server.service.watches.resume(self._feed, self)
 
     def take(self, *, last: bool) -> bool | None:
-        """See `watches.Watcher`."""
+        """See `Watcher`."""
         if self._over or self._paused:
             return None
         try:
             self._check()
             piece = self._feed.after(self.position)
         except RaftkvError as error:
-            self._finish(self._refusal(error))
+            self.fail(error)
             return None
         except Exception:  # the edge: the client will come again, and the other watches must go on
             log.exception("watch_failed position=%d", self.position)
@@ -198,17 +201,25 @@ class Follower(asyncio.Protocol):
             return None
         return not whole
 
-    def beat(self) -> None:
-        """Sends progress, if the client is up to date."""
-        revision = None if self._over or self._paused else self._feed.reached(self)
-        if revision is None:
+    def progress(self, revision: int) -> None:
+        """See `Watcher`. The client may have come from a node that was ahead, so it is never set back."""
+        if self._over or self._paused:
             return
         try:
             self._check()
         except RaftkvError as error:
-            self._finish(self._refusal(error))
+            self.fail(error)
             return
-        self._write(self.form.progress(revision))
+        self._write(self.form.progress(max(revision, self.position)))
+
+    def fail(self, error: RaftkvError) -> None:
+        self._finish(self._refusal(error))
+
+    def _probe(self) -> None:
+        """Writes to the client, to find out whether it is still there."""
+        revision = None if self._over else self._server.service.watches.reached(self._feed, self)
+        if revision is not None:
+            self.progress(revision)
 
     def abort(self) -> None:
         self._transport.abort()
@@ -245,51 +256,24 @@ class Follower(asyncio.Protocol):
         server.service.watches.leave(self._feed, self)
 
 
-class AnyFollower(Protocol):
-    """A `Follower`, or what stands for those of another process."""
-
-    def beat(self) -> None: ...
-    def abort(self) -> None: ...
+Follower = WatchStream
 
 
-class Followers:
-    """All watches, in as many parts as there are seconds between two messages to an idle client."""
-
-    def __init__(self) -> None:
-        self._parts: list[dict[AnyFollower, None]] = [{} for _ in range(PROGRESS_S)]
-        self._next = 0
-
-    def __len__(self) -> int:
-        return sum(map(len, self._parts))
-
-    def add(self, follower: AnyFollower) -> None:
-        min(self._parts, key=len)[follower] = None
-
-    def __iter__(self) -> Iterator[AnyFollower]:
-        return chain.from_iterable(self._parts)
-
-    def discard(self, follower: AnyFollower) -> None:
-        for part in self._parts:
-            part.pop(follower, None)
+class Followers(set[WatchStream]):
+    """The open watch streams of a server."""
 
     def look(self) -> None:
-        """Called once a second. Sends a message to the idle clients of one part."""
-        part = self._parts[self._next]
-        self._next = (self._next + 1) % PROGRESS_S
-        if part:
-            self._beat(iter(list(part)))
-
-    def _beat(self, left: Iterator[AnyFollower]) -> None:
-        """Serves some clients, then lets other work on the loop come in between."""
-        for _ in range(BEATS_AT_ONCE):
-            follower = next(left, None)
-            if follower is None:
-                return
-            follower.beat()
-        asyncio.get_running_loop().call_soon(self._beat, left)
+        """Does nothing: `service/watches.py` sends the progress messages."""
 
 
 # --- the requests ----------------------------------------------------------------------------------------
+
+
+@dataclass(slots=True)
+class _Position:
+    """The revision after which a watch's changes begin. Listing the initial items moves it to theirs."""
+
+    revision: int
 
 
 class Watching:
@@ -315,18 +299,20 @@ class Watching:
         is_long = listed and _is_long(machine, start, end)
         if is_long:
             call.service.exports.check_count(call.connection.who, call.connection)
-        position = machine.revision if after is None else after
+        position = _Position(machine.revision if after is None else after)
         check = partial(call.admission.still, call.caller)
 
-        def follower(chunked: bool) -> Follower:
+        def stream(chunked: bool) -> WatchStream:
             form = Form(events, chunked, query.get("previous", False), query.get("types"))
-            return Follower(self._server, ((start, end),), form, position, check, call.connection.who)
+            return WatchStream(
+                self._server, ((start, end),), form, position.revision, check, call.connection.who
+            )
 
         form = Form(events, chunked=False)
         first = _first(call, start, end, form, position, listed=listed, is_long=is_long)
         kind = EVENTS if events else NDJSON
         answer = Answer(200, content_type=kind)
-        return Streamed(answer, first, follower)
+        return Streamed(answer, first, stream)
 
 
 def _resume_after(call: Call) -> int | None:
@@ -349,12 +335,19 @@ def _is_long(machine: Machine, start: bytes, end: bytes | None) -> bool:
 
 
 async def _first(
-    call: Call, start: bytes, end: bytes | None, form: Form, position: int, *, listed: bool, is_long: bool
+    call: Call,
+    start: bytes,
+    end: bytes | None,
+    form: Form,
+    position: _Position,
+    *,
+    listed: bool,
+    is_long: bool,
 ) -> AsyncIterator[bytes]:
     """What comes before the changes: the revision where they begin, or all current items."""
     if not listed:
         # Browsers don't deliver an event without data, but remember its id to resume from.
-        yield b": changes follow\nid: %d\n\n" % position if form.events else b""
+        yield b": changes follow\nid: %d\n\n" % position.revision if form.events else b""
         return
     if form.events:
         yield b": changes follow\n\n"
@@ -366,7 +359,7 @@ async def _first(
 
     service, client = call.service, call.connection
     with service.exports.view(start, end, client.who, client, is_long=is_long) as view:
-        revision = service.machine.revision
+        revision = position.revision = service.machine.revision
         keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
         while not view.is_over:
             yield page(keys, records)

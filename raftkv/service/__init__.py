@@ -12,7 +12,7 @@ that answer. The HTTP layer above only translates.
     idempotency.py    each keyed write happens once
     ranges.py         pages of keys; `exports.py`: all keys at one revision
     scans.py          a range of any size at one revision, read in steps
-    watches.py        who follows which changes
+    watches.py        schedules watchers and reports their progress; `feeds.py` encodes their messages
     past.py           the data at an earlier revision
     coordination.py   leases, locks and elections
     capacity.py       refuses writes that grow when the quota, the disk or the memory is short

@@ -80,7 +80,10 @@ class KVService:
         self.reads = Reads(consensus, in_flight_max=reads_in_flight_max)
         self.exports = Exports(lambda: consensus.machine, count_max=exports_max)
         self.watches = Watches(
-            lambda: consensus.machine, lambda turn: asyncio.get_running_loop().call_soon(turn)
+            lambda: consensus.machine,
+            lambda callback: asyncio.get_running_loop().call_soon(callback),
+            lambda seconds, callback: asyncio.get_running_loop().call_later(seconds, callback),
+            lambda done, timeout_s: consensus.read_soon(done, timeout_s=timeout_s),
         )
         consensus.on_applied(self.watches.applied)
         # Nearly every request calls these.

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from itertools import islice
 from typing import NamedTuple
 
 from raftkv.errors import BadRequest, Compacted, NotReady
@@ -105,13 +104,16 @@ async def count_then(machine: Callable[[], Machine], revision: int, start: Key, 
     check_revision(began, revision)
     was_there: dict[Key, bool] = {}  # each key of the range that has changed since: whether it was there
     at = revision
-    while segments := list(islice(began.history.after(at), STEPS_AT_ONCE)):
-        for segment in segments:
+    while segments := list(began.history.after(at)):
+        for number, segment in enumerate(segments, 1):
+            if number % STEPS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+            if not segment.may_have(start, end):
+                continue
             for key, old in zip(segment.keys, segment.olds, strict=True):
                 if key >= start and (end is None or key < end):
                     was_there.setdefault(key, old is not None)
         at = segments[-1].revisions[-1]
-        await asyncio.sleep(0)
         _check_same(machine, began)
         if not began.history.has(at):
             raise Compacted(revision, oldest_revision=began.history.floor)
@@ -144,7 +146,7 @@ async def latest_changes(
     found: list[ChangeAt] = []
     size = 0
     for number, segment in enumerate(reversed(list(history.after(history.floor))), 1):
-        for at in range(len(segment.keys) - 1, -1, -1):
+        for at in reversed(range(len(segment.keys) if segment.may_have(start, end) else 0)):
             key = segment.keys[at]
             if key >= start and (end is None or key < end):
                 change = Change(segment.revisions[at], key, segment.olds[at], segment.news[at])

@@ -1,232 +1,120 @@
-"""Who follows the changes of a node's store, and how they get them. No protocol, no sockets.
+"""Schedules a node's watchers, reports their progress, and ends them when the node falls behind.
 
-A watcher is a cursor: a position in the history (`kv.history`), everything up to which it has. It holds no
-changes, so one that reads slowly costs nothing here, and learns that it was compacted once the window has
-passed it by. Watchers of the same ranges that want their messages in the same form share a `Feed`, and the
-feed makes each message once, whoever many get it.
+A watcher is a cursor into the history (`kv/history.py`). It holds no changes, so a slow reader costs nothing
+here; it gets Compacted once the history's window has passed it. A watcher is in one of three states:
 
-    applied()   entries were applied: each changed key wakes the feeds that it belongs to, and no others. The
-                first watchers take their piece at once, which is before the writes are answered
-    turn        some watchers take their next piece; then others on the loop have theirs, and so on
+    waiting     It has caught up. It has no position of its own, or every write would have to move it.
+    due         It has something to take, and is queued for its turn.
+    (neither)   Its client is not reading. It calls `resume` when that changes.
 
-    waiting     has all there is for its ranges
-    due         has something to take, and its turn will come
-    (neither)   its reader takes no more: it says so itself when that has changed (`resume`)
-
-A watcher that waits has no position of its own, or every write would have to move it: it is where the store
-is, and gets the revision before the change that wakes it.
+**Progress.** While there are watchers, the node runs a read barrier every second. Each barrier that succeeds
+proves that the node is up to date, and a share of the waiting watchers then report their progress. If none
+succeeds for `STALE_S`, the node may be missing changes, and its watches fail so that clients move to another
+node. This covers partitions, deposed leaders and followers whose disk hangs alike.
 """
 
 from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Hashable, Iterator, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
-from typing import Final, NamedTuple, Protocol
+from typing import Final
 
-from raftkv.errors import Compacted
-from raftkv.kv.history import Change, Segment
-from raftkv.kv.machine import Machine, beginning
-from raftkv.kv.record import Key
+from raftkv.errors import Compacted, NoLeader, RaftkvError
+from raftkv.kv.history import Change, History
+from raftkv.kv.machine import Machine
+from raftkv.service.feeds import Feed, FeedIndex, Form, Range, Revision, Watcher
 
-Range = tuple[Key, Key | None]  # start <= key < end; None: no end
-Revision = tuple[int, list[Change]]
+# Work is counted as in `feeds.py`.
+TURN_WORK: Final = 125  # then other tasks on the loop get their turn
+FIRST_WORK: Final = 32  # before the writes that were just applied get their responses
+LOOKUPS_MAX: Final = 8 << 10  # keys of one round of writes that are looked up one by one
+TICK_S: Final = 1.0
+PROGRESS_S: Final = 9  # between two progress messages to one watcher; 10 s are promised
+STALE_S: Final = 5  # longer than an election, also with generous timeouts
+OVERFLOW_S: Final = 10  # for watchers to take changes that never fitted into the history's window
 
-PIECE_BYTES: Final = 16 << 10  # what a watcher takes at once; revisions are never split
-SCAN_CHANGES: Final = 8 << 10  # and how many changes it reads for that
-PIECES_KEPT: Final = 16  # by a feed with several watchers: they are mostly at the same place
-# The unit of work is one write to a socket: about 10 µs, or 30 on a busy machine. After this much work, other
-# tasks on the loop have their turn.
-TURN_WORK: Final = 125
-FIRST_WORK: Final = 32  # before the writes are answered: they wait for this
-CHANGES_FOUND_A_WORK: Final = 2  # made into messages
-CHANGES_SEEN_A_WORK: Final = 160
-BYTES_SENT_A_WORK: Final = 16 << 10  # beyond the first
-
-
-class Form(Protocol):
-    """What messages look like. Equal forms of equal ranges share their messages."""
-
-    def __hash__(self) -> int: ...
-    def changes(self, revisions: Sequence[Revision]) -> bytes:
-        """Empty if none of them matters to this form."""
-
-
-class Piece(NamedTuple):
-    """All changes after the requested position, up to `position`."""
-
-    position: int
-    message: bytes
-
-
-class Watcher(Protocol):
-    position: int
-
-    def take(self, *, last: bool) -> bool | None:
-        """Takes one piece from its feed; must not raise. True: there may be more. False: it is up to date.
-        None: it can take no more now, or has ended. `last`: it must end once it is up to date."""
-
-
-class Feed:
-    """Made by `Watches.follow`."""
-
-    def __init__(self, machine: Callable[[], Machine], ranges: tuple[Range, ...], form: Form) -> None:
-        self.ranges = ranges
-        self.form = form
-        self.watchers = 0
-        self.waiting: dict[Watcher, None] = {}
-        self.work = 0  # in making pieces and sending them, since the start
-        self._machine = machine
-        self._pieces: dict[int, Piece] = {}
-
-    def after(self, position: int) -> Piece:
-        """The next piece. Raises Compacted if the history no longer has it."""
-        piece = self._next(position)
-        self.work += len(piece.message) // BYTES_SENT_A_WORK
-        return piece
-
-    def _next(self, position: int) -> Piece:
-        piece = self._pieces.get(position)
-        if piece is None:
-            piece = self._make(position)
-            if self.watchers == 1 or piece.position == position:
-                return piece  # an empty one would hide later changes
-            if len(self._pieces) >= PIECES_KEPT:
-                self._pieces.clear()
-            self._pieces[position] = piece
-        return piece
-
-    def is_whole(self, position: int) -> bool:
-        """Whether nothing comes after that position. Ask after the piece was taken: it may have been made for
-        another watcher, some revisions ago."""
-        return position >= self._machine().revision
-
-    def reached(self, watcher: Watcher) -> int | None:
-        """The watcher has all changes up to this revision. None: it has yet to take some."""
-        if watcher not in self.waiting:
-            return None
-        # Its client may have come from a node that was ahead of this one.
-        return max(watcher.position, self._machine().revision)
-
-    def forget(self) -> None:
-        """Call it when no watcher has anything to take."""
-        self._pieces.clear()
-
-    def _make(self, position: int) -> Piece:
-        machine = self._machine()
-        history = machine.history
-        if not history.has(position):
-            raise Compacted(position, oldest_revision=history.floor)
-        revisions: list[Revision] = []
-        size = scanned = 0
-        last = position
-        for segment in history.after(position):
-            if scanned >= SCAN_CHANGES and segment.revisions[0] != last:
-                return Piece(last, self._message(revisions))
-            for at in self._matching(segment):
-                revision, key, new = segment.revisions[at], segment.keys[at], segment.news[at]
-                if not revisions or revisions[-1][0] != revision:
-                    if size >= PIECE_BYTES:
-                        return Piece(revision - 1, self._message(revisions))
-                    revisions.append((revision, []))
-                revisions[-1][1].append(Change(revision, key, segment.olds[at], new))
-                size += len(key) + len(new)
-            scanned += len(segment.keys)
-            self.work += len(segment.keys) // CHANGES_SEEN_A_WORK
-            last = segment.revisions[-1]
-        return Piece(max(machine.revision, position), self._message(revisions))
-
-    def _message(self, revisions: Sequence[Revision]) -> bytes:
-        self.work += sum(len(changes) for _, changes in revisions) // CHANGES_FOUND_A_WORK
-        return self.form.changes(revisions) if revisions else b""
-
-    def _matching(self, segment: Segment) -> Iterator[int]:
-        ranges = self.ranges
-        if len(ranges) == 1:
-            start, end = ranges[0]
-            if end is None:
-                return (at for at, key in enumerate(segment.keys) if key >= start)
-            return (at for at, key in enumerate(segment.keys) if start <= key < end)
-        return (at for at, key in enumerate(segment.keys) if self.has(key))
-
-    def has(self, key: Key) -> bool:
-        return any(key >= start and (end is None or key < end) for start, end in self.ranges)
+Callback = Callable[[], None]
+Barrier = Callable[[Callable[[RaftkvError | None], None], float], None]
 
 
 class Watches:
-    """All watchers of one node. `soon(callback)` runs the callback after everything that is ready now."""
+    """All watchers of one node.
 
-    def __init__(self, machine: Callable[[], Machine], soon: Callable[[Callable[[], None]], object]) -> None:
-        self._machine = machine
-        self._soon = soon
-        self._feeds: dict[tuple[tuple[Range, ...], Hashable], Feed] = {}
-        self._places = _Places()
-        self._told = 0  # the revision up to which feeds know of changes
-        self._due: deque[tuple[Feed, Watcher]] = deque()
-        self._read: dict[Feed, None] = {}  # feeds read since the last time that no watcher was due
-        self._turning = False
+    `soon(callback)` runs a callback in the next iteration of the loop, and `later(seconds, callback)` after a
+    delay. `read_barrier(done, timeout_s)` is `Consensus.read_soon`.
+    """
+
+    def __init__(
+        self,
+        machine: Callable[[], Machine],
+        soon: Callable[[Callback], object],
+        later: Callable[[float, Callback], object],
+        read_barrier: Barrier,
+    ) -> None:
         self.closing = False
         self.count = 0
+        self._machine = machine
+        self._soon = soon
+        self._later = later
+        self._read_barrier = read_barrier
+        self._feeds: dict[tuple[tuple[Range, ...], Hashable], Feed] = {}
+        self._index = FeedIndex()
+        self._announced = 0  # feeds have been woken for all changes up to this revision
+        self._gaps: tuple[tuple[int, int], ...] = ()
+        self._due: deque[tuple[Feed, Watcher]] = deque()
+        self._read: dict[Feed, None] = {}  # feeds that were read since the queue was last empty
+        self._turning = False
+        # One group of watchers for each second between two progress messages. The first group is next.
+        self._groups: deque[dict[Watcher, Feed]] = deque({} for _ in range(PROGRESS_S))
+        self._progress_due: deque[tuple[Watcher, Feed]] = deque()
+        self._ticking = False
+        self._unconfirmed_ticks = 0
+        self._overflow_ticks = 0
 
     def follow(self, watcher: Watcher, ranges: tuple[Range, ...], form: Form) -> Feed:
-        """The watcher has its first turn soon, and starts from its position. End it with `leave`."""
+        """Starts a watcher at its position. Its first turn comes soon. End it with `leave`."""
         feed = self._feeds.get((ranges, form))
         if feed is None:
             if not self._feeds:
-                self._told = self._machine().revision
+                self._announced = self._machine().revision
             feed = self._feeds[ranges, form] = Feed(self._machine, ranges, form)
-            self._places.add(feed)
+            self._index.add(feed)
         feed.watchers += 1
         self.count += 1
+        self._groups[-1][watcher] = feed
+        self._tick_later()
         self.resume(feed, watcher)
         return feed
 
     def leave(self, feed: Feed, watcher: Watcher) -> None:
-        """Call it once. The watcher takes nothing after that."""
+        """Call it exactly once for each watcher."""
         self.count -= 1
         feed.watchers -= 1
         feed.waiting.pop(watcher, None)
+        for group in self._groups:
+            group.pop(watcher, None)
         if not feed.watchers:
             del self._feeds[feed.ranges, feed.form]
-            self._places.remove(feed)
+            self._index.remove(feed)
 
     def resume(self, feed: Feed, watcher: Watcher) -> None:
-        """The watcher can take something again."""
+        """Queues a watcher whose client is reading again."""
         if watcher not in feed.waiting:
             self._due.append((feed, watcher))
             self._turn_soon()
 
-    def applied(self) -> None:
-        """Call it after entries or a snapshot were applied."""
-        if not self._feeds:
-            return
-        machine = self._machine()
-        told, self._told = self._told, machine.revision
-        if machine.revision <= told:
-            return
-        history = machine.history
-        if told < history.floor:  # after a snapshot, each watcher checks if its position still exists
-            for feed in self._feeds.values():
-                self._wake(feed, told)
-        else:
-            at = self._places.at
-            for segment in history.after(told):
-                for revision, key in zip(segment.revisions, segment.keys, strict=True):
-                    for feed in at(key):
-                        if feed.waiting:
-                            self._wake(feed, revision - 1)
-        self._serve(FIRST_WORK)
-
-    def _wake(self, feed: Feed, position: int) -> None:
-        waiting, feed.waiting = feed.waiting, {}
-        for watcher in waiting:
-            watcher.position = max(watcher.position, position)
-            self._due.append((feed, watcher))
+    def reached(self, feed: Feed, watcher: Watcher) -> int | None:
+        """Returns the revision that the watcher may report as its progress. Returns None while it has changes
+        to take, or while this node does not know that it is up to date."""
+        if watcher not in feed.waiting or self._unconfirmed_ticks > 1:
+            return None
+        return self._machine().revision
 
     async def changed(self, ranges: tuple[Range, ...], after: int, *, timeout_s: float) -> bool:
-        """Returns True as soon as something in the ranges has changed after that revision; False when the
-        time is up, or the node is about to stop. Raises Compacted."""
+        """Returns True as soon as a key in the ranges has changed after that revision, and False when the
+        time is up or the node is about to stop. Raises Compacted, and NoLeader if the node is cut off."""
         waiter = _Waiter(after)
         waiter.feed = self.follow(waiter, ranges, _AnyChange())
         try:
@@ -239,11 +127,98 @@ class Watches:
             self.leave(waiter.feed, waiter)
 
     def close(self) -> None:
-        """Each watcher has one more turn, and ends once it is up to date."""
+        """Gives each watcher a last turn. It ends once it has caught up."""
         self.closing = True
         for feed in self._feeds.values():
-            self._wake(feed, self._told)
+            self._wake(feed, self._announced)
         self._turn_soon()
+
+    # --- changes -----------------------------------------------------------------------------------
+
+    def applied(self) -> None:
+        """Wakes the feeds whose keys have changed. Call it whenever entries or a snapshot were applied."""
+        machine = self._machine()
+        history = machine.history
+        before, self._announced = self._announced, machine.revision
+        history.announced = machine.revision
+        if history.overflow:
+            self._tick_later()
+        if self._feeds and machine.revision > before:
+            self._wake_changed(history, before)
+            self._serve(FIRST_WORK)
+        self._gaps = history.gaps
+
+    def _wake_changed(self, history: History, before: int) -> None:
+        found = history.for_watchers(before)
+        if found is None or history.gaps != self._gaps:
+            # After a snapshot or a restore, each watcher has to check that its position still exists.
+            for feed in self._feeds.values():
+                self._wake(feed, before)
+            return
+        segments = list(found)
+        if sum(len(segment.keys) for segment in segments) > LOOKUPS_MAX:
+            lowest = min(min(segment.keys) for segment in segments)
+            highest = max(max(segment.keys) for segment in segments)
+            for feed in self._feeds.values():
+                if feed.overlaps(lowest, highest):
+                    self._wake(feed, before)
+            return
+        feeds_at = self._index.at
+        for segment in segments:
+            for revision, key in zip(segment.revisions, segment.keys, strict=True):
+                for feed in feeds_at(key):
+                    if feed.waiting:
+                        self._wake(feed, revision - 1)
+
+    def _wake(self, feed: Feed, position: int) -> None:
+        waiting, feed.waiting = feed.waiting, {}
+        for watcher in waiting:
+            watcher.position = max(watcher.position, position)
+            self._due.append((feed, watcher))
+
+    # --- progress ----------------------------------------------------------------------------------
+
+    def _tick_later(self) -> None:
+        if not self._ticking:
+            self._ticking = True
+            self._later(TICK_S, self._tick)
+
+    def _tick(self) -> None:
+        self._ticking = False
+        history = self._machine().history
+        self._overflow_ticks = self._overflow_ticks + 1 if history.overflow else 0
+        if self._overflow_ticks * TICK_S >= OVERFLOW_S:
+            history.drop_overflow()
+        if self.count or history.overflow:
+            self._tick_later()
+        if self.count:
+            self.check_freshness()
+        else:
+            self._unconfirmed_ticks = 0
+
+    def check_freshness(self) -> None:
+        """Starts the read barrier that is due every `TICK_S`."""
+        self._unconfirmed_ticks += 1
+        try:
+            self._read_barrier(self._barrier_ended, STALE_S)
+        except RaftkvError as error:
+            self._barrier_ended(error)
+
+    def _barrier_ended(self, error: RaftkvError | None) -> None:
+        if error is None:
+            self._unconfirmed_ticks = 0
+            self._progress_due += self._groups[0].items()
+            self._groups.rotate(-1)
+            self._turn_soon()
+        elif self._unconfirmed_ticks * TICK_S >= STALE_S:
+            stale = NoLeader(
+                f"this node has not been in step with a leader for {STALE_S} s and may be missing changes; "
+                "resume the watch on another node"
+            )
+            for watcher in [each for feed in self._feeds.values() for each in feed.waiting]:
+                watcher.fail(stale)
+
+    # --- turns -------------------------------------------------------------------------------------
 
     def _turn_soon(self) -> None:
         if not self._turning:
@@ -252,12 +227,19 @@ class Watches:
 
     def _turn(self) -> None:
         self._turning = False
+        for _ in range(min(len(self._progress_due), TURN_WORK)):
+            watcher, feed = self._progress_due.popleft()
+            revision = self.reached(feed, watcher)
+            if revision is not None:
+                watcher.progress(revision)
+        if self._progress_due:
+            self._turn_soon()
         self._serve(TURN_WORK)
 
     def _serve(self, work_max: int) -> None:
-        """Serves watchers in order of arrival, so that one with much to catch up on delays nobody."""
+        """Serves the watchers round robin, so that one that is far behind delays nobody."""
         due, read = self._due, self._read
-        work = 0
+        work = 0.0
         while due and work < work_max:
             feed, watcher = due.popleft()
             before = feed.work
@@ -278,14 +260,17 @@ class Watches:
 
 @dataclass(frozen=True, slots=True)
 class _AnyChange:
-    """For callers that only want to know that something changed."""
+    """The form of callers that only need to know that something has changed."""
+
+    def encode(self, changes: Sequence[Change]) -> bytes:
+        return b"x"
 
     def changes(self, revisions: Sequence[Revision]) -> bytes:
         return b"x"
 
 
 class _Waiter:
-    """Waits for the first change."""
+    """A watcher that ends with the first change."""
 
     feed: Feed
 
@@ -299,7 +284,7 @@ class _Waiter:
         try:
             piece = self.feed.after(self.position)
         except Compacted as error:
-            self.changed.set_exception(error)
+            self.fail(error)
             return None
         self.position = piece.position
         whole = self.feed.is_whole(piece.position)
@@ -308,37 +293,9 @@ class _Waiter:
             return None
         return not whole
 
+    def progress(self, revision: int) -> None:
+        pass
 
-class _Places:
-    """Finds the feeds that a key belongs to in a few lookups, however many feeds there are. Each range is
-    kept under the common prefix of its first key and its end, because every key in the range begins with it.
-    """
-
-    def __init__(self) -> None:
-        self._feeds: dict[bytes, list[Feed]] = {}
-        self._lengths: dict[int, int] = {}  # lengths of those prefixes, ascending, and how many have each
-
-    def add(self, feed: Feed) -> None:
-        for place in {beginning(*each) for each in feed.ranges}:
-            if place not in self._feeds:
-                self._lengths[len(place)] = self._lengths.get(len(place), 0) + 1
-                self._lengths = dict(sorted(self._lengths.items()))
-            self._feeds.setdefault(place, []).append(feed)
-
-    def remove(self, feed: Feed) -> None:
-        for place in {beginning(*each) for each in feed.ranges}:
-            there = self._feeds[place]
-            there.remove(feed)
-            if not there:
-                del self._feeds[place]
-                self._lengths[len(place)] -= 1
-                if not self._lengths[len(place)]:
-                    del self._lengths[len(place)]
-
-    def at(self, key: Key) -> Iterator[Feed]:
-        for length in self._lengths:
-            if length > len(key):
-                return
-            for feed in self._feeds.get(key[:length], ()):
-                if feed.has(key):
-                    yield feed
+    def fail(self, error: RaftkvError) -> None:
+        if not self.changed.done():
+            self.changed.set_exception(error)

@@ -11,21 +11,20 @@ from __future__ import annotations
 import logging
 from collections.abc import Callable
 
-from raftkv.errors import RaftkvError
-from raftkv.rest.watch import Followers, Form
-from raftkv.service.watches import Range, Watches
-from raftkv.wire.problems import InternalError
+from raftkv.errors import InternalError, RaftkvError
+from raftkv.rest.watch import Form
+from raftkv.service.feeds import Range
+from raftkv.service.watches import Watches
 from raftkv.workers.frames import Failure, Next, Wanted
 
 log = logging.getLogger("raftkv.http")
 
 
 class Following:
-    """The watchers of one front. `followers`: who gets progress while nothing changes."""
+    """The watchers of one worker process."""
 
-    def __init__(self, watches: Watches, followers: Followers, send: Callable[[Next], None]) -> None:
+    def __init__(self, watches: Watches, followers: object, send: Callable[[Next], None]) -> None:
         self.watches = watches
-        self.followers = followers
         self.send = send
         self.paused = False  # the front is too slow to take more
         self.watchers: set[FrontWatcher] = set()
@@ -56,11 +55,10 @@ class FrontWatcher:
         self._number = number
         self._form = form
         self.feed = following.watches.follow(self, ranges, form)
-        following.followers.add(self)
         following.watchers.add(self)
 
     def take(self, *, last: bool) -> bool | None:
-        """See `watches.Watcher`."""
+        """See `Watcher`."""
         if self not in self._following.watchers:
             return None
         if self._following.paused:
@@ -69,11 +67,11 @@ class FrontWatcher:
         try:
             piece = self.feed.after(self.position)
         except RaftkvError as error:
-            self._fail(error)
+            self.fail(error)
             return None
         except Exception:  # the edge, as for a watch that this process serves
             log.exception("watch_failed position=%d", self.position)
-            self._fail(InternalError("something went wrong on this node; its log has it"))
+            self.fail(InternalError("something went wrong on this node; its log has it"))
             return None
         self.position = piece.position
         whole = self.feed.is_whole(piece.position)
@@ -82,19 +80,18 @@ class FrontWatcher:
             return None
         return not whole
 
-    def beat(self) -> None:
-        revision = None if self._following.paused else self.feed.reached(self)
-        if revision is not None:
+    def progress(self, revision: int) -> None:
+        if not self._following.paused:
+            revision = max(revision, self.position)
             self._end(Next(self._number, revision, self._form.progress(revision)))
 
     def abort(self) -> None:
         """Without an answer: the front is gone."""
         following = self._following
         following.watchers.remove(self)
-        following.followers.discard(self)
         following.watches.leave(self.feed, self)
 
-    def _fail(self, error: RaftkvError) -> None:
+    def fail(self, error: RaftkvError) -> None:
         self._end(Next(self._number, self.position, error=Failure.of(error)))
 
     def _end(self, answer: Next) -> None:

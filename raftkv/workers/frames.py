@@ -36,7 +36,7 @@ from raftkv.kv.operations import Command
 from raftkv.kv.tokens import Grant
 from raftkv.model import Result
 from raftkv.rest.watch import Form
-from raftkv.service.watches import Range
+from raftkv.service.feeds import Range
 
 LINK: Final = 1
 MESSAGE: Final = 2
@@ -112,7 +112,7 @@ class Client(Message, frozen=True, gc=False):
 
 
 class Watch(Message, frozen=True, gc=False):
-    """What a `Follower` is made of. `who`: whose share of the connections it takes up. `caller`: the id of
+    """What a `WatchStream` is made of. `who`: whose share of the connections it takes up. `caller`: the id of
     its token, with its `grants` and the end of its time."""
 
     ranges: tuple[Range, ...]

@@ -10,7 +10,7 @@ import asyncio
 from typing import Any, cast
 
 from raftkv.http.http1_connection import READY, Connection, Server
-from raftkv.rest.watch import Follower
+from raftkv.rest.watch import WatchStream
 from raftkv.workers.frames import COUNT, END, HOLD, IDLE, Client, Watch, data_frames, encode, frame
 
 
@@ -136,7 +136,7 @@ class LentConnection(Connection):
         self._offer()
 
     def _leave_to(self, protocol: asyncio.Protocol) -> None:
-        if not isinstance(protocol, Follower):
+        if not isinstance(protocol, WatchStream):
             super()._leave_to(protocol)
             return
         if self.gone:

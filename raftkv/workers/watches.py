@@ -1,6 +1,6 @@
 """Watches that a front holds: the node says what they get next, and the front sends it to each client.
 
-A client has the same `Follower` here as on a node without fronts. `HeldWatches` stands for the node's own
+A client has the same `WatchStream` here as on a node without fronts. `HeldWatches` stands for the node's own
 `Watches`. It asks the node once for all followers that have the same ranges and form, and everything up to
 the same revision. It asks again only after all of them have taken the answer, so they stay together.
 """
@@ -13,12 +13,13 @@ from collections.abc import Callable
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard, unknown_token
 from raftkv.rest.watch import Followers, Form
-from raftkv.service.watches import BYTES_SENT_A_WORK, TURN_WORK, Range, Watcher
+from raftkv.service.feeds import BYTES_SENT_A_WORK, Range, Watcher
+from raftkv.service.watches import TURN_WORK
 from raftkv.workers.frames import Follow, Next, Wanted, Watch
 
 
 class HeldFeed:
-    """Followers of the same ranges with the same form. Has what a `Follower` needs of a `Feed`."""
+    """Followers of the same ranges with the same form. Has what a `WatchStream` needs of a `Feed`."""
 
     def __init__(self, ranges: tuple[Range, ...], form: Form) -> None:
         self.ranges = ranges
@@ -36,9 +37,6 @@ class HeldFeed:
     def is_whole(self, position: int) -> bool:
         """The node says when there is more."""
         return True
-
-    def reached(self, watcher: Watcher) -> int:
-        return watcher.position
 
 
 class HeldWatches:
@@ -80,6 +78,9 @@ class HeldWatches:
             self._turn_soon()
         feed.waiting[position][watcher] = None
 
+    def reached(self, feed: HeldFeed, watcher: Watcher) -> int:
+        return watcher.position
+
     def answered(self, answer: Next) -> None:
         feed, position = self.asked.pop(answer.number)
         self._due += [(feed, position, answer, watcher) for watcher in feed.waiting.pop(position)]
@@ -112,8 +113,8 @@ class HeldWatches:
 
 
 def still(guard: Guard | None, watch: Watch) -> Callable[[], None]:
-    """The check of a `Follower`. Raises Unauthenticated if the caller's token has changed since the node let
-    the watch in. The node sends its newest tokens before an answer, so they are known at the first check."""
+    """Returns the check of a `WatchStream`, which raises Unauthenticated if the caller's token has changed
+    since the node admitted the watch. The node sends its newest tokens first, so the first check has them."""
     if guard is None:
         return lambda: None
     caller: Caller | None = None
@@ -130,6 +131,4 @@ def still(guard: Guard | None, watch: Watch) -> Callable[[], None]:
     return check
 
 
-class HeldFollowers(Followers):
-    def look(self) -> None:
-        """Nothing: the node also sends the progress."""
+HeldFollowers = Followers

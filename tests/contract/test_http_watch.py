@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 
 from raftkv.config.limits import Limits
+from raftkv.errors import NoLeader
 from raftkv.kv.operations import Compact, Put
 from raftkv.rest import watch
 from raftkv.service import watches
@@ -64,8 +65,8 @@ async def watching(http: Http, query: str, headers: dict[str, str] = LINES) -> A
         yield Stream(connection, status, dict(found))
 
 
-def followers(node: Node) -> list[watch.Follower]:
-    return [each for each in node.holder.followers if isinstance(each, watch.Follower)]
+def followers(node: Node) -> list[watch.WatchStream]:
+    return list(node.holder.followers)
 
 
 async def progress(node: Node, stream: Stream) -> Any:
@@ -73,7 +74,7 @@ async def progress(node: Node, stream: Stream) -> Any:
     told = asyncio.create_task(stream.lines(1))
     async with asyncio.timeout(20):
         while not told.done():
-            node.api.followers.look()
+            node.service.watches.check_freshness()
             await asyncio.sleep(0)
     return told.result()[0]
 
@@ -283,6 +284,36 @@ async def test_what_there_is_needs_room_only_where_it_is_long(
     async with watching(node.http, "prefix=k&initial=true") as long:
         assert [len(each.get("items", ())) for each in await long.lines(3)] == [3, 1, 0]
     assert not node.service.exports.count
+
+
+async def test_a_watch_on_a_node_that_is_cut_off_ends_with_an_error(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node.consensus.keep_history()
+    async with watching(node.http, "prefix=") as stream:
+        poll = asyncio.create_task(node.http("GET", "/v1/kv/a?after=1&timeout=60s"))
+        await until(lambda: node.service.watches.count == 2)
+        monkeypatch.setattr(watches, "STALE_S", 0)
+        node.consensus.read_error = NoLeader("no leader is known")
+        assert (await stream.lines(1))[0]["code"] == "no_leader"
+        assert await stream.data() == b""
+        assert (await poll).status == 503
+
+
+async def test_changes_begin_after_the_initial_items(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A write that lands between the request and the listing is an item, and not a change as well."""
+    node.consensus.keep_history()
+    first = watch._first
+
+    async def after_a_write(*arguments: Any, **options: Any) -> AsyncIterator[bytes]:
+        await node.service.write(Put(b"a", b""), timeout_s=DEADLINE_S)
+        async for chunk in first(*arguments, **options):
+            yield chunk
+
+    monkeypatch.setattr(watch, "_first", after_a_write)
+    async with watching(node.http, "prefix=&initial=true") as stream:
+        assert (await stream.lines(2))[1] == {"revision": 2, "ready": True}
+        assert [await put(node.http, "b", "")] == await stream.revisions(1)
 
 
 # --- the long poll ---------------------------------------------------------------------------------------

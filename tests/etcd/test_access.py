@@ -19,7 +19,7 @@ from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
 from raftkv.etcd.gateway import VERSIONS
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
-from raftkv.etcd.watching import ANSWERS_MAX, Watching
+from raftkv.etcd.watching import QUEUED_RESPONSES_MAX, WATCHES_PER_SLOT, Watching
 from raftkv.kv.operations.put import LeasedPut
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
@@ -222,12 +222,12 @@ async def test_a_client_that_reads_no_answers_can_not_pile_them_up() -> None:
     node = await start_node(Limits(), other=etcd_api())
     node.consensus.keep_history()
     watching = Watching(node.service, lambda _: None, lambda: None)
-    for _ in range(ANSWERS_MAX):
+    for _ in range(QUEUED_RESPONSES_MAX):
         await asyncio.wait_for(watching.keep_pace(), 20)
         watching.ask(watched(b"a"))
     waits = asyncio.create_task(watching.keep_pace())
     answers = watching.responses()
-    for number in range(ANSWERS_MAX):
+    for number in range(QUEUED_RESPONSES_MAX):
         assert not waits.done()
         assert etcd.WatchResponse.FromString(await anext(answers)).watch_id == number
     watching.end()
@@ -238,17 +238,17 @@ async def test_a_client_that_reads_no_answers_can_not_pile_them_up() -> None:
 
 
 async def test_watches_take_up_places_as_connections_do() -> None:
-    """Each one makes writes slower."""
-    node = await start_node(Limits(connections_max=10), other=etcd_api())
+    """They take memory, and each one makes writes slower."""
+    node = await start_node(Limits(connections_max=3), other=etcd_api())
     node.consensus.keep_history()
     caller = Caller(node.api.port)
     stream = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
     refused = []
     async with asyncio.timeout(20):
-        for _ in range(10):
+        for _ in range(2 * WATCHES_PER_SLOT + 1):
             await stream.write(watched(b"a"))
             refused.append((await stream.read()).canceled)
-        assert refused == [False] * 9 + [True]  # the stream's connection has one
+        assert refused == [False] * 2 * WATCHES_PER_SLOT + [True]  # the stream's connection has one
         stream.cancel()
         while node.api.places.taken > 1:  # noqa: ASYNC110  # it tells nobody
             await asyncio.sleep(0.001)

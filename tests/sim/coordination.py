@@ -30,7 +30,7 @@ import msgspec
 
 from raftkv.errors import Compacted, RaftkvError
 from raftkv.kv import command, operations
-from raftkv.kv.history import Window, is_gone
+from raftkv.kv.history import Change, Window, is_gone
 from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations.fenced import LockLost
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
@@ -38,8 +38,9 @@ from raftkv.kv.record import value
 from raftkv.model import Applied, Membership
 from raftkv.node.startup import found
 from raftkv.raft import core, engine, lease_deadlines
-from raftkv.service import watches
-from raftkv.service.watches import Revision, Watches
+from raftkv.service import feeds, watches
+from raftkv.service.feeds import Revision
+from raftkv.service.watches import Watches
 from tests.sim import mutants
 from tests.sim.invariants import Violation
 from tests.sim.mutants import Edit, Mutant, planted
@@ -66,10 +67,12 @@ Told = tuple[int, bytes, bytes | None]  # revision, key, value (None: gone)
 class Plain:
     """Messages that can be read again."""
 
+    def encode(self, changes: Sequence[Change]) -> bytes:
+        return msgspec.msgpack.encode([(each.revision, each.key, _value(each.new)) for each in changes])
+
     def changes(self, revisions: Sequence[Revision]) -> bytes:
-        return msgspec.msgpack.encode(
-            [(each.revision, each.key, _value(each.new)) for _, changes in revisions for each in changes]
-        )
+        parts = (msgspec.msgpack.decode(part) for _, parts in revisions for part in parts)
+        return msgspec.msgpack.encode([change for part in parts for change in part])
 
 
 def _value(new: bytes) -> bytes | None:
@@ -91,7 +94,12 @@ class CoordinationProcess(NodeProcess):
         super()._start_engine()
         assert isinstance(self._world, CoordinationWorld)
         self.engine._history = self._world.window
-        self.watches = Watches(lambda: self.engine.machine, self.soon)
+        self.watches = Watches(
+            lambda: self.engine.machine,
+            self.soon,
+            lambda seconds, callback: self._world.scheduler.after(seconds, self.owner, callback),
+            self.engine.read_index,
+        )
         self.engine.on_applied = self.watches.applied
 
     def pause(self, then: Callable[[], None]) -> None:
@@ -279,6 +287,12 @@ class Connection:
             self._follower.got += map(tuple, msgspec.msgpack.decode(piece.message))
         return not self._feed.is_whole(piece.position)
 
+    def progress(self, revision: int) -> None:
+        self._follower.position = max(self.position, revision)
+
+    def fail(self, error: RaftkvError) -> None:
+        self.close()
+
 
 class Holder:
     """Takes a lease, hangs a claim on it, keeps it for a while, writes as long as it may, and forgets it."""
@@ -369,8 +383,8 @@ def run_coordination(seed: int, nodes: int = 3, transcript: Callable[[str], None
     rng = random.Random(f"{seed} messages")
     with (
         small_bounds(random.Random(f"{seed} bounds")),
-        mock.patch.object(watches, "PIECE_BYTES", rng.choice((1, 50, watches.PIECE_BYTES))),
-        mock.patch.object(watches, "SCAN_CHANGES", rng.choice((1, watches.SCAN_CHANGES))),
+        mock.patch.object(feeds, "PIECE_BYTES", rng.choice((1, 50, feeds.PIECE_BYTES))),
+        mock.patch.object(feeds, "STEP_WORK", rng.choice((0.1, feeds.STEP_WORK))),
     ):
         return CoordinationWorld(seed, nodes, transcript=transcript).run()
 
@@ -424,23 +438,23 @@ MUTANTS = tuple(
         (
             "whole-when-made",
             "a watcher takes a message made for another one for all there is",
-            (watches.Feed, "is_whole", "position >= self._machine().revision", "True"),
+            (feeds.Feed, "is_whole", "position >= self._machine().revision", "True"),
         ),
         (
             "woken-too-late",
             "a watcher that waited begins behind the change that woke it",
-            (watches.Watches, "applied", "self._wake(feed, revision - 1)", "self._wake(feed, revision)"),
+            (
+                watches.Watches,
+                "_wake_changed",
+                "self._wake(feed, revision - 1)",
+                "self._wake(feed, revision)",
+            ),
         ),
         (
             "half-a-revision",
             "a message ends in the midst of a revision",
-            (watches.Feed, "_make", "if size >= PIECE_BYTES:", "if size:"),
-            (
-                watches.Feed,
-                "_make",
-                "Piece(revision - 1, self._message(revisions))",
-                "Piece(revision, self._message(revisions))",
-            ),
+            (feeds.Feed, "_build", "if size >= PIECE_BYTES and not continues:", "if size:"),
+            (feeds.Feed, "_build", "self._piece(revisions[-1][0], ", "self._piece(revision, "),
         ),
     )
 )

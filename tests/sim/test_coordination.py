@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[2]
 # A seed that found each: the hunt starts there, and may go on from it.
 FOUND_BY = {
     "leases-go-on-under-a-new-leader": 22,
-    "kept-without-a-majority": 12,
+    "kept-without-a-majority": 5,
     "kept-while-it-ends": 27,
     "pauses-count": 7,
     "whole-when-made": 0,

@@ -12,12 +12,14 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from raftkv.errors import Compacted
+from raftkv.errors import Compacted, NoLeader, NotReady, RaftkvError
+from raftkv.kv import history
+from raftkv.kv.history import Change
 from raftkv.kv.machine import Machine, prefix_end
-from raftkv.kv.operations import Compact, Delete, KeepHistory, Put, Transaction
-from raftkv.rest.watch import Followers
-from raftkv.service import watches
-from raftkv.service.watches import Feed, Range, Revision, Watches, _Places
+from raftkv.kv.operations import Adopt, Compact, Delete, DeletePrefix, KeepHistory, Put, Transaction
+from raftkv.service import feeds, watches
+from raftkv.service.feeds import Feed, FeedIndex, Range, Revision
+from raftkv.service.watches import Watches
 from raftkv.workers import watches as held_watches
 from raftkv.workers.following import Following
 from raftkv.workers.frames import Follow
@@ -30,10 +32,11 @@ KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 0)
 class Text:
     """Messages that can be read again."""
 
+    def encode(self, changes: Sequence[Change]) -> bytes:
+        return b"".join(b"%d:%b " % (change.revision, change.key) for change in changes)
+
     def changes(self, revisions: Sequence[Revision]) -> bytes:
-        return b"".join(
-            b"%d:%b " % (revision, change.key) for revision, changes in revisions for change in changes
-        )
+        return b"".join(part for _, parts in revisions for part in parts)
 
     def progress(self, revision: int) -> bytes:
         return b""
@@ -44,6 +47,27 @@ class Loop:
 
     def __init__(self) -> None:
         self.ready: list[Callable[[], None]] = []
+        self.timers: list[Callable[[], None]] = []
+        self.barrier_error: RaftkvError | None = None
+
+    def watches(self, machine: Machine) -> Watches:
+        return Watches(
+            lambda: machine,
+            self.soon,
+            lambda seconds, callback: self.timers.append(callback),
+            lambda done, timeout_s: done(self.barrier_error),
+        )
+
+    def pass_seconds(self, seconds: int) -> None:
+        for _ in range(seconds):
+            timers, self.timers = self.timers, []
+            for callback in timers:
+                callback()
+            self.settle()
+
+    def settle(self) -> None:
+        while self.turn():
+            pass
 
     def soon(self, callback: Callable[[], None]) -> None:
         self.ready.append(callback)
@@ -59,8 +83,7 @@ class Front:
     """Watches that another process holds for the node. Messages between the two take their time."""
 
     def __init__(self, node: Watches, loop: Loop) -> None:
-        self.followers = Followers()
-        self.following = Following(node, self.followers, lambda each: self._send(self.watches.answered, each))
+        self.following = Following(node, None, lambda each: self._send(self.watches.answered, each))
         self.watches = HeldWatches(lambda asked: self._send(self._ask, asked), loop.soon)
         self.sent: deque[tuple[Callable[[Any], None], Any]] = deque()
 
@@ -87,6 +110,9 @@ class Reader:
     got: bytes = b""
     stopped: bool = False
     compacted: bool = False
+    error: RaftkvError | None = None
+    messages: int = 0
+    progressed: list[int] = field(default_factory=list)
     feed: Feed = field(init=False)
 
     def __post_init__(self) -> None:
@@ -103,7 +129,15 @@ class Reader:
         assert piece.position >= self.position
         self.position = piece.position
         self.got += piece.message
+        self.messages += bool(piece.message)
         return not self.feed.is_whole(piece.position)
+
+    def progress(self, revision: int) -> None:
+        self.progressed.append(revision)
+
+    def fail(self, error: RaftkvError) -> None:
+        self.error = error
+        self.watches.leave(self.feed, self)
 
     def go_on(self) -> None:
         self.stopped = False
@@ -131,8 +165,10 @@ RANGES: tuple[tuple[Range, ...], ...] = (
 def test_every_watcher_gets_what_changed_in_its_ranges_and_nothing_else(fronted: bool, seed: int) -> None:
     rng = random.Random(seed)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(watches, "PIECE_BYTES", rng.choice((50, 1 << 16)))
-        patch.setattr(watches, "SCAN_CHANGES", rng.choice((1, 1 << 13)))
+        patch.setattr(feeds, "PIECE_BYTES", rng.choice((10, 1 << 16)))
+        patch.setattr(feeds, "STEP_WORK", rng.choice((0.1, 50)))
+        patch.setattr(history, "SEGMENT_CHANGES", rng.choice((1, 2, 5, 1024)))
+        patch.setattr(watches, "LOOKUPS_MAX", rng.choice((2, 1 << 13)))
         patch.setattr(watches, "TURN_WORK", rng.choice((1, 3, 250)))
         patch.setattr(held_watches, "TURN_WORK", rng.choice((1, 3, 250)))
         play(rng, fronted=fronted)
@@ -141,7 +177,7 @@ def test_every_watcher_gets_what_changed_in_its_ranges_and_nothing_else(fronted:
 def play(rng: random.Random, *, fronted: bool) -> None:
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, KEEP)
-    node = Watches(lambda: machine, loop.soon)
+    node = loop.watches(machine)
     front = Front(node, loop)
     watches = cast(Watches, front.watches) if fronted else node
     written: list[tuple[int, bytes]] = []
@@ -167,7 +203,7 @@ def play(rng: random.Random, *, fronted: bool) -> None:
             case 8:
                 if rng.random() < 0.5:
                     node.applied()  # nothing ever comes between this and the entries
-                    front.followers.look()
+                    node.check_freshness()
                 elif front.following.paused:
                     front.following.resume()
                 else:
@@ -190,14 +226,14 @@ def play(rng: random.Random, *, fronted: bool) -> None:
         ranges = Feed(lambda: machine, reader.ranges, Text())
         expected = [(r, k) for r, k in written if r > since and ranges.has(k)]
         assert reader.got == b"".join(b"%d:%b " % each for each in expected)
-        assert reader.feed.reached(reader) is not None
+        assert watches.reached(reader.feed, reader) is not None
     assert watches.count == len(readers)
 
 
 def test_a_watcher_that_waits_is_not_compacted_by_what_others_write() -> None:
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, KEEP)
-    watches = Watches(lambda: machine, loop.soon)
+    watches = loop.watches(machine)
     idle, slow = Reader(watches, (prefix(b"idle"),), 1), Reader(watches, (prefix(b"busy"),), 1)
     loop.turn()
     slow.stopped = True
@@ -219,7 +255,7 @@ def test_a_watcher_that_waits_is_not_compacted_by_what_others_write() -> None:
 def test_those_at_the_same_place_share_their_messages() -> None:
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, KEEP)
-    watches = Watches(lambda: machine, loop.soon)
+    watches = loop.watches(machine)
     readers = [Reader(watches, (prefix(b"a"),), 1) for _ in range(20)]
     machine.apply(2, 0, Put(b"a", b""))
     watches.applied()
@@ -235,7 +271,7 @@ def test_those_at_the_same_place_share_their_messages() -> None:
 
 @given(st.binary(max_size=3), st.binary(max_size=3) | st.none(), st.binary(max_size=4))
 def test_a_key_finds_every_range_that_it_is_in(start: bytes, end: bytes | None, key: bytes) -> None:
-    places = _Places()
+    places = FeedIndex()
     feed = Feed(Machine, ((start, end),), Text())
     places.add(feed)
     inside = key >= start and (end is None or key < end)
@@ -249,7 +285,7 @@ def test_who_comes_in_a_crowd_gets_what_is_written_meanwhile(monkeypatch: pytest
     monkeypatch.setattr(watches, "TURN_WORK", 1)
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, KEEP)
-    crowd = Watches(lambda: machine, loop.soon)
+    crowd = loop.watches(machine)
     readers = [Reader(crowd, (prefix(b"a"),), 1) for _ in range(3)]
     loop.turn()  # the first has learned that there is nothing yet, and the others have not had their turn
     machine.apply(2, 0, Put(b"a", b""))
@@ -261,8 +297,108 @@ def test_who_comes_in_a_crowd_gets_what_is_written_meanwhile(monkeypatch: pytest
 
 
 def test_a_short_key_finds_a_range_once_however_long_others_are() -> None:
-    places = _Places()
+    places = FeedIndex()
     feeds = [Feed(Machine, (prefix(b"a" * length),), Text()) for length in (9, 3, 1)]
     for feed in feeds:
         places.add(feed)
     assert list(places.at(b"a")) == feeds[2:]
+
+
+def started(keep: KeepHistory = KEEP) -> tuple[Machine, Loop, Watches]:
+    machine, loop = Machine(), Loop()
+    machine.apply(1, 0, keep)
+    node = loop.watches(machine)
+    node.applied()
+    return machine, loop, node
+
+
+def write(machine: Machine, *commands: Any) -> None:
+    for command in commands:
+        machine.apply(machine.applied_index + 1, 0, command)
+
+
+@pytest.mark.parametrize("lookups_max", [2, 1 << 13])
+def test_a_write_that_overflows_the_history_ends_no_watcher_that_was_up_to_date(
+    monkeypatch: pytest.MonkeyPatch, lookups_max: int
+) -> None:
+    monkeypatch.setattr(watches, "LOOKUPS_MAX", lookups_max)
+    machine, loop, node = started(KeepHistory(1_000, 1_000, 3_600_000, 0))
+    for number in range(5):
+        write(machine, Put(b"big/%d" % number, b"x" * 400))
+        node.applied()
+    bystander, affected = (Reader(node, (prefix(each),), 6) for each in (b"other/", b"big/"))
+    loop.settle()
+    write(machine, DeletePrefix(b"big/", 9), Put(b"other/a", b""))
+    node.applied()
+    loop.settle()
+    assert machine.history.floor >= 7
+    assert bystander.got == b"8:other/a "
+    assert affected.got == b"".join(b"7:big/%d " % number for number in range(5))
+    loop.pass_seconds(watches.OVERFLOW_S)
+    late = Reader(node, (prefix(b"big/"),), 6)
+    loop.settle()
+    assert late.compacted
+    assert not machine.history.overflow
+
+
+def test_a_large_revision_is_encoded_in_steps_and_sent_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(history, "SEGMENT_CHANGES", 100)
+    machine, loop, node = started()
+    reader = Reader(node, (prefix(b""),), 1)
+    write(machine, Transaction((), tuple(Put(b"%03d" % number, b"") for number in range(900)), ()))
+    turns = 0
+    while loop.turn():
+        turns += 1
+    assert turns >= 3
+    assert (reader.messages, len(reader.got.split())) == (1, 900)
+
+
+def test_watchers_of_quiet_keys_skip_the_history_of_others() -> None:
+    machine, loop, node = started(KeepHistory(100_000, 1 << 30, 3_600_000, 0))
+    for _ in range(20):
+        write(machine, Transaction((), tuple(Put(b"hot/%d" % number, b"") for number in range(1024)), ()))
+    reader = Reader(node, (prefix(b"quiet"),), 1)
+    loop.settle()
+    assert reader.position == machine.revision
+    assert reader.feed.work < 5
+
+
+@pytest.mark.parametrize("error", [NoLeader("none is known"), NotReady("no majority responded")])
+def test_a_node_that_is_cut_off_reports_no_progress_and_ends_its_watches(error: RaftkvError) -> None:
+    _, loop, node = started()
+    reader = Reader(node, (prefix(b""),), 1)
+    loop.settle()
+    loop.pass_seconds(watches.PROGRESS_S)
+    assert reader.progressed == [1]
+    loop.barrier_error = error
+    loop.pass_seconds(watches.STALE_S - 1)
+    assert reader.error is None
+    assert node.reached(reader.feed, reader) is None
+    loop.pass_seconds(1)
+    assert isinstance(reader.error, NoLeader)
+    assert reader.progressed == [1]
+
+
+def test_a_watch_survives_an_election() -> None:
+    _, loop, node = started()
+    reader = Reader(node, (prefix(b""),), 1)
+    for _ in range(3):
+        loop.barrier_error = NoLeader("none is known")
+        loop.pass_seconds(watches.STALE_S - 1)
+        loop.barrier_error = None
+        loop.pass_seconds(1)
+    assert reader.error is None
+
+
+def test_a_waiting_watcher_whose_position_a_restore_takes_back_is_compacted() -> None:
+    """It reconnected before the restored cluster had elected a leader."""
+    machine, loop, node = started()
+    write(machine, Adopt("old", 0), Put(b"kept", b""))
+    node.applied()
+    ahead, level = Reader(node, (prefix(b""),), 7), Reader(node, (prefix(b""),), 2)
+    loop.settle()
+    write(machine, Adopt("new", 1), Put(b"after", b""))
+    node.applied()
+    loop.settle()
+    assert (ahead.compacted, ahead.got) == (True, b"")
+    assert (level.compacted, level.got) == (False, b"1001:after ")

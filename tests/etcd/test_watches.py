@@ -1,0 +1,203 @@
+"""etcd's `Watch`: progress, compaction, fragments, and members that are cut off."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from contextlib import aclosing, asynccontextmanager
+from typing import Any
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from raftkv.config.limits import Limits
+from raftkv.errors import NoLeader, RaftkvError
+from raftkv.etcd import encoding, watching
+from raftkv.etcd import messages_pb2 as etcd
+from raftkv.etcd.answers import stored
+from raftkv.etcd.api import etcd_api
+from raftkv.etcd.errors import COMPACTED, STALE_MEMBER, Code, status_of
+from raftkv.kv import record
+from raftkv.kv.history import DELETED, Change
+from raftkv.kv.operations import Adopt, Compact, DeletePrefix, Put, Transaction
+from raftkv.service import watches
+from tests.contract.conftest import Node, start_node
+from tests.waiting import until
+
+PROGRESS = etcd.WatchRequest(progress_request={})
+
+
+@pytest.fixture
+async def node() -> AsyncIterator[Node]:
+    made = await start_node(Limits(), other=etcd_api())
+    made.consensus.keep_history()
+    yield made
+    await made.close()
+
+
+class Stream:
+    def __init__(self, node: Node, *, wants_leader: bool) -> None:
+        self.watching = watching.Watching(
+            node.service, lambda _: None, lambda: None, wants_leader=wants_leader
+        )
+        self.responses: Any = self.watching.responses()
+
+    async def create(self, **options: Any) -> Any:
+        self.watching.ask(etcd.WatchRequest(create_request=options))
+        return await self.read()
+
+    async def read(self) -> Any:
+        async with asyncio.timeout(20):
+            return etcd.WatchResponse.FromString(await anext(self.responses))
+
+
+@asynccontextmanager
+async def opened(node: Node, *, wants_leader: bool = False) -> AsyncIterator[Stream]:
+    stream = Stream(node, wants_leader=wants_leader)
+    async with aclosing(stream.responses):
+        yield stream
+
+
+async def write(node: Node, *commands: Any) -> None:
+    for command in commands:
+        await node.service.write(command, timeout_s=20)
+
+
+def all_caught_up(node: Node) -> bool:
+    hub = node.service.watches
+    return sum(len(feed.waiting) for feed in hub._feeds.values()) == hub.count
+
+
+async def test_a_watch_gets_no_progress_before_its_start_revision(node: Node) -> None:
+    async with opened(node) as stream:
+        await stream.create(key=b"a", start_revision=3, progress_notify=True)
+        await stream.create(key=b"b", progress_notify=True)
+        await until(lambda: all_caught_up(node))
+        stream.watching.ask(PROGRESS)
+        for _ in range(watches.PROGRESS_S):
+            node.service.watches.check_freshness()
+        assert (await stream.read()).watch_id == 1
+        reading = asyncio.create_task(stream.read())
+        await write(node, Put(b"a", b"early"), Put(b"a", b"in time"))
+        assert [event.kv.value for event in (await reading).events] == [b"in time"]
+
+
+async def test_progress_follows_the_events_of_a_client_that_is_behind(node: Node) -> None:
+    async with opened(node) as stream:
+        await stream.create(key=b"a")
+        await write(node, *[Put(b"a", b"x" * 40_000)] * 5)
+        stream.watching.ask(PROGRESS)
+        revisions = []
+        while (response := await stream.read()).events:
+            revisions += [event.kv.mod_revision for event in response.events]
+        assert (revisions, response.header.revision) == ([2, 3, 4, 5, 6], 6)
+
+
+async def test_resumed_watches_take_turns_with_other_work(node: Node) -> None:
+    await write(node, *[Transaction((), tuple(Put(b"hot/%d" % n, b"") for n in range(100)), ())] * 9)
+    async with opened(node) as stream:
+        for number in range(90):
+            request = {"key": b"quiet/%d" % number, "start_revision": 2}
+            stream.watching.ask(etcd.WatchRequest(create_request=request))
+        stream.watching.ask(PROGRESS)
+        for _ in range(90):
+            assert (await stream.read()).created
+        reading, turns = asyncio.create_task(stream.read()), 0
+        while not all_caught_up(node):
+            turns += 1
+            await asyncio.sleep(0)
+        assert (turns > 3, (await reading).watch_id) == (True, watching.ALL_WATCHES)
+
+
+@pytest.mark.parametrize(
+    ("wants_leader", "message"), [(True, "etcdserver: no leader"), (False, STALE_MEMBER)]
+)
+async def test_a_stream_ends_on_a_member_that_is_cut_off(
+    node: Node, monkeypatch: pytest.MonkeyPatch, wants_leader: bool, message: str
+) -> None:
+    async with opened(node, wants_leader=wants_leader) as stream:
+        await stream.create(key=b"a", progress_notify=True)
+        await until(lambda: all_caught_up(node))
+        monkeypatch.setattr(watches, "STALE_S", 0)
+        node.consensus.read_error = NoLeader("no leader is known")
+        node.service.watches.check_freshness()
+        with pytest.raises(RaftkvError) as ended:
+            await stream.read()
+    assert status_of(ended.value.code, str(ended.value)) == (Code.UNAVAILABLE, message)
+    assert not node.service.watches.count
+
+
+async def test_a_stream_that_is_never_read_leaves_no_watcher_behind(node: Node) -> None:
+    async with opened(node) as stream:
+        stream.watching.ask(etcd.WatchRequest(create_request={"key": b"a"}))
+    assert not node.service.watches.count
+
+
+async def test_a_watch_from_a_revision_that_a_restore_took_back_is_compacted(node: Node) -> None:
+    await write(node, Adopt("old", 0))
+    async with opened(node) as stream:
+        await stream.create(key=b"a", start_revision=9)
+        await until(lambda: all_caught_up(node))
+        await write(node, Adopt("new", 1), Put(b"a", b""))
+        response = await stream.read()
+        assert (response.canceled, response.compact_revision, len(response.events)) == (True, 1001, 0)
+
+
+async def test_a_watch_from_a_negative_revision_is_cancelled(node: Node) -> None:
+    async with opened(node) as stream:
+        response = await stream.create(key=b"a", start_revision=-1)
+        assert (response.created, response.canceled, response.cancel_reason) == (True, True, COMPACTED)
+
+
+async def test_the_event_at_the_compaction_revision_has_no_previous_value(node: Node) -> None:
+    await write(node, Put(b"a", b"2"), Put(b"a", b"3"), Put(b"a", b"4"), Compact(2))
+    async with opened(node) as stream:
+        await stream.create(key=b"a", start_revision=3, prev_kv=True)
+        assert [event.prev_kv.value for event in (await stream.read()).events] == [b"", b"3"]
+
+
+async def test_a_delete_that_overflows_the_history_harms_no_reader(node: Node) -> None:
+    await write(node, *(Put(b"big/%d" % number, b"x" * 400_000) for number in range(4)))
+    async with opened(node) as stream:
+        await stream.create(key=b"other")
+        await write(node, DeletePrefix(b"big/", 9))
+        assert node.service.machine.history.floor == 6
+        assert (await node.http("POST", "/v3/kv/range", b'{"key": "YQ==", "revision": 6}')).status == 200
+        await write(node, Put(b"other", b""))
+        assert [event.kv.mod_revision for event in (await stream.read()).events] == [7]
+
+
+async def test_a_large_revision_is_fragmented_on_request(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(watching, "FRAGMENT_BYTES", 500)
+    async with opened(node) as stream:
+        await stream.create(key=b"a", range_end=b"b", fragment=True)
+        await write(node, Transaction((), tuple(Put(b"a%d" % n, b"x" * 200) for n in range(5)), ()))
+        responses = [await stream.read() for _ in range(3)]
+    assert [(len(each.events), each.fragment) for each in responses] == [(2, True), (2, True), (1, False)]
+
+
+REVISIONS = st.integers(1, (1 << 63) - 1)
+RECORDS = st.builds(
+    record.pack,
+    REVISIONS,
+    REVISIONS,
+    REVISIONS,
+    st.sampled_from(["application/octet-stream", "text/plain"]),
+    st.binary() | st.integers(0, 20_000).map(bytes),
+    st.integers(0, (1 << 64) - 1),
+)
+
+
+@given(st.binary(min_size=1), REVISIONS, RECORDS, RECORDS)
+def test_records_are_encoded_as_the_protobuf_library_does(
+    key: bytes, revision: int, old: bytes, new: bytes
+) -> None:
+    expected: Any = etcd.RangeResponse(kvs=[stored(key, old), stored(key, new)])
+    encoded = encoding.range_kvs([key, key], [old, new], keys_only=False)
+    assert etcd.RangeResponse.FromString(encoded) == expected
+    put = etcd.Event(kv=stored(key, new), prev_kv=stored(key, old))
+    delete = etcd.Event(type="DELETE", kv=etcd.KeyValue(key=key, mod_revision=revision))
+    encoded = encoding.watch_event(Change(revision, key, old, new), previous=True)
+    encoded += encoding.watch_event(Change(revision, key, old, DELETED), previous=False)
+    assert etcd.WatchResponse.FromString(encoded) == etcd.WatchResponse(events=[put, delete])
