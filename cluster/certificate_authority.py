@@ -19,6 +19,7 @@ from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
+from raftkv.net.tls.contexts import read_pem
 from raftkv.net.tls.credentials import PEER_SUFFIX
 
 LOCAL_HOSTS = ("127.0.0.1", "::1", "localhost")
@@ -63,10 +64,10 @@ class Authority:
     @classmethod
     def read(cls, certificate: Path, key: Path) -> Authority:
         """Raises OSError, ValueError."""
-        loaded = serialization.load_pem_private_key(key.read_bytes(), password=None)
+        loaded = serialization.load_pem_private_key(read_pem(key), password=None)
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
             raise ValueError(f"{key} is no ECDSA key")
-        return cls(x509.load_pem_x509_certificate(certificate.read_bytes()), loaded)
+        return cls(x509.load_pem_x509_certificate(read_pem(certificate)), loaded)
 
     @property
     def pair(self) -> Pair:
@@ -143,7 +144,7 @@ def renew(directory: Path) -> list[str]:
     authority = Authority.read(directory / "ca.pem", directory / "ca.key")
     renewed = []
     for path in sorted(directory.glob("*.pem")):
-        ends = x509.load_pem_x509_certificate(path.read_bytes()).not_valid_after_utc
+        ends = x509.load_pem_x509_certificate(read_pem(path)).not_valid_after_utc
         if path.stem == "ca" or ends > datetime.now(UTC) + RENEW_BEFORE:
             continue
         pair = authority.client() if path.stem == "client" else authority.node(path.stem)

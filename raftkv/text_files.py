@@ -68,6 +68,11 @@ def content_lines(text: str) -> list[tuple[int, str]]:
     return [(number, line) for number, line in stripped if line and not line.startswith("#")]
 
 
+def strip_comments(text: str) -> str:
+    """Returns only the content lines, as for a file that holds a token or a key."""
+    return "\n".join(line for _, line in content_lines(text))
+
+
 def strip_json_comments(text: str) -> str:
     """Replaces `//`, `#` and `/* */` comments with spaces, which keeps the positions in parse errors."""
     return _JSON_STRING_OR_COMMENT.sub(lambda found: found[1] or re.sub(".", " ", found[0]), text)

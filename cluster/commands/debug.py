@@ -15,6 +15,7 @@ from cluster.commands.connection import EXIT_UNAVAILABLE, client_settings, conne
 from cluster.commands.group import Group
 from cluster.diagnosis import bundle as contents
 from raftkv.client import Client
+from raftkv.text_files import NotText
 
 
 @click.group(
@@ -73,7 +74,7 @@ def bundle(
     root = time.strftime("raftkv-bundle-%Y%m%dT%H%M%SZ", time.gmtime(now))
     try:
         files = asyncio.run(_gather(endpoints, timeout_s, logs, configs))
-    except (OSError, tomllib.TOMLDecodeError) as error:
+    except (OSError, NotText, tomllib.TOMLDecodeError) as error:
         raise click.ClickException(str(error)) from None
     data = contents.packed(files, root, now)
     if place == "-":

@@ -26,6 +26,7 @@ from typing import Any
 from cluster.diagnosis.survey import NODE_SECONDS, Node, survey
 from raftkv.client import Client, ClientError
 from raftkv.config.settings import ENVIRONMENT_PREFIX, SETTING_BY_NAME
+from raftkv.text_files import read_text
 
 LOG_BYTES_MAX = 4 << 20  # from the end of each log
 STRUCK = "<redacted>"
@@ -53,7 +54,7 @@ async def gather(client: Client, logs: Sequence[Path], configs: Sequence[Path]) 
     for number, path in enumerate(logs):
         files[f"logs/{number}-{path.name}"] = struck(tail(path)).encode()
     for number, path in enumerate(configs):
-        files[f"config/{number}-{path.name}.json"] = _json(settings_told(tomllib.loads(path.read_text())))
+        files[f"config/{number}-{path.name}.json"] = _json(settings_told(tomllib.loads(read_text(path))))
     files["config/environment.json"] = _json(environment_told(os.environ))
     files["manifest.json"] = _json(manifest(nodes, sorted(files)))
     return files

@@ -36,6 +36,7 @@ from cluster.local.ports import PORTS_A_NODE
 from raftkv.access.secret import new_token
 from raftkv.config.load import cores, workers_for
 from raftkv.net.tls.contexts import client_context
+from raftkv.text_files import read_text, strip_comments
 
 POLL_SECONDS = 0.05
 STATUS_TIMEOUT_SECONDS = 5.0  # a starved node is slow, and not gone
@@ -151,7 +152,7 @@ class LocalCluster:
         """That token; None if the nodes require none, or it is lost."""
         if not self.auth or not self.token_path.exists():
             return None
-        return self.token_path.read_text().strip()
+        return strip_comments(read_text(self.token_path))
 
     @property
     def secret_path(self) -> Path:

@@ -29,6 +29,7 @@ import msgspec
 
 from raftkv.client.retry import origin_of
 from raftkv.net.tls.contexts import client_context
+from raftkv.text_files import NotText, read_text, strip_comments, strip_json_comments
 
 DEFAULT_ENDPOINTS: Final = ("http://127.0.0.1:8400", "http://127.0.0.1:8410", "http://127.0.0.1:8420")
 # Without a scheme, which depends on whether there are certificates.
@@ -63,12 +64,12 @@ def stored_contexts(variables: Mapping[str, str]) -> Contexts:
     """Raises ValueError if the file can't be read."""
     path = contexts_file(variables)
     try:
-        return msgspec.json.decode(path.read_bytes(), type=Contexts)
+        return msgspec.json.decode(strip_json_comments(read_text(path)), type=Contexts)
     except FileNotFoundError:
         return Contexts()
     except OSError as error:
         raise ValueError(f"contexts file {path}: cannot be read: {error.strerror}") from None
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+    except (msgspec.MsgspecError, NotText) as error:
         raise ValueError(f"contexts file {path}: {error}; mend it or delete it") from None
 
 
@@ -114,7 +115,9 @@ def token_of(variables: Mapping[str, str], file: Path | None = None) -> str | Pa
 def read_token(file: Path) -> str:
     """Raises ValueError."""
     try:
-        return checked_token(file.read_text(errors="replace"), f"token file {file}")
+        return checked_token(strip_comments(read_text(file)), f"token file {file}")
+    except NotText as error:
+        raise ValueError(f"token file {file}: {error}") from None
     except OSError as error:
         raise ValueError(f"token file {file}: cannot be read: {error.strerror}") from None
 

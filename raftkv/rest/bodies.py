@@ -7,6 +7,7 @@ unknown members. Otherwise, a misspelt condition would be ignored, and the write
 from __future__ import annotations
 
 import re
+from codecs import BOM_UTF8
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, Any, Final, Literal, TypeVar, get_args
 
@@ -478,9 +479,9 @@ def _named(body: _KeyBody, name: str, at: str) -> bytes | None:
 
 
 def _decoded(decoder: msgspec.json.Decoder[T], body: bytes, what: str, allowed: dict[str, str]) -> T:
-    """Raises BadRequest."""
+    """Ignores a byte order mark, as RFC 8259 §8.1 allows. Raises BadRequest."""
     try:
-        return decoder.decode(body)
+        return decoder.decode(body.removeprefix(BOM_UTF8))
     except (msgspec.MsgspecError, RecursionError) as error:
         raise BadRequest(_explain(error, what, body, allowed)) from error
 

@@ -5,7 +5,12 @@ import json
 
 import pytest
 
+from raftkv.client.environment import contexts_file, read_token, stored_contexts
+from raftkv.config.limits import Limits
+from raftkv.net.tls.contexts import client_context
+from raftkv.rest.bodies import parse_lines, parse_transaction
 from raftkv.text_files import NotText, content_lines, decode_text, strip_json_comments
+from tests.certificates import Certificates
 
 SAVED_AS = {
     "utf-8": lambda text: text.encode(),
@@ -43,3 +48,31 @@ def test_json_comments_are_removed_but_not_from_strings():
     stripped = strip_json_comments(text)
     assert json.loads(stripped) == {"url": 'http://h/#"/*', "n": 1}
     assert stripped.index('"n"') == text.index('"n"')
+
+
+def test_a_token_file_may_have_comments(saved, tmp_path):
+    (tmp_path / "token").write_bytes(saved("# for the deploy job\n\nrkv_0_1\n"))
+    assert read_token(tmp_path / "token") == "rkv_0_1"
+
+
+def test_the_contexts_file_may_be_edited(saved, tmp_path):
+    variables = {"XDG_CONFIG_HOME": str(tmp_path)}
+    contexts_file(variables).parent.mkdir()
+    contexts_file(variables).write_bytes(saved('// note\n{"current": "prod"}\n'))
+    assert stored_contexts(variables).current == "prod"
+
+
+def test_pem_files_load_however_they_were_saved(saved, tmp_path):
+    certificates = Certificates(tmp_path)
+    paths = [certificates.ca, *certificates.node("n1")]
+    for path in paths:
+        path.write_bytes(saved(path.read_text() + "\n# Issued in Zürich\n"))
+    assert len(client_context(*paths).get_ca_certs()) == 1
+
+
+def test_a_request_body_may_begin_with_a_byte_order_mark():
+    line, transaction = b'{"key":"a","value":"1"}', b'{"success":[{"put":{"key":"a","value":"1"}}]}'
+    assert parse_lines([codecs.BOM_UTF8 + line], Limits()) == parse_lines([line], Limits())
+    assert parse_transaction(codecs.BOM_UTF8 + transaction, Limits()) == parse_transaction(
+        transaction, Limits()
+    )

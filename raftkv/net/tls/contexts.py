@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
+import os
 import ssl
+import sys
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 
 from raftkv.errors import ConfigError
+from raftkv.text_files import NotText, decode_text
 
 
 def client_context(
@@ -35,10 +41,9 @@ def load_pair(context: ssl.SSLContext, cert_flag: str, cert: Path, key_flag: str
     def encrypted() -> str:
         raise ConfigError(f"{key_flag} {key}: the key is encrypted; give one without a password")
 
-    for flag, path in ((cert_flag, cert), (key_flag, key)):
-        _readable(flag, path)
     try:
-        context.load_cert_chain(cert, key, password=encrypted)
+        with _for_openssl(cert_flag, cert) as cert_path, _for_openssl(key_flag, key) as key_path:
+            context.load_cert_chain(cert_path, key_path, password=encrypted)
     except ssl.SSLError as error:
         if error.reason == "KEY_VALUES_MISMATCH":
             raise ConfigError(
@@ -49,19 +54,44 @@ def load_pair(context: ssl.SSLContext, cert_flag: str, cert: Path, key_flag: str
 
 
 def load_ca(context: ssl.SSLContext, flag: str, path: Path) -> None:
-    _readable(flag, path)
     try:
-        context.load_verify_locations(path)
+        with _for_openssl(flag, path) as readable:
+            context.load_verify_locations(readable)
     except ssl.SSLError as error:
         raise ConfigError(f"{flag} {path}: no certificates in PEM: {reason_of(error)}") from error
 
 
-def _readable(flag: str, path: Path) -> None:
+def read_pem(path: Path) -> bytes:
+    """Returns a PEM file as ASCII, however it was saved. Raises OSError."""
+    return _as_ascii(path.read_bytes())
+
+
+def _as_ascii(data: bytes) -> bytes:
+    """Non-ASCII characters can only be in comments, or byte order marks that concatenation left behind."""
     try:
-        with path.open("rb"):
-            pass
+        return decode_text(data).encode("ascii", errors="ignore")
+    except NotText:
+        return data
+
+
+@contextmanager
+def _for_openssl(flag: str, path: Path) -> Iterator[str | Path]:
+    """Yields the path of a plain PEM file, since `ssl` loads keys only from files. Raises ConfigError.
+
+    A file in another encoding is converted into an anonymous file, in memory where the system allows it.
+    """
+    try:
+        data = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"{flag} {path}: cannot be read: {error.strerror}") from error
+    pem = _as_ascii(data)
+    if pem in (data, data.replace(b"\r\n", b"\n")):
+        yield path
+        return
+    with open(os.memfd_create("pem"), "w+b") if sys.platform == "linux" else tempfile.TemporaryFile() as file:
+        file.write(pem)
+        file.seek(0)
+        yield f"/dev/fd/{file.fileno()}"
 
 
 def reason_of(error: ssl.SSLError) -> str:
