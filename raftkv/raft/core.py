@@ -15,7 +15,6 @@ Invariants:
   truncates only from the first conflicting entry, and never at or below its commit index.
 - A leader commits only entries that its own disk holds. It is always a voter, because it hands over before
   it is removed.
-- The membership in effect is the latest one in the log, whether committed or not (thesis §4.1).
 - A response counts once, in its own term, and only if it comes from the disk that the log names.
 """
 
@@ -24,14 +23,13 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from operator import attrgetter
 
 from raftkv.errors import JournalDamaged
 from raftkv.journal.record import LogEntry
 from raftkv.model import Membership
 from raftkv.raft import guards
 from raftkv.raft.entries import MEMBERSHIP
-from raftkv.raft.membership import decode_membership
+from raftkv.raft.membership_tracker import MembershipTracker
 from raftkv.raft.messages import (
     AppendEntries,
     AppendReply,
@@ -48,7 +46,7 @@ from raftkv.raft.messages import (
     VoteReply,
 )
 from raftkv.raft.progress import Progress
-from raftkv.raft.pysyncobj_adapter import Log, PySyncObjAdapter, Role
+from raftkv.raft.pysyncobj_adapter import Log, Role
 from raftkv.raft.quorum import is_majority, missing_quorum, quorum_index
 
 RESPONSES = frozenset((AppendReply, Echo, PreVoteReply, SnapshotInstalled, VoteReply))
@@ -67,10 +65,9 @@ class Timing:
     read_lease: bool = False  # see `read_lease.py`
 
 
-class Core(PySyncObjAdapter):
+class Core(MembershipTracker):
     """Every input is a method call, and every output is a callback.
 
-    `configurations` holds (index, membership) for the memberships in the log, oldest first.
     `send(peer, message, position)` may send the message once the journal is durable up to `position`.
     `apply(index, term, payload)` receives each committed entry in order.
     `offer_snapshot(peer, sequence)` is called when a peer needs entries that have been compacted.
@@ -95,8 +92,6 @@ class Core(PySyncObjAdapter):
         on_role: Callable[[], None],
         on_membership: Callable[[], None],
     ) -> None:
-        self.name = name
-        self.instance = instance
         self.clock = clock
         self.rng = rng
         self.timing = timing
@@ -105,7 +100,6 @@ class Core(PySyncObjAdapter):
         self.offer_snapshot = offer_snapshot
         self.on_role = on_role
         self.on_membership = on_membership
-        self.configurations = list(configurations)
         self.connected: set[str] = set()
         self.last_contact: dict[str, float] = {}
         self.last_leader_contact = float("-inf")
@@ -126,9 +120,7 @@ class Core(PySyncObjAdapter):
         self.commit_due = False
         self._next_heartbeat = 0.0
         self._last_append: tuple[tuple[int, ...], AppendEntries, int] | None = None
-        self._read_membership()
-        super().__init__(name, log)
-        self._share_membership()
+        super().__init__(name, instance, log, configurations)
         guards.never_split_entries(self)
 
     def start_from(self, index: int) -> None:
@@ -552,7 +544,7 @@ class Core(PySyncObjAdapter):
 
     def confirmed_sequence(self) -> int:
         """Returns the highest sequence number that a majority has echoed. Until then, nobody else led."""
-        return self._majority_reached(self.sequence, _echoed)
+        return self._majority_reached(self.sequence, lambda progress: progress.echoed)
 
     def is_majority_with(self, peer: str, instance: str) -> bool:
         """Returns whether this member and `peer`, on the disk `instance`, are a majority of the voters."""
@@ -626,44 +618,7 @@ class Core(PySyncObjAdapter):
 
     # --- membership (thesis §4) ---------------------------------------------------------------------------
 
-    @property
-    def membership(self) -> Membership:
-        """The membership in effect: the latest one in the log, whether committed or not."""
-        return self.configurations[-1][1]
-
-    @property
-    def membership_index(self) -> int:
-        return self.configurations[-1][0]
-
-    def membership_at(self, index: int) -> Membership:
-        """Returns the membership that was in effect at `index`, which must not precede `last_applied`."""
-        return next(membership for at, membership in reversed(self.configurations) if at <= index)
-
-    @property
-    def committed_membership(self) -> Membership:
-        return self.membership_at(max(self.commit_index, self.configurations[0][0]))
-
-    @property
-    def is_voter(self) -> bool:
-        """The disk must match too: a lagging log may still name an earlier disk of ours as a voter."""
-        return self.name in self.voters and self.disks[self.name] == self.instance
-
-    def _append_entry(self, payload: bytes, index: int, term: int) -> None:
-        self.log.add(payload, index, term)
-        if payload[:1] == MEMBERSHIP:
-            self.configurations.append((index, decode_membership(payload)))
-            self._membership_changed()
-
-    def _truncate_log(self, index: int) -> None:
-        assert index > self.commit_index, f"entry {index} is committed and conflicts"
-        self.log.deleteEntriesFrom(index - self.first_index)
-        if self.membership_index >= index:
-            self.configurations = [each for each in self.configurations if each[0] < index]
-            self._membership_changed()
-
     def _membership_changed(self) -> None:
-        self._read_membership()
-        self._share_membership()
         if self.role == "candidate":  # a snapshot arrived, and the votes were counted by another membership
             self._step_down(self.term)
         if self.is_leader:
@@ -675,30 +630,12 @@ class Core(PySyncObjAdapter):
             self.match_index = {peer: self.match_index.get(peer, 0) for peer in self.peers}
         self.on_membership()
 
-    def _read_membership(self) -> None:
-        membership = self.membership
-        self.peers: tuple[str, ...] = tuple(name for name in membership.names if name != self.name)
-        self.voters = frozenset(membership.voters)
-        self.disks = dict(membership.instances)
-
-    def _share_membership(self) -> None:
-        self.set_members(
-            voters=(peer for peer in self.peers if peer in self.voters),
-            learners=(peer for peer in self.peers if peer not in self.voters),
-        )
-
-    def _forget_memberships_before(self, index: int) -> None:
-        covered = [each for each in self.configurations if each[0] <= index]
-        self.configurations = covered[-1:] + self.configurations[len(covered) :]
-
     # --- snapshots (§7) -----------------------------------------------------------------------------------
 
     def installed(self, index: int, membership: Membership) -> None:
         """Continues after a snapshot at `index` has replaced the state, and the log was aligned with it."""
         assert index > self.commit_index
-        later = [each for each in self.configurations if index < each[0] <= self.last_index]
-        self.configurations = [(index, membership), *later]
-        self._membership_changed()
+        self._restore_membership(index, membership)
         self.commit_index = self.last_applied = index
         self.log.setRaftCommitIndex(index)
 
@@ -706,6 +643,3 @@ class Core(PySyncObjAdapter):
         if guards.is_for_this_term(self, message) and message.index <= self.last_index:
             self._on_acknowledgement(peer, message.index)
             self._restart_replication(peer, self.match_index[peer] + 1)
-
-
-_echoed = attrgetter("echoed")

@@ -111,13 +111,13 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]
         self.is_leader = False
         self.visible_index = _WHOLE_LOG
         self._journal = _Journal(log, self._append_entry, self._truncate_log)
-        self._response: dict[str, Any] = {}
+        self._response: dict[str, Any] | None = None
         settings = SyncObjConf(autoTick=False, onStateChanged=self._state_changed)
         transport = _Transport(self._route)
         # The constructor reconfigures a process-wide resolver, which belongs to the host program.
         resolver = vars(globalDnsResolver())
         host_settings = dict(resolver)
-        super().__init__(Node(name), [], settings, transport=transport)
+        super().__init__(Node(name), [], settings, transport=transport)  # also evaluates every property
         resolver.update(host_settings)
         settings.appendEntriesPeriod = settings.leaderFallbackTimeout = inf
         self._poller = transport
@@ -132,7 +132,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]
 
     def pysyncobj_vote(self, candidate: str, term: int, last_log_index: int, last_log_term: int) -> bool:
         """Handles a vote request, and returns whether the vote was granted."""
-        self._response = {}
+        self._response = None
         self._SyncObj__onMessageReceived(
             Node(candidate),
             {
@@ -142,7 +142,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]
                 "last_log_term": last_log_term,
             },
         )
-        return bool(self._response)
+        return self._response is not None
 
     def pysyncobj_count_vote(self, voter: str, term: int) -> None:
         """Counts a granted vote. With a majority, takes office and appends a no-op."""
@@ -171,7 +171,7 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]
         for entry in entries:
             index += 1
             log_entries.append((entry.payload, index, entry.term))
-        self._response = _IGNORED
+        self._response = None
         self._SyncObj__onMessageReceived(
             leader,
             {
@@ -184,7 +184,8 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]
             },
         )
         self.visible_index = _WHOLE_LOG
-        return self._response["success"], self._response["next_node_idx"] - 1
+        response = self._response
+        return (False, 0) if response is None else (response["success"], response["next_node_idx"] - 1)
 
     def pysyncobj_send_entries(self, peer: str) -> None:
         """Sends `peer` the log from its `next_index` on, or one empty message if it has been sent all of it.
@@ -331,9 +332,6 @@ class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]
             )
         else:
             self._response = message
-
-
-_IGNORED: dict[str, Any] = {"success": False, "next_node_idx": 0}
 
 
 def _end_of_batch(entries: list[LogEntry], start: int) -> int:
