@@ -1,12 +1,13 @@
-"""Checks while the cluster runs that all members have the same state. Sans-IO.
+"""Checks at run time that all members have the same state. No I/O.
 
-Once a second the leader sends the hash of its state (`kv.state_hash`) at the index that it has just applied.
-Links keep their order, so the hash arrives before the commit that lets the followers apply that entry. Each
-follower compares its own hash when it gets there. A follower that is already further waits for the next one.
+Once a second, the leader sends the hash of its state (`kv.state_hash`) at the index that it has just applied.
+Connections preserve order, so the hash arrives before the commit that lets the followers apply that entry.
+Each follower compares its own hash when it gets there. A follower that is already past it waits for the next
+hash.
 
-If two hashes differ, a command was applied in two ways, or memory was damaged. Two hashes can't show which
-member is wrong, so no member stops. The log, the status and the metrics raise an alarm. It stays until a
-snapshot from the leader replaces the state.
+If two hashes differ, a command was applied in two different ways, or memory was corrupted. Two hashes cannot
+show which member is wrong, so no member stops. Instead, the log, the status and the metrics raise an alarm,
+which stays until a snapshot from the leader replaces the state.
 """
 
 from __future__ import annotations
@@ -25,28 +26,28 @@ TELL_S = 1.0
 
 
 class Agreement:
-    """`checks` and `mismatches` count since the start."""
+    """The counters `checks` and `mismatches` start at 0 with each process."""
 
     def __init__(self, core: Core, machine: Callable[[], Machine], clock: Callable[[], float]) -> None:
         self._core = core
         self._machine = machine
         self._clock = clock
-        self._tell_at = float("-inf")
-        self._told_index = 0
+        self._next_send_at = float("-inf")
+        self._sent_index = 0
         self._expected: tuple[str, StateHash] | None = None
-        self.expected_index = 0  # 0: none
+        self.expected_index = 0  # 0 if no comparison is pending
         self.checked_index = 0
         self.checks = 0
         self.mismatches = 0
         self.divergence: Divergence | None = None
 
     def tell_followers(self) -> None:
-        """On the leader, before it lets the followers apply as far as itself."""
+        """Sends the leader's hash if one is due. Call it before the commit index is broadcast."""
         core = self._core
-        if core.last_applied == self._told_index or self._clock() < self._tell_at:
+        if core.last_applied == self._sent_index or self._clock() < self._next_send_at:
             return
-        self._tell_at = self._clock() + TELL_S
-        self._told_index = core.last_applied
+        self._next_send_at = self._clock() + TELL_S
+        self._sent_index = core.last_applied
         state_hash = self._machine().state_hash
         if state_hash:
             message = StateHash(core.term, core.last_applied, state_hash)
@@ -63,7 +64,7 @@ class Agreement:
             self.compare()
 
     def compare(self) -> None:
-        """The machine has applied `expected_index`, and nothing beyond it."""
+        """Compares the hashes. The machine must have applied exactly up to `expected_index`."""
         assert self._expected is not None
         peer, message = self._expected
         self._expected, self.expected_index = None, 0
@@ -89,7 +90,7 @@ class Agreement:
             )
 
     def state_replaced(self) -> None:
-        """The state is a snapshot of the leader's now."""
+        """Clears the alarm, because a snapshot from the leader has replaced the state."""
         self._expected, self.expected_index = None, 0
         self.divergence = None
 

@@ -1,19 +1,20 @@
-"""Sends a snapshot to a follower that needs entries which the log no longer has. Sans-IO.
+"""Snapshot transfer to a follower that needs entries which have been compacted. No I/O.
 
-The leader offers a manifest. The follower fetches each chunk in parts, at its own pace: a slow follower costs
-the leader nothing, and a broken connection costs one part. The follower checks each chunk against the
-manifest, and fetches a bad one again. Good chunks stay on its disk, so after a break it continues where it
-was. It never installs a snapshot at or below its commit index, but answers with what it has. A worker thread
-builds the new state machine, which then replaces the old one in one step.
+The leader offers a manifest, and the follower fetches each chunk in parts at its own pace. So a slow follower
+costs the leader nothing, and a broken connection costs one part. The follower verifies each chunk against the
+manifest and fetches a corrupt one again. Verified chunks stay on its disk, so an interrupted transfer
+resumes. An executor thread builds the new state machine, which then replaces the old one in one step. A
+snapshot at or below the follower's commit index is never installed; the follower acknowledges what it has
+instead.
 
-If the cluster shares a store, the follower reads the chunks there, to spare its leader the work. If the store
-fails once, or needs longer than `STORE_WAIT_S`, the leader sends the rest: a store may hang for ever.
+If the cluster has a backup store, the follower reads the chunks from there, to spare the leader the work. If
+the store fails once or takes longer than `STORE_WAIT_S`, the leader sends the rest.
 
     leader                      follower
       SnapshotOffer(manifest) ->
                               <- SnapshotFetch(id, chunk, offset)
-      SnapshotPart(bytes)     ->   … until every chunk is there, verified and durable
-                              <- SnapshotInstalled(index), once the journal was aligned and synced
+      SnapshotPart(bytes)     ->   … until every chunk is verified and durable
+                              <- SnapshotInstalled(index), once the journal is aligned and synced
 """
 
 from __future__ import annotations
@@ -34,43 +35,43 @@ from raftkv.snapshot.store import Receiver, Store
 
 log = logging.getLogger("raftkv.snapshot")
 
-# One part on its way at a time: 256 KiB fill a 1 ms round trip at 250 MB/s, and hold no heartbeat back.
+# One part is in flight at a time. 256 KiB fill a 1 ms round trip at 250 MB/s and delay no heartbeat.
 PART_BYTES_MAX = 256 << 10
-# The leader offers again after a time that doubles from the first to the second: soon, since the follower may
-# have been busy, and then seldom, since long manifests would fill a slow line.
+# The delay between offers doubles from the first value to the second. It starts short because the follower
+# may just have been busy, and grows because large manifests would saturate a slow link.
 OFFER_AGAIN_S = (0.1, 2.0)
-# No part for this long: it went down with a connection, so ask again.
+# A part that has not arrived after this long was lost with a connection, and is requested again.
 PART_WAIT_S = 1.0
-STORE_WAIT_S = 20.0  # longer than any timeout of a store's own
-# A snapshot stays on the leader's disk for this long after a follower last asked for a part of it. It asks
-# every second, unless its connection or its disk is in trouble.
+STORE_WAIT_S = 20.0  # longer than any store's own timeouts
+# The leader keeps a snapshot for this long after a follower last requested a part of it. A follower does so
+# at least once a second, unless its connection or its disk is in trouble.
 SERVED_S = 60.0
-# The worker for jobs that ask the shared store: they may hang as long as the store's own timeouts allow.
+# Reads from the backup store have their own thread, because they can block until the store times out.
 STORE_WORKER = "snapshot-store"
 
 
 class ChunkSource(Protocol):
-    """A store that may hold the very snapshot that the leader offers, under the same id."""
+    """A store that may hold the snapshot that the leader offers, under the same ID."""
 
     def read_chunk(self, snapshot: str, number: int) -> bytes:
-        """The whole chunk, not verified. Blocks; raises whatever keeps it from answering."""
+        """Returns the whole chunk, unverified. Blocks, and may raise any error of the store."""
 
 
 class Owner(Protocol):
-    """What the engine does for a snapshot on its way here."""
+    """The engine's part in installing a snapshot."""
 
     def handle(self, act: Callable[[], None]) -> None:
-        """`act` is an input: what it makes possible follows."""
+        """Runs `act` as an input of the engine."""
 
     def replace_state(self, machine: Machine, manifest: Manifest) -> None:
-        """The snapshot is durable here, and above what was committed: it is the state from now on."""
+        """Replaces the state with a snapshot that is durable and newer than the commit index."""
 
     def fail(self, error: BaseException) -> None:
         """Stops the node."""
 
 
 class CatchUp:
-    """`elsewhere` is the store that the cluster shares, None without one."""
+    """Both sides of the transfer. `backup_store` is None if the cluster has none."""
 
     def __init__(
         self,
@@ -80,20 +81,20 @@ class CatchUp:
         store: Store,
         ports: Ports,
         clock: Callable[[], float],
-        elsewhere: ChunkSource | None = None,
+        backup_store: ChunkSource | None = None,
     ) -> None:
         self._owner = owner
         self._core = core
         self._compaction = compaction
-        self._elsewhere = elsewhere
+        self._backup_store = backup_store
         self._store = store
         self._ports = ports
         self._clock = clock
         self._fetch: _Fetch | None = None
-        self._offers: dict[str, tuple[float, float]] = {}  # when the next is due, and the wait after that
-        self._served: dict[str, tuple[str, float]] = {}  # what each follower last asked for, and when
+        self._offers: dict[str, tuple[float, float]] = {}  # per peer: (next offer due, delay after it)
+        self._served: dict[str, tuple[str, float]] = {}  # per peer: (snapshot last requested, when)
         compaction.served = self._still_served
-        self.installed = 0  # snapshots that came from a leader, since the start
+        self.installed = 0  # snapshots received from a leader since startup
 
     @property
     def running(self) -> bool:
@@ -102,7 +103,7 @@ class CatchUp:
     # --- the follower's side ------------------------------------------------------------------------------
 
     def on_offer(self, peer: str, message: SnapshotOffer) -> None:
-        """From the accepted leader of this term."""
+        """Handles an offer from the current leader."""
         core = self._core
         try:
             manifest = decode_manifest(message.manifest)
@@ -113,7 +114,7 @@ class CatchUp:
             core.send(peer, SnapshotInstalled(core.term, core.commit_index), core.log.position)
             return
         if self._fetch is not None and (self._fetch.peer == peer or not self._fetch.abandon()):
-            return  # what is under way goes on: a leader that makes snapshots quickly must not restart it
+            return  # a leader that takes snapshots quickly must not keep restarting the transfer
         log.info("snapshot_fetch node=%s peer=%s snapshot=%s", self._core.name, peer, manifest.id)
         self._fetch = _Fetch(self, peer, manifest)
         self._fetch.begin()
@@ -126,7 +127,7 @@ class CatchUp:
         fetch = self._fetch
         if fetch is None:
             return
-        # Another leader may have had the entries, and the one that offered the snapshot may never return.
+        # The transfer is obsolete if another leader has sent the entries in the meantime.
         if fetch.manifest.index > self._core.commit_index or not fetch.abandon():
             fetch.tick()
 
@@ -135,7 +136,7 @@ class CatchUp:
             self._fetch = None
 
     def _loaded(self, fetch: _Fetch, machine: Machine) -> None:
-        """The snapshot is durable here and the machine stands at its index."""
+        """Installs a snapshot that is durable here and has been loaded into `machine`."""
         core = self._core
         self._ended(fetch)
         self._compaction.adopt_foreign(fetch.manifest)
@@ -149,8 +150,7 @@ class CatchUp:
     # --- the leader's side --------------------------------------------------------------------------------
 
     def offer(self, peer: str, sequence: int) -> None:
-        """The log no longer has the entries that `peer` lacks: it is offered the snapshot, or only shown that
-        we live."""
+        """Offers `peer` the snapshot or, if the next offer is not due yet, sends it a heartbeat."""
         core, now = self._core, self._clock()
         manifest = self._compaction.manifest_bytes
         due, wait_s = self._offers.get(peer, (now, OFFER_AGAIN_S[0]))
@@ -161,12 +161,12 @@ class CatchUp:
             core.send(peer, SnapshotOffer(core.term, sequence, manifest), 0)
 
     def forget_offer(self, peer: str) -> None:
-        """It was lost with the connection, or used up: the next one may come at once."""
+        """Allows the next offer at once, because the last one was lost or has been used."""
         self._offers.pop(peer, None)
 
     def _still_served(self) -> Collection[str]:
         since = self._clock() - SERVED_S
-        return {snapshot for snapshot, asked_at in self._served.values() if asked_at >= since}
+        return {snapshot for snapshot, requested_at in self._served.values() if requested_at >= since}
 
     def on_fetch(self, peer: str, message: SnapshotFetch) -> None:
         newest = self._compaction.manifest
@@ -179,8 +179,8 @@ class CatchUp:
             check_chunk(newest.chunks[message.chunk], data)
             return data[:PART_BYTES_MAX]
 
-        def answer(result: Any) -> None:
-            # Empty data: the snapshot is gone or damaged here; a new offer will name another.
+        def respond(result: Any) -> None:
+            # Empty data means that the snapshot is gone or corrupt here. A new offer will name another.
             data = b"" if isinstance(result, BaseException) else result
             if isinstance(result, BaseException) and not isinstance(result, SnapshotMissing):
                 log.error(
@@ -194,11 +194,11 @@ class CatchUp:
                 self.forget_offer(peer)
             self._core.send(peer, SnapshotPart(message.snapshot, message.chunk, message.offset, data), 0)
 
-        self._ports.run("snapshot-read", read, answer)
+        self._ports.run("snapshot-read", read, respond)
 
 
 class _Fetch:
-    """One snapshot on its way here. `_busy`: a job on a worker thread holds what was fetched."""
+    """One incoming snapshot. While `_busy` is set, a job in an executor thread owns the fetched data."""
 
     def __init__(self, catch_up: CatchUp, peer: str, manifest: Manifest) -> None:
         self._catch_up = catch_up
@@ -209,16 +209,16 @@ class _Fetch:
         self._missing: list[int] = []
         self._parts: list[bytes] = []
         self._offset = 0
-        self._asked_at = 0.0
+        self._requested_at = 0.0
         self._busy = False
-        self._elsewhere = catch_up._elsewhere  # until it fails once
-        self._reading: object | None = None  # a chunk that the store was asked for
+        self._backup_store = catch_up._backup_store  # None after its first failure
+        self._reading: object | None = None  # identifies the pending read from the backup store
 
     def begin(self) -> None:
-        self._run(lambda: self._catch_up._store.receive(self.manifest), self._begun)
+        self._run(lambda: self._catch_up._store.receive(self.manifest), self._receiver_opened)
 
     def abandon(self) -> bool:
-        """Ends it, and removes what was fetched; False while a job is under way."""
+        """Cancels the transfer and removes its data. Returns False, doing nothing, while a job runs."""
         if self._busy:
             return False
         self._catch_up._ended(self)
@@ -227,16 +227,16 @@ class _Fetch:
         return True
 
     def tick(self) -> None:
-        waited_s = self._catch_up._clock() - self._asked_at
+        waited_s = self._catch_up._clock() - self._requested_at
         if self._reading is not None and waited_s > STORE_WAIT_S:
-            self._turn_to_leader(f"no answer for {waited_s:.0f} s")
+            self._fall_back_to_leader(f"no response for {waited_s:.0f} s")
         elif not self._busy and waited_s > PART_WAIT_S:
-            self._ask()
+            self._request_part()
 
     def on_part(self, part: SnapshotPart) -> None:
         expected = (self.manifest.id, self._missing[0] if self._missing else -1, self._offset)
         if self._busy or (part.snapshot, part.chunk, part.offset) != expected:
-            return  # an answer to a question that was repeated
+            return  # a duplicate response to a repeated request
         size = self.manifest.chunks[part.chunk].bytes
         if not part.data or self._offset + len(part.data) > size:
             log.warning("snapshot_gone peer=%s snapshot=%s", self.peer, self.manifest.id)
@@ -245,61 +245,61 @@ class _Fetch:
         self._parts.append(part.data)
         self._offset += len(part.data)
         if self._offset < size:
-            self._ask()
+            self._request_part()
         else:
-            self._keep_chunk(part.chunk)
+            self._store_chunk(part.chunk)
 
     # --- steps --------------------------------------------------------------------------------------------
 
-    def _begun(self, receiver: Receiver) -> None:
+    def _receiver_opened(self, receiver: Receiver) -> None:
         self._receiver = receiver
         self._missing = list(receiver.missing())
-        self._next()
+        self._next_chunk()
 
-    def _next(self) -> None:
+    def _next_chunk(self) -> None:
         self._parts, self._offset = [], 0
         if self._missing:
-            self._ask()
+            self._request_part()
         else:
             self._run(self._finish, self._finished)
 
-    def _ask(self) -> None:
-        self._asked_at = self._catch_up._clock()
-        if self._elsewhere is not None:
-            self._read_elsewhere(self._elsewhere, self._missing[0])
+    def _request_part(self) -> None:
+        self._requested_at = self._catch_up._clock()
+        if self._backup_store is not None:
+            self._read_from_store(self._backup_store, self._missing[0])
             return
         fetch = SnapshotFetch(self.manifest.id, self._missing[0], self._offset)
         self._catch_up._core.send(self.peer, fetch, 0)
 
-    def _turn_to_leader(self, reason: object) -> None:
+    def _fall_back_to_leader(self, reason: object) -> None:
         log.info("snapshot_from_leader snapshot=%s store_said=%s", self.manifest.id, reason)
-        self._busy, self._reading, self._elsewhere = False, None, None
-        self._ask()
+        self._busy, self._reading, self._backup_store = False, None, None
+        self._request_part()
 
-    def _read_elsewhere(self, source: ChunkSource, number: int) -> None:
+    def _read_from_store(self, source: ChunkSource, number: int) -> None:
         self._busy = True
         self._reading = reading = object()
 
         def done(result: Any) -> None:
             if self._reading is not reading:
-                return  # it came too late
+                return  # the read has timed out
             if isinstance(result, BaseException):
-                self._catch_up._owner.handle(lambda: self._turn_to_leader(result))
+                self._catch_up._owner.handle(lambda: self._fall_back_to_leader(result))
             else:
                 self._busy, self._reading = False, None
                 self._parts = [result]
-                self._catch_up._owner.handle(lambda: self._keep_chunk(number))
+                self._catch_up._owner.handle(lambda: self._store_chunk(number))
 
         self._ports.run(STORE_WORKER, lambda: source.read_chunk(self.manifest.id, number), done)
 
-    def _keep_chunk(self, number: int) -> None:
+    def _store_chunk(self, number: int) -> None:
         receiver, data = self._receiver, b"".join(self._parts)
         assert receiver is not None
-        self._run(lambda: receiver.write_chunk(number, data), self._chunk_kept)
+        self._run(lambda: receiver.write_chunk(number, data), self._chunk_stored)
 
-    def _chunk_kept(self, _: object) -> None:
+    def _chunk_stored(self, _: object) -> None:
         del self._missing[0]
-        self._next()
+        self._next_chunk()
 
     def _finish(self) -> Machine:
         receiver = self._receiver
@@ -318,11 +318,11 @@ class _Fetch:
             if isinstance(result, Fatal):
                 self._catch_up._owner.fail(result)
             elif isinstance(result, SnapshotDamaged) and self._missing:
-                # The bytes that came are not what the manifest says: fetch this chunk again [5].
+                # The chunk does not match the manifest, so it is fetched again.
                 log.warning("snapshot_chunk_refused peer=%s error=%s", self.peer, result)
                 self._parts, self._offset = [], 0
-                self._elsewhere = None
-                self._asked_at = self._catch_up._clock()
+                self._backup_store = None
+                self._requested_at = self._catch_up._clock()
             elif isinstance(result, BaseException):
                 log.error("snapshot_fetch_failed snapshot=%s error=%s", self.manifest.id, result)
                 self._catch_up._ended(self)

@@ -1,9 +1,9 @@
-"""Keeps the log short: writes a snapshot of the state to disk, then drops the log entries before it. Sans-IO.
+"""Keeps the log short by writing a snapshot of the state and dropping the entries before it. No I/O.
 
-The order matters: the snapshot is durable (all files synced, then renamed into place) before the journal
-drops an entry. Taking the image of the state costs no time. The loop then reads it in pages of a few hundred
-records, and the worker "snapshot" encodes, compresses and writes one page at a time. So the loop is never
-blocked, and memory stays bounded.
+The order matters: the snapshot is durable (synced, then renamed into place) before the journal drops an
+entry. Taking an image of the state is instant. The event loop then reads the image in pages of a few hundred
+records, and an executor thread encodes, compresses and writes one page at a time. So the loop never blocks,
+and memory stays bounded.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from raftkv.snapshot.store import SnapshotWriter, Store
 
 log = logging.getLogger("raftkv.snapshot")
 
-# Records a page: about 0.1 ms of the loop's time.
+# Reading one page blocks the event loop for about 0.1 ms.
 PAGE_RECORDS = 250
-# And at most this many between two ticks, so that clients' requests have the machine to themselves most of
-# the time: a million keys take 10 s. Where the log outgrows its bound all the same, nothing is held back.
-RECORDS_A_TICK = 2_000
+# This throttle leaves most of the CPU to clients: a million keys take 10 s. It is lifted if the log grows to
+# twice its limit.
+RECORDS_PER_TICK = 2_000
 NO_ARCHIVE = 1 << 62
-ARCHIVED_LOOK_S = 1.0  # how often entries that waited for the archive are looked at again
-# After a failure (a full disk, mostly) the log stays over its bound: try again, but not at every input.
+DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept for others
+# The delay after a failed snapshot, which usually means that the disk is full.
 RETRY_S = 10.0
 
 Done = Callable[[Manifest | BaseException], None]
@@ -39,10 +39,14 @@ Done = Callable[[Manifest | BaseException], None]
 
 @dataclass(frozen=True, slots=True)
 class CompactionLimits:
-    """A snapshot is due when the log holds this much beyond the last one, or earlier (`_share`). A tenth
-    as much of what the snapshot covers stays, so that a follower which was away for a moment needs no
-    snapshot; and so does what the log archive has not sent yet, or a follower that answers lacks, up to
-    `backlog_bytes_max`. Otherwise a follower that needs long for a snapshot would need the next one then."""
+    """When to take a snapshot, and how much of the log to keep afterwards.
+
+    A snapshot is due at the latest when the log after the last one reaches `log_entries_max` or
+    `log_bytes_max`. A tenth of that stays in the log, so that a follower that was briefly away needs no
+    snapshot. So do the entries that the backup or a reachable follower still lacks, up to
+    `backlog_bytes_max`. Otherwise a follower that is slow to install one snapshot would immediately need the
+    next.
+    """
 
     log_entries_max: int = 100_000
     log_bytes_max: int = 64 << 20
@@ -59,7 +63,7 @@ class CompactionLimits:
 
 
 class Compaction:
-    """At most one snapshot under way. `manifest` is the newest durable one, None before the first."""
+    """Takes one snapshot at a time. `manifest` is the latest durable one, or None before the first."""
 
     def __init__(
         self,
@@ -73,35 +77,34 @@ class Compaction:
         clock: Callable[[], float],
         fail: Callable[[BaseException], None],
     ) -> None:
-        """`snapshot`: the newest that is on this disk. `fail` stops the node."""
+        """`snapshot` is the latest one on this disk. `fail` stops the node."""
         self._core = core
         self._wal = wal
         self._machine = machine
         self._fail = fail
         self._clock = clock
         self._not_before = float("-inf")
-        self._records_left = RECORDS_A_TICK
-        self._paused = False  # a snapshot is being made, and waits for the next tick
+        self._records_left = RECORDS_PER_TICK
+        self._paused = False  # the current snapshot is throttled until the next tick
         self._store = store
         self._ports = ports
         self._limits = limits
         self._image: Image | None = None
         self._writer: SnapshotWriter | None = None
-        self._waiting: list[Done] = []
+        self._waiting: list[Done] = []  # for the next snapshot
+        self._requesters: list[Done] = []  # for the current one
         self._began = 0.0
-        self._wanted_first = 0  # where the log would begin if the archive had all of it
-        self._look_at = float("-inf")
-        self.archived: Callable[[], int] = lambda: NO_ARCHIVE  # up to there the log is in a store
-        self.served: Callable[[], Collection[str]] = lambda: ()  # snapshots that followers fetch from here
-        self.made = 0  # snapshots of its own since the start, as what follows
+        self._wanted_first = 0  # where the log would start if nobody needed older entries
+        self._next_drop_at = float("-inf")
+        self.archived: Callable[[], int] = lambda: NO_ARCHIVE  # the last index that is backed up
+        self.served: Callable[[], Collection[str]] = lambda: ()  # the snapshots that followers are fetching
+        self.made = 0  # snapshots taken since startup
         self.failures = 0
         self.failures_in_row = 0
         self.seconds_last = 0.0
         self.manifest: Manifest | None = None
         self.manifest_bytes: bytes | None = None
-        self.kept: tuple[Manifest, ...] = (
-            () if snapshot is None else (snapshot,)
-        )  # in the store, oldest first
+        self.kept: tuple[Manifest, ...] = () if snapshot is None else (snapshot,)  # oldest first
         if snapshot is not None:
             self._adopt(snapshot)
 
@@ -110,13 +113,13 @@ class Compaction:
         return self._writer is not None
 
     def tick(self) -> None:
-        """Starts a snapshot if one is due. Goes on with the one that is being made."""
-        self._records_left = RECORDS_A_TICK
+        """Continues the current snapshot, or starts one if it is due."""
+        self._records_left = RECORDS_PER_TICK
         if self._paused:
             self._paused = False
             self._step(None)
-        if self._wanted_first > self._core.first_index and self._clock() >= self._look_at:
-            self._look_at = self._clock() + ARCHIVED_LOOK_S
+        if self._wanted_first > self._core.first_index and self._clock() >= self._next_drop_at:
+            self._next_drop_at = self._clock() + DROP_INTERVAL_S
             self._drop_entries()
         self._start_if_due()
 
@@ -126,7 +129,7 @@ class Compaction:
         return entries >= 2 * self._limits.log_entries_max or size >= 2 * self._limits.log_bytes_max
 
     def _beyond_snapshot(self) -> tuple[int, int]:
-        """Entries of the log, and their bytes."""
+        """Returns the number and the total size of the entries after the latest snapshot."""
         core = self._core
         covered = max(core.first_index, 1 if self.manifest is None else self.manifest.index)
         if covered > core.last_index:
@@ -135,13 +138,14 @@ class Compaction:
 
     @property
     def _share(self) -> float:
-        """Of its bound, up to which the log grows. Members have the same log, but different shares: otherwise
-        all would be busy with a snapshot at once, and every write would wait."""
+        """The fraction of the limits at which this member takes a snapshot.
+
+        It differs between members. Otherwise all of them would be busy at once, and every write would wait.
+        """
         name, voters = self._core.name, self._core.voters
         return 1 - sum(each < name for each in voters) / (2 * len(voters))
 
     def _start_if_due(self) -> None:
-        """Where the log has grown to its bound."""
         if self.running or self._clock() < self._not_before:
             return
         limits, share = self._limits, self._share
@@ -155,7 +159,7 @@ class Compaction:
             self.start()
 
     def request(self, done: Done) -> None:
-        """Asks for a snapshot of at least this moment's state; `done` gets its manifest, or why not."""
+        """Requests a snapshot of the current state or a later one. `done` gets its manifest or the error."""
         if self.manifest is not None and self.manifest.index == self._core.last_applied:
             done(self.manifest)
             return
@@ -164,7 +168,7 @@ class Compaction:
             self.start()
 
     def replace(self, damaged: str) -> None:
-        """That snapshot can't be read. If followers are still offered it, another one takes its place."""
+        """Takes a new snapshot if the `damaged` one is still being offered to followers."""
         offered = self.manifest is not None and self.manifest.id == damaged
         if offered and not self.running and self._clock() >= self._not_before:
             self.start()
@@ -174,7 +178,7 @@ class Compaction:
         index = core.last_applied
         term = core.term_at(index)
         assert term is not None, f"the entry at last_applied {index} is not in the log"
-        self._asked, self._waiting = self._waiting, []
+        self._requesters, self._waiting = self._waiting, []
         self._began = self._clock()
         self._image = self._machine().image()
         self._writer = SnapshotWriter(
@@ -205,7 +209,7 @@ class Compaction:
             self._ports.run("snapshot", writer.commit, self._finish)
 
     def _finish(self, result: Manifest | BaseException) -> None:
-        image, writer, asked = self._image, self._writer, self._asked
+        image, writer, requesters = self._image, self._writer, self._requesters
         assert image is not None
         assert writer is not None
         image.close()
@@ -223,13 +227,13 @@ class Compaction:
             self.failures_in_row = 0
             self.seconds_last = self._clock() - self._began
             self.published(result)
-        for done in asked:
+        for done in requesters:
             done(result)
         if self._waiting:
             self.start()
 
     def published(self, manifest: Manifest) -> None:
-        """`manifest` is durable here: entries behind it may go, and so may older snapshots."""
+        """Adopts a snapshot that is now durable, and drops older entries and snapshots."""
         if self.manifest is not None and manifest.index < self.manifest.index:
             return
         self._adopt(manifest)
@@ -238,7 +242,7 @@ class Compaction:
         self._retain()
 
     def adopt_foreign(self, manifest: Manifest) -> None:
-        """A snapshot that the leader sent is durable here. The engine aligns the log."""
+        """Adopts a durable snapshot that came from the leader. The engine aligns the log with it."""
         if self.manifest is None or manifest.index > self.manifest.index:
             self._adopt(manifest)
             self._retain()
@@ -257,7 +261,7 @@ class Compaction:
         self.manifest_bytes = encode_manifest(manifest)
 
     def _first_to_keep(self, snapshot_index: int) -> int:
-        """Of what the snapshot covers, the newest entries serve followers that were away shortly."""
+        """Returns the first index to keep for followers that were briefly away."""
         wal = self._wal
         first = self._core.first_index
         index, kept_bytes = snapshot_index, 0
@@ -269,7 +273,7 @@ class Compaction:
         return index
 
     def _drop_entries(self) -> None:
-        """As far as nobody needs them, or they are too many to wait for that."""
+        """Drops the entries that nobody needs, and those that exceed the backlog limit."""
         wal = self._wal
         first = self._core.first_index
         unneeded = min(self.archived(), self._core.matched_by_all)

@@ -1,8 +1,8 @@
-"""No promise leaves this node before its disk holds it.
+"""Holds back votes and acknowledgements until what they claim is on disk.
 
-A vote or an acknowledgement claims that something is durable. It waits here until the journal has reached the
-position that the core named. Such messages leave in their order. All others, such as a leader's new entries,
-leave at once, while the leader's own disk still writes. So a commit waits for one disk write instead of two.
+Such a message waits until the journal is durable up to the position that the core named, and waiting messages
+keep their order. All other messages leave at once. In particular, a leader sends new entries while its own
+disk is still writing them, so a commit waits for one disk write instead of two.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ class DurabilityGate:
             self._waiting.append((position, peer, message))
 
     def release(self) -> None:
-        """A sync has ended."""
+        """Sends the messages whose position has become durable. Call it after each sync."""
         while self._waiting and self._waiting[0][0] <= self._wal.durable_position:
             _, peer, message = self._waiting.popleft()
             self._send(peer, message)

@@ -1,7 +1,7 @@
-"""What a log entry is, by the first byte of its payload. The numbers are PySyncObj's (`_COMMAND_TYPE`)."""
+"""The types of log entries, by the first byte of the payload. The numbers are PySyncObj's `_COMMAND_TYPE`."""
 
 from __future__ import annotations
 
-COMMANDS = b"\x00"  # then a batch of operations, as `kv.command.encode_entry` has it
-NO_OP = b"\x01"  # and nothing more: with it a leader begins its term
-MEMBERSHIP = b"\x02"  # then a membership in JSON, as `membership.encode_membership` has it
+COMMANDS = b"\x00"  # followed by a batch of operations; see `kv.command.encode_entry`
+NO_OP = b"\x01"  # the whole payload; a leader begins its term with one
+MEMBERSHIP = b"\x02"  # followed by a membership in JSON; see `membership.encode_membership`

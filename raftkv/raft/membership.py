@@ -1,16 +1,15 @@
-"""Changes of membership, as pure arithmetic: what a change makes of a membership, and what it costs.
+"""Membership changes as pure functions: the result of each change, and whether it is safe.
 
-One member at a time enters or leaves the voters (thesis §4.1), so any majority before a change and any after
-it have a voter in common. A new member is first a learner: it gets the log and counts in no quorum. It is
-promoted once it has caught up (§4.2.1). A member is its name and its disk: `Add` leaves the disk open, and
-`Bind` names it, once the node that calls itself so has shown one. It is empty, or the one that the member had
-before it was removed: then the member is like one that was away. A node whose disk is not the one that was
-bound is refused by all others before it can say anything (`handshake.admit`); to go on under its name it is
-removed and added.
+One member at a time joins or leaves the voters (thesis §4.1), so any majority before a change overlaps any
+majority after it. A new member starts as a learner, which receives the log but counts towards no quorum. It
+is promoted once it has caught up (thesis §4.2.1).
 
-A membership is in effect on a node as soon as it stands in its log (§4.1), and out of effect when it is
-truncated. The next change begins only when the last one is committed, and only in a term of which the
-leader has committed an entry (the correction of 2015 to §4.1): `engine.change_membership` holds both.
+A member is a name and a disk. `Add` leaves the disk open, and `Bind` records it once a node of that name has
+connected. The disk is either empty or the one that the member had before it was removed. A node with any
+other disk is rejected in the handshake (`handshake.admit`); to reuse the name, remove the member and add it
+again.
+
+`membership_changes.py` decides when a change may begin.
 """
 
 from __future__ import annotations
@@ -26,12 +25,12 @@ from raftkv.model import Member, Membership, StoreIdentity
 from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.quorum import quorum_of
 
-MEMBERS_MAX = 9  # quorums above five voters only cost latency; nine leaves room for learners
+MEMBERS_MAX = 9  # more than five voters only add latency; nine leaves room for learners
 
 
 @dataclass(frozen=True, slots=True)
 class Add:
-    """As a learner, whose disk is not known yet; `promote` once it has caught up."""
+    """Adds a learner whose disk is not known yet. With `promote`, it is promoted once it has caught up."""
 
     member: Member
     promote: bool = False
@@ -39,7 +38,7 @@ class Add:
 
 @dataclass(frozen=True, slots=True)
 class Bind:
-    """The learner's disk is this one."""
+    """Records a learner's disk."""
 
     name: str
     instance: str
@@ -47,7 +46,7 @@ class Bind:
 
 @dataclass(frozen=True, slots=True)
 class Promote:
-    """The learner becomes a voter."""
+    """Makes a learner a voter."""
 
     name: str
 
@@ -59,21 +58,21 @@ class Remove:
 
 @dataclass(frozen=True, slots=True)
 class Move:
-    """The member is to be found at other addresses; its name is its identity."""
+    """Changes a member's addresses."""
 
     member: Member
 
 
 @dataclass(frozen=True, slots=True)
 class Raise:
-    """Every member speaks this level of the protocol; see `protocol.py`."""
+    """Raises the cluster's protocol level; see `protocol.py`."""
 
     level: int
 
 
 @dataclass(frozen=True, slots=True)
 class Remember:
-    """The cluster's backup goes to this store."""
+    """Records the store that the cluster's backups go to."""
 
     store: StoreIdentity
 
@@ -82,9 +81,9 @@ Change = Add | Bind | Promote | Remove | Move | Raise | Remember
 
 
 def changed(before: Membership, change: Change, *, term: int, index: int) -> Membership:
-    """What the entry (term, index) is to carry.
+    """Returns the membership that the entry at `term` and `index` is to hold.
 
-    Raises MemberExists, NoSuchMember, BadRequest where the change makes no sense for this membership.
+    Raises MemberExists, NoSuchMember or BadRequest if the change does not fit this membership.
     """
     match change:
         case Add():
@@ -95,14 +94,14 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
             after = replace(before, instances=tuple(sorted(instances.items())))
         case Promote():
             _check_learner(before, change.name)
-            after = _without_mark(before, change.name)
+            after = _without_learner_status(before, change.name)
         case Remove():
             after = _removed(before, change.name)
         case Move():
             _check_known(before, change.member.name)
             _check_addresses(before, change.member)
             others = [member for member in before.members if member.name != change.member.name]
-            after = replace(before, members=_in_order([*others, change.member]))
+            after = replace(before, members=_sorted_by_name([*others, change.member]))
         case Raise():
             assert change.level > before.level
             after = replace(before, level=change.level)
@@ -122,7 +121,7 @@ def _added(before: Membership, change: Add) -> Membership:
     _check_addresses(before, member)
     return replace(
         before,
-        members=_in_order([*before.members, member]),
+        members=_sorted_by_name([*before.members, member]),
         instances=tuple(sorted([*before.instances, (member.name, "")])),
         learners=tuple(sorted([*before.learners, member.name])),
         promoting=tuple(sorted([*before.promoting, member.name])) if change.promote else before.promoting,
@@ -134,13 +133,13 @@ def _removed(before: Membership, name: str) -> Membership:
     if before.voters == (name,):
         raise QuorumAtRisk(f"{name} is the only voter: without it there is no cluster")
     return replace(
-        _without_mark(before, name),
+        _without_learner_status(before, name),
         members=tuple(member for member in before.members if member.name != name),
         instances=tuple(pair for pair in before.instances if pair[0] != name),
     )
 
 
-def _without_mark(before: Membership, name: str) -> Membership:
+def _without_learner_status(before: Membership, name: str) -> Membership:
     return replace(
         before,
         learners=tuple(each for each in before.learners if each != name),
@@ -169,35 +168,35 @@ def _check_addresses(membership: Membership, member: Member) -> None:
             raise BadRequest(f"client_url: {member.client_url} is the URL of {other.name}")
 
 
-def _in_order(members: Collection[Member]) -> tuple[Member, ...]:
+def _sorted_by_name(members: Collection[Member]) -> tuple[Member, ...]:
     return tuple(sorted(members, key=lambda member: member.name))
 
 
-# --- what a change costs ---------------------------------------------------------------------------------
+# --- safety ----------------------------------------------------------------------------------------------
 
 
 def check_quorum(before: Membership, after: Membership, reachable: Collection[str]) -> None:
-    """Raises QuorumAtRisk where too few of the voters after the change answer now to commit anything."""
+    """Raises QuorumAtRisk if too few of the new voters are reachable to commit anything."""
     quorum = quorum_of(after.voters, after.learners, reachable)
     if after.voters == before.voters or quorum.tolerance >= 0:
         return
     silent = [name for name in after.voters if name not in reachable]
     raise QuorumAtRisk(
-        f"after this change {quorum.quorum} of the voters {', '.join(after.voters)} must answer, and "
-        f"{', '.join(silent)} do not now: the cluster would stand still. Bring them back, or remove them"
+        f"after this change {quorum.quorum} of the voters {', '.join(after.voters)} must respond, but "
+        f"{', '.join(silent)} do not, so the cluster would lose its quorum. Bring them back or remove them"
     )
 
 
-# --- as bytes ----------------------------------------------------------------------------------------------
+# --- encoding ----------------------------------------------------------------------------------------------
 
 
 def encode_membership(membership: Membership) -> bytes:
-    """A log entry's payload: the type byte, then JSON."""
+    """Returns a log entry's payload: the type byte, followed by JSON."""
     return MEMBERSHIP + msgspec.json.encode(membership)
 
 
 def decode_membership(payload: bytes) -> Membership:
-    """Raises ValueError for bytes that are no membership of this release."""
+    """Raises ValueError if this release cannot read the payload as a membership."""
     try:
         return msgspec.json.decode(payload[1:], type=Membership)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:

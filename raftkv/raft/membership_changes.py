@@ -1,8 +1,8 @@
-"""How a leader changes the membership: one change at a time, each an entry of the log (thesis §4).
+"""The leader's side of membership changes: one at a time, each as a log entry (thesis §4).
 
-`membership.py` says what a change makes of a membership. This file says when a change may begin. It also
-makes the changes that nobody has to ask for: a learner gets its disk and its vote, a member its new
-addresses.
+A change may begin only when the previous one is committed, and only after the leader has committed an entry
+of its own term (the 2015 correction to thesis §4.1). This module also starts the automatic changes, such as
+binding and promoting a learner. `membership.py` computes the result of each change.
 """
 
 from __future__ import annotations
@@ -29,13 +29,12 @@ from raftkv.raft.proposals import Done, Proposals
 
 log = logging.getLogger("raftkv.raft")
 
-# A learner may lack this many committed entries and be promoted all the same: a few batches, which are on
-# their way to it at any moment under load.
+# A learner may be promoted although it lacks this many committed entries, since some are always in flight.
 CAUGHT_UP_ENTRIES = 100
 
 
 class MembershipChanges:
-    """`check_leads` raises why this node takes no writes."""
+    """`check_leads` raises an error if this node does not accept writes."""
 
     def __init__(
         self, core: Core, proposals: Proposals, check_leads: Callable[[], None], clock: Callable[[], float]
@@ -44,10 +43,10 @@ class MembershipChanges:
         self._proposals = proposals
         self._check_leads = check_leads
         self._clock = clock
-        self._catch_up_to: dict[str, tuple[int, float]] = {}  # learner -> (index, since when it is aimed at)
+        self._catch_up_to: dict[str, tuple[int, float]] = {}  # per learner: (target index, round start)
 
     def plan(self, change: Change) -> Membership:
-        """What the change would make of the membership. Raises as `begin` does."""
+        """Returns the membership after `change`, without proposing it. Raises the same errors as `begin`."""
         self._check_leads()
         core = self._core
         if not core.leading or core.membership_index > core.commit_index:
@@ -61,11 +60,12 @@ class MembershipChanges:
         return after
 
     def begin(self, change: Change, done: Done, timeout_s: float = math.inf) -> Membership:
-        """Appends the change, which is in effect from then on; `done` learns once it is committed, or why
-        not, as in `Engine.propose`. A leader does not remove itself: it hands over first.
+        """Appends the change, which takes effect at once. `done` is called as in `Engine.propose`.
+
+        A leader does not remove itself; it must hand over first.
 
         Raises NotLeader, NoLeader, Draining, ChangeInFlight, QuorumAtRisk, NotCaughtUp, NoSuchMember,
-        MemberExists, BadRequest: then nothing was changed.
+        MemberExists or BadRequest, in which case nothing has changed.
         """
         after = self.plan(change)
         name = self._core.name
@@ -79,23 +79,25 @@ class MembershipChanges:
     def _check_caught_up(self, name: str) -> None:
         core = self._core
         match_index = core.match_index[name]
-        answers = name in core.reachable
-        if not answers or core.commit_index - match_index > CAUGHT_UP_ENTRIES:
+        responds = name in core.reachable
+        if not responds or core.commit_index - match_index > CAUGHT_UP_ENTRIES:
             raise NotCaughtUp(
                 f"{name} has the log up to {match_index} of {core.commit_index}"
-                f"{'' if answers else ', and does not answer'}: as a voter it would hold "
-                "commits back. Try again when it has caught up, or add it with auto_promote"
+                f"{'' if responds else ' and does not respond'}: as a voter it would delay "
+                "commits. Try again when it has caught up, or add it with auto_promote"
             )
 
-    # --- what nobody asks for -----------------------------------------------------------------------------
+    # --- automatic changes --------------------------------------------------------------------------------
 
     def begin_due(
         self, change_due: Callable[[str], Bind | Move | None], level: int, store: StoreIdentity | None
     ) -> bool:
-        """Begins one change that is due, if any: the cluster's protocol rises to the `level` that all members
-        speak; it remembers the `store` that its backup goes to; a learner gets the disk that it showed, and a
-        member its new addresses (both are `change_due`); a learner that is to be a voter is promoted once it
-        has caught up."""
+        """Begins the first automatic change that is due, and returns whether there was one.
+
+        In order: raise the protocol to the `level` that all members support; record the backup `store`; bind
+        a learner's disk or update a member's addresses, as `change_due` reports; promote a learner that has
+        caught up.
+        """
         core = self._core
         if not core.leading or core.membership_index > core.commit_index:
             return False
@@ -113,7 +115,7 @@ class MembershipChanges:
         return False
 
     def _try(self, change: Change) -> bool:
-        """False if the change is impossible now. Nobody asked for it, so nobody gets an error."""
+        """Returns False if the change is not possible now. It was not requested, so no error is reported."""
         try:
             self.begin(change, lambda _: None)
         except RaftkvError as error:
@@ -122,8 +124,10 @@ class MembershipChanges:
         return True
 
     def _has_kept_up(self, name: str) -> bool:
-        """It reached what was committed when it was last looked at, within an election timeout: so it would
-        hold no commit back for longer than that (thesis §4.2.1)."""
+        """Returns whether the learner finished its latest catch-up round within an election timeout.
+
+        If so, it would not delay a commit for longer than that as a voter (thesis §4.2.1).
+        """
         core = self._core
         now = self._clock()
         index, since = self._catch_up_to.get(name, (core.commit_index, now))
@@ -135,4 +139,4 @@ class MembershipChanges:
 
     def forget_former_learners(self) -> None:
         learners = self._core.membership.learners
-        self._catch_up_to = {name: aim for name, aim in self._catch_up_to.items() if name in learners}
+        self._catch_up_to = {name: goal for name, goal in self._catch_up_to.items() if name in learners}

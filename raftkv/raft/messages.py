@@ -1,11 +1,11 @@
-"""The messages that members exchange, schema-checked on arrival. PURE.
+"""The messages between members. Each is checked against its schema on arrival. Pure.
 
-Each is a msgpack array whose first element is the type's tag. The transport frames, authenticates and bounds
-them. The sender is known from the connection, never from the message.
+A message is a msgpack array whose first element is the tag of its type. The transport frames, authenticates
+and limits it. The sender is known from the connection, never from the message.
 
-`term` is the sender's current term when the core spoke (not when a gate let the message go). `sequence`
-numbers the leader's append_entries messages to one peer within one term; an answer echoes it, which is
-what ReadIndex and liveness count (thesis §6.4).
+`term` is the sender's term when the message was created, not when the durability gate released it. `sequence`
+numbers the leader's messages. Followers echo it, which is what ReadIndex and liveness rely on (thesis §6.4).
+Older releases ignore the trailing fields that they do not know.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Annotated
 
 import msgspec
 
-NUMBER_MAX = (1 << 63) - 1  # terms, indexes and sequences are 64 bits on the disk
+NUMBER_MAX = (1 << 63) - 1  # terms, indexes and sequences are 64 bits on disk
 Number = Annotated[int, msgspec.Meta(ge=0, le=NUMBER_MAX)]
 
 
@@ -24,11 +24,11 @@ class _Message(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=F
 
 class Entry(msgspec.Struct, frozen=True, array_like=True, gc=False):
     term: Number
-    payload: bytes  # its first byte says what it is: see `entries.py`
+    payload: bytes  # its first byte is its type; see `entries.py`
 
 
 class PreVote(_Message, frozen=True, tag="pv"):
-    """Would you vote for me in `term`? Changes nothing at the receiver (thesis §9.6)."""
+    """Asks whether the receiver would grant its vote in `term`. It changes nothing there (thesis §9.6)."""
 
     term: Number  # the term the sender would campaign in
     last_log_index: Number
@@ -42,7 +42,7 @@ class PreVoteReply(_Message, frozen=True, tag="pr"):
 
 
 class RequestVote(_Message, frozen=True, tag="rv"):
-    """`handed_over`: the leader itself has asked for this election. Releases without this field ignore it."""
+    """`handed_over` is set if the leader itself has requested this election."""
 
     term: Number
     last_log_index: Number
@@ -56,13 +56,14 @@ class VoteReply(_Message, frozen=True, tag="vr"):
 
 
 class AppendEntries(_Message, frozen=True, tag="ae"):
-    """Entries `prev_log_index + 1 …`; none is a heartbeat that still verifies `prev_log_index`.
+    """The entries after `prev_log_index`. Without entries, it is a heartbeat that still checks the log.
 
-    `silent_ms`: each member that does not answer the leader, and for how long. Followers don't hear of one
-    another, so only the leader can tell them. Releases without this field ignore it.
+    `silent_ms` lists each member that does not respond to the leader, and for how long. Followers do not hear
+    from each other, so only the leader can tell them.
 
-    `acknowledged`: in this term, the follower has told the leader that its disk holds `prev_log_index`. Said
-    only where that may be news: after the two lost touch. Releases without this field ignore it."""
+    `acknowledged` means that the follower has acknowledged `prev_log_index` in this term. It is set only
+    after replication was interrupted, and lets a follower detect that its disk has lost entries.
+    """
 
     term: Number
     sequence: Number
@@ -75,8 +76,10 @@ class AppendEntries(_Message, frozen=True, tag="ae"):
 
 
 class AppendReply(_Message, frozen=True, tag="ar"):
-    """`success`: the log matches the leader's up to `match_index`, durably.
-    Otherwise `match_index` is where the leader should probe next."""
+    """With `success`, the follower's log durably matches the leader's up to `match_index`.
+
+    Otherwise, `match_index` is where the leader should probe next.
+    """
 
     term: Number
     sequence: Number
@@ -85,9 +88,11 @@ class AppendReply(_Message, frozen=True, tag="ar"):
 
 
 class Commit(_Message, frozen=True, tag="co"):
-    """The leader's log is committed up to `index`, whose entry is of `index_term`. A follower with that very
-    entry has the leader's log up to it (Log Matching, Raft §5.3), and commits; others ignore it. It is
-    not answered: what it says comes again with the next message that has a place in the log."""
+    """The leader's log is committed up to `index`, whose entry has `index_term`.
+
+    A follower with that very entry has the leader's log up to it (Log Matching, Raft §5.3) and commits; any
+    other ignores the message. There is no response, because the next AppendEntries repeats the commit index.
+    """
 
     term: Number
     index: Number
@@ -95,19 +100,18 @@ class Commit(_Message, frozen=True, tag="co"):
 
 
 class Heartbeat(_Message, frozen=True, tag="hb"):
-    """Sent where no log position can be named (a snapshot is under way) or need be (a round of reads);
-    commits nothing."""
+    """A heartbeat without a log position, sent for reads and during a snapshot. It commits nothing."""
 
     term: Number
     sequence: Number
 
 
 class Echo(_Message, frozen=True, tag="ec"):
-    """The core accepted message `sequence` of the leader of `term`. Not durable, claims nothing about
-    the log: it is liveness and ReadIndex only, and never waits for a disk. 0: a part of a message arrived.
+    """The follower has accepted the message `sequence` from the leader of `term`, or with 0, part of one.
 
-    `promise_ms`: for this long, the sender votes for nobody else (`read_lease.py`). Releases without this
-    field promise nothing."""
+    An echo claims nothing about the log and never waits for the disk. For `promise_ms`, the sender votes for
+    nobody else (`read_lease.py`).
+    """
 
     term: Number
     sequence: Number
@@ -115,7 +119,7 @@ class Echo(_Message, frozen=True, tag="ec"):
 
 
 class SnapshotOffer(_Message, frozen=True, tag="so"):
-    """The entries that the follower needs are compacted: fetch this snapshot instead."""
+    """The entries that the follower needs have been compacted, so it should fetch this snapshot."""
 
     term: Number
     sequence: Number
@@ -123,7 +127,7 @@ class SnapshotOffer(_Message, frozen=True, tag="so"):
 
 
 class SnapshotFetch(_Message, frozen=True, tag="sf"):
-    """Bytes of chunk number `chunk` from `offset`, as many as a frame may hold."""
+    """Requests the next part of `chunk`, starting at `offset`."""
 
     snapshot: str
     chunk: Number
@@ -131,7 +135,7 @@ class SnapshotFetch(_Message, frozen=True, tag="sf"):
 
 
 class SnapshotPart(_Message, frozen=True, tag="sp"):
-    """Answers one fetch. Empty `data`: the snapshot is gone here, ask for a new offer."""
+    """The response to a fetch. Empty `data` means that the snapshot is gone, and a new offer follows."""
 
     snapshot: str
     chunk: Number
@@ -147,14 +151,14 @@ class SnapshotInstalled(_Message, frozen=True, tag="si"):
 
 
 class ReadIndexRequest(_Message, frozen=True, tag="rr"):
-    """A follower asks its leader for a read index; `request` is the follower's own number for it."""
+    """A follower's request for a read index. The follower chooses the ID `request`."""
 
     term: Number
     request: Number
 
 
 class ReadIndexReply(_Message, frozen=True, tag="ri"):
-    """`index` is -1 where the peer does not lead, or could not confirm that it does."""
+    """`index` is -1 if the sender is not the leader or could not confirm its leadership."""
 
     term: Number
     request: Number
@@ -162,13 +166,13 @@ class ReadIndexReply(_Message, frozen=True, tag="ri"):
 
 
 class TimeoutNow(_Message, frozen=True, tag="tn"):
-    """Campaign at once: the leader hands over (thesis §3.10)."""
+    """Tells the successor in a leadership transfer to campaign at once (thesis §3.10)."""
 
     term: Number
 
 
 class StateHash(_Message, frozen=True, tag="sh"):
-    """The leader's `Machine.state_hash` at `index`, for the followers to compare theirs with."""
+    """The leader's `Machine.state_hash` at `index`, which followers compare with their own."""
 
     term: Number
     index: Number
@@ -228,10 +232,10 @@ def encode(message: Message) -> bytes:
 
 
 def encode_behind(start: bytes, message: Message) -> bytearray:
-    """`start`, then what `encode` gives, without a copy of it: an entry can have megabytes."""
-    made = bytearray(start)
-    _encoder.encode_into(message, made, len(start))
-    return made
+    """Returns `start` followed by the encoded message, without copying what may be megabytes."""
+    buffer = bytearray(start)
+    _encoder.encode_into(message, buffer, len(start))
+    return buffer
 
 
 def decode(payload: bytes | memoryview) -> Message:

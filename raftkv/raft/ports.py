@@ -1,4 +1,4 @@
-"""What the engine needs of the world. The asyncio node and the simulation give it each in their way."""
+"""The engine's interface to the outside world. The asyncio node and the simulation each implement it."""
 
 from __future__ import annotations
 
@@ -11,14 +11,16 @@ from raftkv.raft.messages import Message
 
 class Ports(Protocol):
     def send(self, peer: str, message: Message) -> None:
-        """Best effort, in order while the connection lives."""
+        """Sends a message, best effort. Messages arrive in order for as long as the connection lasts."""
 
     def run(self, worker: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
-        """`job` on the worker thread of that name, which does one after the other; `done(result or
-        BaseException)` back here."""
+        """Runs `job` in the executor thread named `worker`, which runs its jobs in order.
+
+        Afterwards, `done` is called on the event loop with the result or the exception.
+        """
 
     def soon(self, callback: Callable[[], None]) -> None:
-        """After everything that is ready to run now."""
+        """Schedules `callback` after everything that is ready to run now."""
 
     def fatal(self, error: Fatal) -> None:
-        """Stop the process: nothing that this engine does counts any more."""
+        """Stops the node after an unrecoverable error."""

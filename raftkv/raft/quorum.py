@@ -1,4 +1,4 @@
-"""Majorities, as pure arithmetic. Source: Raft §5.3–5.4, etcd's quorum/majority.go."""
+"""Majority arithmetic (Raft §5.3 and §5.4). Pure functions."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 
 def majority(voters: int) -> int:
-    """How many of `voters` are a majority: 1 of 1, 2 of 2 or 3, 3 of 4 or 5."""
+    """Returns the size of a majority: 1 of 1, 2 of 2 or 3, 3 of 4 or 5."""
     return voters // 2 + 1
 
 
@@ -17,7 +17,7 @@ def is_majority(names: Iterable[str], voters: frozenset[str]) -> bool:
 
 
 def quorum_index(matches: Collection[int]) -> int:
-    """The highest log index that a majority of `matches` (one a voter) has reached; 0 without voters."""
+    """Returns the highest value that a majority has reached, given one per voter. 0 without voters."""
     if not matches:
         return 0
     return sorted(matches, reverse=True)[majority(len(matches)) - 1]
@@ -25,8 +25,10 @@ def quorum_index(matches: Collection[int]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """`quorum` of the `voters` must answer, `reachable` of them do, and `tolerance` of those may fail. A
-    negative tolerance: there is no quorum."""
+    """`quorum` of the `voters` must respond, `reachable` of them do, and `tolerance` more may fail.
+
+    A negative tolerance means that the quorum is lost.
+    """
 
     voters: tuple[str, ...]
     learners: tuple[str, ...]
@@ -36,16 +38,16 @@ class Quorum:
 
 
 def quorum_of(voters: Sequence[str], learners: Sequence[str], reachable: Collection[str]) -> Quorum:
-    """`reachable`: the names that answer, this node's own among them."""
-    there = sum(name in reachable for name in voters)
+    """`reachable` names the members that respond, including this one."""
+    responding = sum(name in reachable for name in voters)
     needed = majority(len(voters))
-    return Quorum(tuple(voters), tuple(learners), needed, there, there - needed)
+    return Quorum(tuple(voters), tuple(learners), needed, responding, responding - needed)
 
 
 def missing_quorum(voters: Collection[str], silent_s: Mapping[str, float]) -> str:
-    """The one sentence that says why nothing can be decided; "" where a majority of the voters answers.
+    """Describes the loss of quorum in one line, or returns "" if a majority of the voters responds.
 
-    `silent_s`: for each member that does not answer, for how many seconds already.
+    `silent_s` maps each member that does not respond to the duration of its silence in seconds.
     """
     silent = sorted(name for name in voters if name in silent_s)
     needed = majority(len(voters))

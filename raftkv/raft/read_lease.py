@@ -1,16 +1,14 @@
-"""A leader's lease for reads: while it holds, nobody else can lead, so reads need no round (thesis §6.4.1).
-Sans-IO.
+"""Read leases: while one holds, nobody else can lead, so reads need no round trip (thesis §6.4.1). No I/O.
 
-Members that answer a heartbeat promise to vote for nobody else for an election timeout (`Core.promise_ms`).
-With such promises from a majority, the leader has a lease. It counts the time from before it sent the
-heartbeat, and a tenth less, because clocks differ.
+A member that echoes a heartbeat promises to vote for nobody else for an election timeout (`Core.promise_ms`).
+With such promises from a majority, the leader has a lease. It measures the lease from before it sent the
+heartbeat, and shortens it by a tenth to allow for clock drift.
 
-This trusts clocks: a member whose clock runs a tenth faster than the leader's, or a leader whose clock stops,
-as in a virtual machine that its host pauses, makes reads stale. So it is off unless `Timing.read_lease` is
-set.
+This trusts clocks. Reads can be stale if a member's clock runs a tenth faster than the leader's, or if the
+leader's clock stops, as in a paused virtual machine. So leases are off unless `Timing.read_lease` is set.
 
-A successor that the leader has told to campaign gets votes at once. So from then on, the leader has no lease
-in its term.
+The successor in a leadership transfer gets votes at once. So after sending a TimeoutNow, the leader has no
+lease for the rest of its term.
 """
 
 from __future__ import annotations
@@ -20,7 +18,7 @@ from collections.abc import Callable
 
 from raftkv.raft.core import Core
 
-CLOCK_ERROR = 0.1  # between two members, over an election timeout
+CLOCK_ERROR = 0.1  # the tolerated drift between two members' clocks
 
 
 class ReadLease:
@@ -31,10 +29,10 @@ class ReadLease:
         self._until = -math.inf
         # Messages with at least this sequence number are sent after this time.
         self._sequence = 0
-        self._asked_at = 0.0
+        self._requested_at = 0.0
 
     def renew(self) -> None:
-        """Call it several times in a heartbeat."""
+        """Extends the lease if a majority has responded. Call it several times per heartbeat."""
         core = self._core
         if not (core.is_leader and core.timing.read_lease):
             return
@@ -44,8 +42,8 @@ class ReadLease:
             promised_s = core.promised_ms(self._sequence) / 1000
             if not promised_s:
                 return
-            self._until = self._asked_at + promised_s * (1 - CLOCK_ERROR)
-        self._sequence, self._asked_at = core.sequence + 1, self._clock()
+            self._until = self._requested_at + promised_s * (1 - CLOCK_ERROR)
+        self._sequence, self._requested_at = core.sequence + 1, self._clock()
 
     def holds(self) -> bool:
         core = self._core

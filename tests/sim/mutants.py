@@ -522,7 +522,12 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "followers-read-without-quorum",
         "a leader answers its followers' reads without asking whether it still leads",
-        (read_index.ReadIndex, "on_request", "self._questions.append(answer)", "answer(core.commit_index)"),
+        (
+            read_index.ReadIndex,
+            "on_request",
+            "self._follower_requests.append(respond)",
+            "respond(core.commit_index)",
+        ),
         nodes=5,
         seed=412,
     ),
@@ -541,7 +546,12 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "read-before-apply",
         "a read does not wait until its index is applied",
-        (read_index.ReadIndex, "_answer_applied", "and self._confirmed[0][0] <= self._core.last_applied", ""),
+        (
+            read_index.ReadIndex,
+            "_complete_applied",
+            "and self._confirmed[0][0] <= self._core.last_applied",
+            "",
+        ),
         seed=55,
     ),
     _mutant(

@@ -963,7 +963,7 @@ def test_leader_sends_what_the_shared_store_does_not_give(spoil: str) -> None:
 def test_a_snapshot_is_made_a_little_at_a_tick(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
     """Between two ticks only so many records are read, so that a large state holds nobody up."""
     monkeypatch.setattr("raftkv.raft.compaction.PAGE_RECORDS", 2)
-    monkeypatch.setattr("raftkv.raft.compaction.RECORDS_A_TICK", 4)
+    monkeypatch.setattr("raftkv.raft.compaction.RECORDS_PER_TICK", 4)
     leader = trio.elect()
     for number in range(30):
         leader.put(b"%d" % number)

@@ -104,11 +104,11 @@ def test_the_only_voter_stays() -> None:
 
 
 def test_a_change_that_would_stop_the_cluster_is_refused() -> None:
-    with pytest.raises(QuorumAtRisk, match="n3 do not now"):
+    with pytest.raises(QuorumAtRisk, match="n3 do not, so"):
         check_quorum(THREE, after(THREE, Remove("n2")), {"n1", "n2"})
     check_quorum(THREE, after(THREE, Remove("n3")), {"n1", "n2"})
     learner = membership_of(("n1", "n2"), ("n4",))
-    with pytest.raises(QuorumAtRisk, match="n2, n4 do not now"):
+    with pytest.raises(QuorumAtRisk, match="n2, n4 do not, so"):
         check_quorum(learner, after(learner, Promote("n4")), {"n1"})
     check_quorum(THREE, after(THREE, Add(N4)), {"n1"})  # a learner costs no quorum
 
@@ -342,7 +342,7 @@ def test_a_leader_does_not_remove_itself(leader: Node) -> None:
         propose(leader, Remove(leader.name))
 
 
-def test_a_learner_that_does_not_answer_is_not_promoted(leader: Node) -> None:
+def test_a_learner_that_does_not_respond_is_not_promoted(leader: Node) -> None:
     bench = leader.bench
     bench.cut.add("n4")
     propose(leader, Add(N4))
@@ -351,7 +351,7 @@ def test_a_learner_that_does_not_answer_is_not_promoted(leader: Node) -> None:
     bench.settle()
     assert leader.engine.membership.instance("n4") == "4" * 32
     bench.wait(2.0)
-    with pytest.raises(NotCaughtUp, match="does not answer"):
+    with pytest.raises(NotCaughtUp, match="does not respond"):
         propose(leader, Promote("n4"))
 
 
