@@ -1,36 +1,36 @@
-"""How a new cluster comes to be, once. PURE (sans-IO): events in, actions out.
+"""Cluster bootstrap: how the initial members agree on a new cluster, exactly once. No I/O.
 
-Every initial member must be there and empty; a majority would let a node with a wiped disk and a late one
-found a second cluster beside the first. One member coordinates, the one with the smallest name:
+Every initial member must be present and empty. A majority would not do, because a node with a wiped disk and
+a late starter could then found a second cluster beside the first. The member with the smallest name
+coordinates:
 
     coordinator                                              every other member, while it is empty
-      its connection to the peer stands:  Ask(round)   ─►
+      once connected to the peer:  Ask(round)          ─►
                                                        ◄─    Ready(round)
-      has a Ready of every member for the round of its
-      live connection: draws the cluster id, Persist
+      with a Ready from every member, each for its
+      current connection: picks a cluster ID, Persist
       persisted(): Formed, Found(membership) to all    ─►    Persist; persisted(): Formed
                                                        ◄─    Confirmed(cluster)
 
-Any member that has formed sends Found to any member that it meets unformed under the instance that the
-membership names: so a coordinator that dies half way leaves nobody behind.
+Every member that has formed sends Found to any unformed peer whose instance the membership names. So a
+coordinator that crashes halfway leaves nobody behind.
 
-Why there is never a second cluster. Let X be persisted by a coordinator, whose disk is then lost. Its new
-self, another instance, founds nothing without a Ready of every member, given by each to *it*, on its
-newest connection. A member that X has reached is not empty, and gives none. A member that has given one
-hears nothing more from the old instance: the transport drops an older connection of a peer for a newer
-one, with all that it held. And X spreads only from members on whose disks it is. Ready is bound to the
-coordinator's live connection by `round`, so that a member that restarted since must give it anew.
-If the members that knew X lose their disks along with the coordinator, X is forgotten; that is not this
-module's to prevent.
+Why there is never a second cluster: suppose that a coordinator persists cluster X and then loses its disk.
+Its new instance founds nothing without a Ready from every member, sent to that instance on its current
+connection. A member that X has reached is not empty, and sends none. A member that has sent one receives
+nothing more from the old instance, because the transport replaces a peer's older connection and discards what
+it still held. And X spreads only from members that have it on disk. `round` ties a Ready to the coordinator's
+current connection, so a member that has restarted must send it again. If every member that knew X loses its
+disk too, X is gone; this module cannot prevent that.
 
-A node that was added to a cluster that stands hears of it in the same way: whoever is connected to it, and
-knows its disk to be the one that was added, sends Found with the founding and the present membership. Its
-log begins with the founding entry, as everybody's; the rest comes by Raft. With `joining` a node waits for
-that alone, and takes no part in forming.
+A node that is added to an existing cluster learns of it in the same way. Any connected member that knows its
+disk to be the one that was added sends Found with the founding and the current membership. The node's log
+then begins with the founding entry, like every other, and Raft delivers the rest. With `joining`, a node only
+waits for this and takes no part in a bootstrap.
 
-Crashes: the one durable step of a member is Persist, all or nothing; what it says (`identity`, Found,
-Confirmed) it says after. Restarted before it, the member is empty under the same instance, and starts
-over; restarted after it, it is formed.
+Crashes: a member's only durable step is Persist, which is atomic, and it reveals the cluster (through
+`identity`, Found or Confirmed) only afterwards. If it restarts before that step, it is still empty and starts
+over under the same instance. If it restarts after it, it has formed.
 """
 
 from __future__ import annotations
@@ -53,20 +53,22 @@ class _Control(msgspec.Struct, frozen=True, array_like=True, tag_field="t"):
 
 
 class Ask(_Control, frozen=True, tag="a"):
-    """From the coordinator: are you empty, and connected to me?"""
+    """The coordinator asks whether the receiver is empty and connected to it."""
 
     round: str
 
 
 class Ready(_Control, frozen=True, tag="r"):
-    """The answer to Ask: I am empty. `round` repeats the one in your Ask."""
+    """The response to Ask from a member that is empty. It repeats the `round`."""
 
     round: str
 
 
 class Found(_Control, frozen=True, tag="f"):
-    """The cluster is founded, and the sender has this membership on its disk. `current` is the newest
-    membership that the sender knows to be committed, if it is another one."""
+    """The cluster is founded, and the sender has its founding `membership` on disk.
+
+    `current` is the latest membership that the sender knows to be committed, if that is a different one.
+    """
 
     membership: Membership
     current: Membership | None = None
@@ -100,7 +102,7 @@ def decode_control(payload: bytes | memoryview) -> Control:
 
 @dataclass(frozen=True, slots=True)
 class Tell:
-    """Send this to the peer over this node's own connection. It may be lost if the connection breaks."""
+    """Send `control` to the peer. It may be lost if the connection breaks."""
 
     peer: str
     control: Control
@@ -108,8 +110,10 @@ class Tell:
 
 @dataclass(frozen=True, slots=True)
 class Persist:
-    """Write this to disk, all or nothing (`identity.record_founding`), then call `persisted()`. `joined` is
-    the membership that let this node in, if it is not a founder."""
+    """Write the membership to disk atomically (`identity.record_founding`), then call `persisted()`.
+
+    `joined` is the membership that added this node, if it is not a founder.
+    """
 
     membership: Membership
     joined: Membership | None = None
@@ -117,7 +121,7 @@ class Persist:
 
 @dataclass(frozen=True, slots=True)
 class Formed:
-    """The cluster has formed, and this node has the membership on its disk: start the engine."""
+    """The cluster has formed and its membership is on this node's disk, so the engine can start."""
 
     membership: Membership
 
@@ -126,10 +130,10 @@ Action = Tell | Persist | Formed
 
 
 class Forming:
-    """Forms a cluster. Lives as long as its node, since a formed node still tells members that come late.
+    """The bootstrap state machine. Each event returns the actions to take, in order.
 
-    `founding` is the membership that this node had on disk at its start, if any. `draw` makes an
-    unpredictable 32-digit hex string. Each event returns the actions to take, in order.
+    It lives as long as the node, because a formed node still informs members that start late. `founding` is
+    the membership that was on disk at startup, if any. `draw` returns 32 unpredictable hex digits.
     """
 
     def __init__(
@@ -148,18 +152,18 @@ class Forming:
         if founding is None:
             _check_members(identity.name, self._names)
         self._draw = draw
-        self._membership = founding  # in memory; other nodes may learn it once it is `_durable`
+        self._membership = founding  # peers may learn it only once it is `_durable`
         self._current = founding  # the newest membership known to be committed
         self._durable = founding is not None
-        self._linked: dict[str, Hello] = {}  # the peers that this node's own connections reach
+        self._connected: dict[str, Hello] = {}  # the peers with an outbound connection
         self._formed_peers: set[str] = set()
-        self._rounds: dict[str, str] = {}  # on the coordinator: the round of the Ask to each connected peer
+        self._rounds: dict[str, str] = {}  # on the coordinator: the round sent to each connected peer
         self._ready: dict[str, str] = {}  # on the coordinator: the instance of each peer that is ready
-        self._asked: tuple[str, str] | None = None  # on the others: (the coordinator's instance, its round)
+        self._pending_ask: tuple[str, str] | None = None  # (the coordinator's instance, its round)
 
     @property
     def identity(self) -> Identity:
-        """What other nodes may learn about this node. It names the cluster only once that is on disk."""
+        """The identity that peers may see. It names the cluster only once that is on disk."""
         membership = self.membership
         return (
             self._me if membership is None else Identity(self._me.name, self._me.instance, membership.cluster)
@@ -183,15 +187,15 @@ class Forming:
         return self._form_if_complete()
 
     def peer_connected(self, peer: Hello) -> tuple[Action, ...]:
-        """This node's own connection to the peer is up. `peer` is the Hello that it brought."""
-        self._linked[peer.name] = peer
+        """Handles a new outbound connection, on which the peer introduced itself as `peer`."""
+        self._connected[peer.name] = peer
         self._ready.pop(peer.name, None)
         if peer.cluster:
             self._formed_peers.add(peer.name)
             return ()
         self._formed_peers.discard(peer.name)
         if self._durable:
-            return self._tell_founding(peer.name)
+            return self._send_found(peer.name)
         if self._membership is not None:
             return ()
         if self._joining:
@@ -199,22 +203,22 @@ class Forming:
         if self.coordinator == self._me.name:
             self._rounds[peer.name] = self._draw()
             return (Tell(peer.name, Ask(self._rounds[peer.name])),)
-        return self._say_ready() if peer.name == self.coordinator else ()
+        return self._send_ready() if peer.name == self.coordinator else ()
 
     def membership_committed(self, membership: Membership) -> tuple[Action, ...]:
-        """`membership` is the newest committed one. Members that it adds may be connected already."""
+        """Handles a newly committed membership, whose new members may already be connected."""
         self._current = membership
         if not self._durable:
             return ()
-        return tuple(action for name in sorted(self._linked) for action in self._tell_founding(name))
+        return tuple(action for name in sorted(self._connected) for action in self._send_found(name))
 
     def peer_disconnected(self, name: str) -> None:
-        self._linked.pop(name, None)
+        self._connected.pop(name, None)
         self._rounds.pop(name, None)
         self._ready.pop(name, None)
 
     def receive(self, sender: Hello, control: Control) -> tuple[Action, ...]:
-        """`sender` is the Hello of the connection that the message came on."""
+        """Handles a control message. `sender` is the Hello of the connection that it arrived on."""
         match control:
             case Ask():
                 return self._receive_ask(sender, control)
@@ -228,21 +232,21 @@ class Forming:
                 return ()
 
     def persisted(self) -> tuple[Action, ...]:
-        """The membership of the last Persist is on disk."""
+        """Handles the completion of the last Persist."""
         assert self._membership is not None
         assert not self._durable
         self._durable = True
-        told = [action for name in sorted(self._linked) for action in self._tell_founding(name)]
-        confirmed = [Tell(name, Confirmed(self._membership.cluster)) for name in sorted(self._linked)]
-        return (Formed(self._membership), *told, *confirmed)
+        found = [action for name in sorted(self._connected) for action in self._send_found(name)]
+        confirmed = [Tell(name, Confirmed(self._membership.cluster)) for name in sorted(self._connected)]
+        return (Formed(self._membership), *found, *confirmed)
 
     # --- the coordinator ---
 
     def _receive_ready(self, sender: Hello, ready: Ready) -> tuple[Action, ...]:
-        linked = self._linked.get(sender.name)
+        connected = self._connected.get(sender.name)
         if (
-            linked is None
-            or linked.instance != sender.instance
+            connected is None
+            or connected.instance != sender.instance
             or self._rounds.get(sender.name) != ready.round
         ):
             return ()
@@ -255,7 +259,7 @@ class Forming:
         instances = {self._me.name: self._me.instance, **self._ready}
         if set(instances) != set(self._names) or self._formed_peers:
             return ()
-        level = min([protocol.PROTOCOL, *(self._linked[name].protocol for name in self._ready)])
+        level = min([protocol.PROTOCOL, *(self._connected[name].protocol for name in self._ready)])
         self._membership = Membership(
             self._draw(), self._initial, tuple(sorted(instances.items())), level=level
         )
@@ -267,16 +271,16 @@ class Forming:
     def _receive_ask(self, sender: Hello, ask: Ask) -> tuple[Action, ...]:
         if sender.name != self.coordinator or self._joining:
             return ()
-        self._asked = (sender.instance, ask.round)
-        return self._say_ready()
+        self._pending_ask = (sender.instance, ask.round)
+        return self._send_ready()
 
-    def _say_ready(self) -> tuple[Action, ...]:
-        """Only while this node is empty, and only if it is connected to the same instance that asked."""
-        linked = self._linked.get(self.coordinator)
-        if self._membership is not None or self._asked is None or linked is None:
+    def _send_ready(self) -> tuple[Action, ...]:
+        """Responds only while this node is empty and is connected to the same instance that asked."""
+        connected = self._connected.get(self.coordinator)
+        if self._membership is not None or self._pending_ask is None or connected is None:
             return ()
-        instance, asked_round = self._asked
-        return (Tell(self.coordinator, Ready(asked_round)),) if linked.instance == instance else ()
+        instance, round_id = self._pending_ask
+        return (Tell(self.coordinator, Ready(round_id)),) if connected.instance == instance else ()
 
     def _receive_found(self, sender: Hello, found: Found) -> tuple[Action, ...]:
         membership, current = found.membership, found.current or found.membership
@@ -289,16 +293,16 @@ class Forming:
             return (Persist(membership, None if current == membership else current),)
         if self._membership.cluster == membership.cluster:
             self._formed_peers.add(sender.name)
-            if self._durable and sender.name in self._linked:
+            if self._durable and sender.name in self._connected:
                 return (Tell(sender.name, Confirmed(membership.cluster)),)
         return ()
 
     # --- every formed node ---
 
-    def _tell_founding(self, name: str) -> tuple[Action, ...]:
+    def _send_found(self, name: str) -> tuple[Action, ...]:
         assert self._membership is not None
         assert self._current is not None
-        peer = self._linked[name]
+        peer = self._connected[name]
         if name in self._formed_peers or self._current.instance(name) != peer.instance:
             return ()
         current = None if self._current == self._membership else self._current
@@ -307,8 +311,10 @@ class Forming:
     # --- for operators ---
 
     def waiting_for(self, problem: Callable[[str], str]) -> tuple[str, ...]:
-        """A sentence for each thing that this node waits for; () once it has formed. `problem(peer)` says why
-        the connection to the peer is down (`Transport.problem`)."""
+        """Describes each thing that this node is waiting for. Returns () once it has formed.
+
+        `problem(peer)` says why the connection to a peer is down (`Transport.problem`).
+        """
         if self._durable:
             return ()
         if self._membership is not None:
@@ -321,7 +327,7 @@ class Forming:
     def _wait_for(self, name: str, problem: Callable[[str], str]) -> str:
         if name == self._me.name:
             return ""
-        if name not in self._linked:
+        if name not in self._connected:
             return f"{name}: {problem(name) or 'not connected'}"
         if name in self._formed_peers:
             return f"{name}: has formed a cluster already, and should name this node's place in it"

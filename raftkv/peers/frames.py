@@ -1,20 +1,19 @@
-"""Frames on an authenticated connection: bounded, in order, impossible to forge. PURE (sans-IO).
+"""Frames on an authenticated connection: size-limited, ordered and tamper-proof. No I/O.
 
     frame   = length u32 | mac 16 bytes | payload (length bytes)          little endian
     payload = kind u8 (0 control, 1 raft) | body
 
-The mac is made with the connection's frame key, in the newest form that both ends know:
+The MAC uses the connection's frame key, in the latest form that both ends support:
 
     1   BLAKE2b-128, keyed, over sequence u64 | payload
     2   AES-256-GMAC over the payload; its nonce is sequence u64 | 0 u32
 
-A MiB takes 1.7 ms in the first form, and 0.15 ms in the second. A leader does this for each follower.
+One MiB takes 1.7 ms in the first form and 0.15 ms in the second, and a leader pays that for each follower.
 
-`sequence` counts the connection's frames from 0 and is not sent: both ends know it, so that a frame which
-is dropped, repeated, moved or taken from another connection (each has a key of its own, see
-`handshake.py`) fails its MAC. The length is checked against `frame_bytes_max` as soon as its four bytes
-are there, before anything behind it is kept. After the first error a connection is over: nothing that
-follows can be trusted to start where it seems to.
+`sequence` counts the connection's frames from 0. Both ends know it, so it is not sent, and a frame that is
+dropped, replayed or reordered fails its MAC. So does a frame from another connection, which has its own key
+(`handshake.py`). The length is checked against `frame_bytes_max` as soon as it arrives, before the payload is
+buffered. Any error ends the connection, because later frame boundaries cannot be trusted.
 """
 
 from __future__ import annotations
@@ -29,7 +28,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 KIND_CONTROL = 0
 KIND_RAFT = 1
 
-FORM = 2  # the newest that this release knows
+FORM = 2  # the latest form that this release supports
 MAC_BYTES = 16
 HEADER_BYTES = 4 + MAC_BYTES
 
@@ -39,10 +38,10 @@ _NONCE = struct.Struct("<QI")
 
 
 class FrameError(Exception):
-    """The bytes are not the next frame of this connection. Says what is wrong with them."""
+    """The bytes are not the next valid frame of this connection."""
 
 
-Mac = Callable[[int, bytes | bytearray | memoryview], bytes]  # of the frame with that sequence and payload
+Mac = Callable[[int, bytes | bytearray | memoryview], bytes]  # (sequence, payload) -> MAC
 
 
 def mac_of(key: bytes, form: int) -> Mac:
@@ -52,7 +51,7 @@ def mac_of(key: bytes, form: int) -> Mac:
     keyed = hashlib.blake2b(key=key, digest_size=MAC_BYTES)
 
     def blake2b(sequence: int, payload: bytes | bytearray | memoryview) -> bytes:
-        mac = keyed.copy()  # a third cheaper than a new keyed hash for each frame
+        mac = keyed.copy()  # a third faster than creating a keyed hash for each frame
         mac.update(_SEQUENCE.pack(sequence))
         mac.update(payload)
         return mac.digest()
@@ -61,37 +60,39 @@ def mac_of(key: bytes, form: int) -> Mac:
 
 
 class Sealer:
-    """Makes the headers of one direction's frames, in order."""
+    """Creates the headers for the frames of one connection, in order."""
 
     def __init__(self, key: bytes, form: int = FORM) -> None:
         self._mac = mac_of(key, form)
         self._sequence = 0
 
     def seal(self, payload: bytes | bytearray) -> bytes:
-        """The header that goes before `payload`; the two must be sent next, together."""
+        """Returns the header for `payload`. The two must be the next bytes that are sent."""
         mac = self._mac(self._sequence, payload)
         self._sequence += 1
         return _LENGTH.pack(len(payload)) + mac
 
 
 class Opener:
-    """Cuts one direction's byte stream into verified payloads."""
+    """Splits the byte stream of one connection into verified payloads."""
 
     def __init__(self, key: bytes, form: int = FORM, *, frame_bytes_max: int) -> None:
         self._mac = mac_of(key, form)
         self._sequence = 0
         self._frame_bytes_max = frame_bytes_max
         self._parts: list[bytes] = []  # of an unfinished frame
-        self._wanted = 0  # bytes of that frame; 0 while its length is not there
+        self._frame_bytes = 0  # the size of that frame, or 0 until its length has arrived
         self.buffered_bytes = 0
 
     def feed(self, data: bytes) -> Iterator[memoryview]:
-        """Yields each payload completed by `data`. Raises FrameError at the first bad frame, after the
-        good ones before it. Run it to its end before feeding again."""
+        """Yields each payload that `data` completes. Exhaust the iterator before feeding again.
+
+        Raises FrameError at the first invalid frame, after yielding the valid ones before it.
+        """
         if self._parts:
             self._parts.append(data)
             self.buffered_bytes += len(data)
-            if self.buffered_bytes < self._wanted:
+            if self.buffered_bytes < self._frame_bytes:
                 return
             data = b"".join(self._parts)
             self._parts.clear()
@@ -110,12 +111,11 @@ class Opener:
             start = body + length
             yield payload
         if start < end:
-            self._wanted = HEADER_BYTES + self._length(view, start) if end - start >= 4 else 0
+            self._frame_bytes = HEADER_BYTES + self._length(view, start) if end - start >= 4 else 0
             self._parts.append(bytes(view[start:]))
             self.buffered_bytes = end - start
 
     def _length(self, data: memoryview, offset: int) -> int:
-        """Refuses one that is out of bounds."""
         (length,) = _LENGTH.unpack_from(data, offset)
         if not 0 < length <= self._frame_bytes_max:
             raise FrameError(f"a frame of {length} bytes; 1 to {self._frame_bytes_max} are allowed")

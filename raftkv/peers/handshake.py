@@ -1,37 +1,35 @@
-"""Who is calling? Mutual challenge–response before anything else is parsed. PURE (sans-IO).
+"""Mutual challenge-response authentication between members, and the rules for admitting a peer. No I/O.
 
-Both ends hold the cluster secret. Each proves it by an HMAC-SHA256 over nonces of both, so that neither
-a recorded handshake nor a reflected one passes; the secret itself never crosses the wire. While the secret is
-being replaced, the acceptor takes any of several: the one that fits the dialer's statement is that of the
-connection.
+Both ends hold the cluster secret. Each proves it with an HMAC-SHA256 over both nonces, so that neither a
+replayed nor a reflected handshake passes. The secret itself is never sent. During a rotation, the acceptor
+tries several secrets, and the connection uses the one that verifies the dialer's statement.
 
     dialer                                                        acceptor
       greeting  = "RAFTKV" | version u8 | role u8 'D' | nonce 32      ─────►       40 bytes
                                                                       ◄─────       greeting, role 'A'
       statement = length u16 | mac 32 | payload (length bytes)        ─────►       payload: `Hello`
-                                                                      ◄─────       statement: `Answer`
+                                                                      ◄─────       statement: `HelloReply`
       frames (`frames.py`)                                            ─────►       never the other way
 
     keys: base      = HMAC(secret, "raftkv raft port 1" | dialer's greeting | acceptor's greeting)
-          hello     = HMAC(base, "dialer hello")          mac of the dialer's statement, over length | payload
-          answer    = HMAC(base, "acceptor answer")       mac of the acceptor's statement, over the dialer's
+          hello     = HMAC(base, "dialer hello")          MAC of the dialer's statement, over length | payload
+          reply     = HMAC(base, "acceptor answer")       MAC of the acceptor's statement, over the dialer's
                                                           whole statement | length | payload
-          frames    = HMAC(base, "dialer frames")         of this connection and this direction only
+          frames    = HMAC(base, "dialer frames")         for this connection and this direction only
 
-All integers are little endian. Payloads are msgpack, checked against their schema, and only after their
-MAC. Before that the parts of the peer that are looked at have fixed places: magic, version, role, nonce,
-and a length of at most `STATEMENT_BYTES_MAX`. A connection carries frames from its dialer to its acceptor
-only, hence one frame key.
+All integers are little endian. Payloads are msgpack, and are decoded and checked against their schema only
+after their MAC is verified. Until then, only fields at fixed offsets are read: magic, version, role, nonce,
+and a length of at most `STATEMENT_BYTES_MAX`.
 
-Reflection is refused three times over: the role is part of the greeting, the two statements have
-different keys, and nobody accepts its own name or its own nonce. A relay in between can't redirect a
-dialer either: the hello names whom it is for.
+Reflection is prevented three ways: the role is part of the greeting, the two statements have different keys,
+and a node rejects its own name and its own nonce. A relay cannot redirect a dialer either, because the hello
+names its target.
 
-The magic and the version stay where they are in every future version, so that an older node can say
-clearly that the other is newer. The version is under the MACs with the rest of the greeting.
+The magic and the version keep their offsets in every future version, so that an older node can report that
+its peer is newer. The MACs cover the version, like the rest of the greeting.
 
-`admit` is the decision about a peer that has proven the secret: is it the one it should be? A refusal
-goes to the peer under the same MAC, and names what to do about it.
+Once a peer has proven the secret, `admit` checks that it is the member that it claims to be. A refusal is
+sent to the peer under the same MAC, and tells the operator what to do.
 """
 
 from __future__ import annotations
@@ -65,15 +63,18 @@ _STATEMENT_HEADER_BYTES = _LENGTH.size + _MAC_BYTES
 
 
 class HandshakeFailed(Exception):
-    """The peer could not be authenticated, or does not speak this protocol. Write `reply`, then close the
-    connection: a peer of another version learns from it which version this node speaks."""
+    """The peer could not be authenticated, or does not speak this protocol.
+
+    Write `reply` before closing the connection. It tells a peer of another version which one this node
+    speaks.
+    """
 
     def __init__(self, reason: str, *, reply: bytes = b"") -> None:
         super().__init__(reason)
         self.reply = reply
 
 
-# --- what each end says about itself --------------------------------------------------------------------
+# --- introductions and admission ------------------------------------------------------------------------
 
 _Name = Annotated[str, msgspec.Meta(min_length=1, max_length=255)]
 _Instance = Annotated[str, msgspec.Meta(pattern=r"\A[0-9a-f]{32}\Z")]
@@ -83,11 +84,13 @@ _Cluster = Annotated[str, msgspec.Meta(pattern=r"\A(?:[0-9a-f]{32})?\Z")]
 class Hello(msgspec.Struct, frozen=True, array_like=True):
     """How one end of a connection introduces itself.
 
-    `cluster` is empty before the cluster has formed. `target` is the node that the sender means to reach.
-    `members` are the initial members from the sender's configuration, in order of name; empty once it has
-    formed. From then on `membership` is the newest that its own log has committed, and `me` the addresses
-    that it was started with. `joining`: it waits to be added to a cluster, and founds none. It speaks every
-    protocol from `protocol_min` to `protocol`. `frame_form`: the newest that it knows.
+    `target` is the node that the sender means to reach, and `me` holds the addresses that the sender was
+    started with. It supports the protocols from `protocol_min` to `protocol`, and frame forms up to
+    `frame_form`.
+
+    Before the cluster has formed, `cluster` is empty, `members` lists the configured members by name, and
+    `joining` says that the sender waits to be added to an existing cluster. Afterwards, `membership` is the
+    latest one that the sender's log has committed.
     """
 
     protocol: int
@@ -105,29 +108,31 @@ class Hello(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Refusal(msgspec.Struct, frozen=True, array_like=True):
-    """Why one node refuses another. `code` is stable, `reason` tells an operator what to do."""
+    """Why one node rejects another. `code` is stable, and `reason` tells an operator what to do."""
 
     code: Annotated[str, msgspec.Meta(max_length=64)]
     reason: Annotated[str, msgspec.Meta(max_length=_REASON_CHARACTERS_MAX)]
 
 
-class Answer(msgspec.Struct, frozen=True, array_like=True):
+class HelloReply(msgspec.Struct, frozen=True, array_like=True):
     hello: Hello
     refusal: Refusal | None = None
 
 
 @dataclass(frozen=True, slots=True)
 class Standing:
-    """What a node judges its peers by: its identity; the newest membership that its log has committed, which
-    wins over the command line; the membership in effect in its log, if that is newer; the members that it was
-    started with; and newer memberships that peers `told`."""
+    """What a node knows when it decides whether to admit a peer.
+
+    `membership` is the latest committed one, and overrides the configured `initial_members`. `effective` is
+    the latest one in the log, committed or not. `reported` holds newer ones that peers have sent.
+    """
 
     identity: Identity
     membership: Membership | None
     initial_members: tuple[Member, ...]
     effective: Membership | None = None
     joining: bool = False
-    told: tuple[Membership, ...] = ()
+    reported: tuple[Membership, ...] = ()
 
     def hello(self, *, target: str, release: str) -> Hello:
         me = self.identity
@@ -151,17 +156,21 @@ class Standing:
 
 
 def judge(hello: Hello, standing: Standing) -> Refusal | None:
-    """Accepts the peer if `admit` does so under any membership that may be current: this node's own, and
-    newer ones that the peer or others know. So a node that was away accepts members that were added
-    meanwhile. A refusal is the one under this node's own newest membership: no peer can shut out another."""
+    """Admits the peer if `admit` does so under any membership that may be current.
+
+    Those are this node's own and any newer ones that peers report, so a node that was away admits the members
+    that were added in the meantime. A reported membership can only admit a peer, never exclude one.
+    """
     identity, committed, effective = standing.identity, standing.membership, standing.effective
     if committed is None:
         return admit(hello, identity, None, standing.initial_members, joining=standing.joining)
     own = (
         [committed] if effective is None or effective.version <= committed.version else [effective, committed]
     )
-    told = [each for each in (hello.membership, *standing.told) if each and each.version > committed.version]
-    refusals = [admit(hello, identity, view, ()) for view in (*own, *told)]
+    reported = [
+        each for each in (hello.membership, *standing.reported) if each and each.version > committed.version
+    ]
+    refusals = [admit(hello, identity, view, ()) for view in (*own, *reported)]
     return None if None in refusals else refusals[0]
 
 
@@ -173,11 +182,10 @@ def admit(
     *,
     joining: bool = False,
 ) -> Refusal | None:
-    """None if the peer is the member that it claims to be, else the first rule that it breaks.
+    """Returns None if the peer is the member that it claims to be, or else the first rule that it breaks.
 
-    A node that has not formed yet (`membership` None) talks to every initial member, formed or not, and to
-    every member of a cluster that counts it in. That is how it learns of its cluster. It learns the instances
-    of its peers while it forms (`forming.py`).
+    A node that has not formed yet has no `membership`. It admits every initial member, and every member of a
+    cluster that includes it, which is how it learns of its cluster (`forming.py`).
     """
     me, peer = own.name, hello.name
     if peer == me:
@@ -207,19 +215,19 @@ def admit(
 
 
 def _admit_protocol(hello: Hello, me: str, membership: Membership | None) -> Refusal | None:
-    peer, least, most = hello.name, hello.protocol_min, hello.protocol
-    if membership is not None and most < membership.level:
+    peer, oldest, newest = hello.name, hello.protocol_min, hello.protocol
+    if membership is not None and newest < membership.level:
         return Refusal(
             "old_release",
             f"cluster {membership.cluster} has reached level {membership.level} of the protocol, and {peer} "
-            f"speaks {most} at most (release {hello.release}): upgrade {peer}",
+            f"speaks {newest} at most (release {hello.release}): upgrade {peer}",
         )
-    if most >= protocol.PROTOCOL_MIN and least <= protocol.PROTOCOL:
+    if newest >= protocol.PROTOCOL_MIN and oldest <= protocol.PROTOCOL:
         return None
-    behind = peer if most < protocol.PROTOCOL_MIN else me
+    behind = peer if newest < protocol.PROTOCOL_MIN else me
     return Refusal(
         "other_protocol",
-        f"{peer} speaks the protocols {least} to {most} (release {hello.release}), {me} "
+        f"{peer} speaks the protocols {oldest} to {newest} (release {hello.release}), {me} "
         f"{protocol.PROTOCOL_MIN} to {protocol.PROTOCOL}: upgrade {behind}, one release after the other",
     )
 
@@ -231,10 +239,10 @@ def _admit_unformed(
     if hello.membership is not None and hello.membership.instance(me) in ("", own.instance):
         return None
     if not hello.cluster and (joining or hello.joining):
-        waits = me if joining else hello.name
+        joiner = me if joining else hello.name
         return Refusal(
             "joining",
-            f"{waits} was started with --join: it waits for a cluster that stands, and founds none with "
+            f"{joiner} was started with --join: it waits for a cluster that stands, and founds none with "
             f"{hello.name if joining else me}, which has not formed",
         )
     if joining:
@@ -284,10 +292,8 @@ def _admit_formed(hello: Hello, me: str, membership: Membership) -> Refusal | No
 
 
 def _listed(members: tuple[Member, ...]) -> str:
-    return (
-        ", ".join(f"{m.name}={m.peer},{m.client_url}" for m in sorted(members, key=lambda m: m.name))
-        or "none"
-    )
+    by_name = sorted(members, key=lambda member: member.name)
+    return ", ".join(f"{member.name}={member.peer},{member.client_url}" for member in by_name) or "none"
 
 
 # --- the protocol: bytes in, events out -----------------------------------------------------------------
@@ -295,15 +301,14 @@ def _listed(members: tuple[Member, ...]) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Send:
-    """Write these bytes to the peer."""
+    """Bytes to write to the peer."""
 
     data: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Established:
-    """The peer has proven `secret`, and both ends accept each other. Frames under `frame_key` follow, in
-    `frame_form`."""
+    """The peer has proven `secret`, and each end has admitted the other. Frames follow."""
 
     peer: Hello
     frame_key: bytes = field(repr=False)
@@ -316,8 +321,7 @@ class Established:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The peer has proven the secret, but one end refuses the other. `by_peer`: the peer refuses this
-    node."""
+    """The peer has proven the secret, but this node rejects it or, with `by_peer`, is rejected by it."""
 
     peer: Hello
     refusal: Refusal
@@ -329,9 +333,9 @@ Judge = Callable[[Hello], Refusal | None]
 
 
 class Dialer:
-    """The calling end. Send `greeting` first, then feed what arrives until Established, Refused or an error.
+    """The client side. Send `greeting`, then feed it what arrives until Established, Refused or an error.
 
-    `hello` introduces this node to the peer `hello.target`. `judge` decides whether to accept that peer.
+    `hello` introduces this node to the peer `hello.target`, and `judge` decides whether to admit that peer.
     """
 
     def __init__(self, *, secret: bytes, nonce: bytes, hello: Hello, judge: Judge) -> None:
@@ -345,7 +349,7 @@ class Dialer:
         self._statement = b""
 
     def feed(self, data: bytes) -> tuple[Event, ...]:
-        """Raises HandshakeFailed: the connection is then over."""
+        """Raises HandshakeFailed, after which the connection must be closed."""
         self._received.add(data)
         events: list[Event] = []
         if self._keys is None:
@@ -355,33 +359,33 @@ class Dialer:
             self._keys = _Keys(self._secret, dialer=self.greeting, acceptor=greeting)
             self._statement = _statement(self._keys.hello, b"", msgspec.msgpack.encode(self._hello))
             events.append(Send(self._statement))
-        payload = self._received.take_statement((self._keys.answer,), self._statement)
+        payload = self._received.take_statement((self._keys.reply,), self._statement)
         if payload is not None:
-            events.append(self._conclude(_decode(payload, _answers), self._keys))
+            events.append(self._conclude(_decode(payload, _reply_decoder), self._keys))
         return tuple(events)
 
-    def _conclude(self, answer: Answer, keys: _Keys) -> Event:
+    def _conclude(self, reply: HelloReply, keys: _Keys) -> Event:
         self._received.expect_nothing_more()
-        if answer.refusal is not None:
-            return Refused(answer.hello, answer.refusal, by_peer=True)
-        if answer.hello.name != self._hello.target:
+        if reply.refusal is not None:
+            return Refused(reply.hello, reply.refusal, by_peer=True)
+        if reply.hello.name != self._hello.target:
             refusal: Refusal | None = Refusal(
                 "wrong_target",
-                f"{self._hello.name} called {self._hello.target}, but {answer.hello.name} answered: correct "
+                f"{self._hello.name} called {self._hello.target}, but {reply.hello.name} answered: correct "
                 f"the raft address of {self._hello.target} in the members of {self._hello.name}",
             )
         else:
-            refusal = self._judge(answer.hello)
+            refusal = self._judge(reply.hello)
         if refusal is not None:
-            return Refused(answer.hello, refusal, by_peer=False)
-        return Established(answer.hello, keys.frames, keys.secret)
+            return Refused(reply.hello, refusal, by_peer=False)
+        return Established(reply.hello, keys.frames, keys.secret)
 
 
 class Acceptor:
-    """The called end: feed what arrives until Established, Refused or an error.
+    """The server side. Feed it what arrives until Established, Refused or an error.
 
-    The peer has to know one of `secrets`. `introduce(name)` makes this node's Hello for that peer. It is
-    called once the peer is authenticated.
+    The peer must know one of `secrets`. Once it is authenticated, `introduce(name)` creates this node's
+    Hello.
     """
 
     def __init__(
@@ -393,10 +397,10 @@ class Acceptor:
         self._introduce = introduce
         self._judge = judge
         self._received = _Received()
-        self._keys: tuple[_Keys, ...] = ()  # one for each secret, once the peer's greeting is there
+        self._keys: tuple[_Keys, ...] = ()  # one per secret, once the peer's greeting has arrived
 
     def feed(self, data: bytes) -> tuple[Event, ...]:
-        """Raises HandshakeFailed: the connection is then over."""
+        """Raises HandshakeFailed, after which the connection must be closed."""
         self._received.add(data)
         events: list[Event] = []
         if not self._keys:
@@ -413,16 +417,16 @@ class Acceptor:
         payload = self._received.take_statement([keys.hello for keys in self._keys], b"")
         if payload is not None:
             keys = self._keys[self._received.last_key]
-            events.extend(self._conclude(_decode(payload, _hellos), keys))
+            events.extend(self._conclude(_decode(payload, _hello_decoder), keys))
         return tuple(events)
 
     def _conclude(self, hello: Hello, keys: _Keys) -> tuple[Event, Event]:
         self._received.expect_nothing_more()
         refusal = self._judge(hello)
-        if refusal is not None:  # it may list many long addresses
+        if refusal is not None:  # the reason may list many long addresses
             refusal = Refusal(refusal.code, refusal.reason[:_REASON_CHARACTERS_MAX])
-        answer = msgspec.msgpack.encode(Answer(self._introduce(hello.name), refusal))
-        send = Send(_statement(keys.answer, self._received.last_statement, answer))
+        reply = msgspec.msgpack.encode(HelloReply(self._introduce(hello.name), refusal))
+        send = Send(_statement(keys.reply, self._received.last_statement, reply))
         if refusal is not None:
             return send, Refused(hello, refusal, by_peer=False)
         return send, Established(hello, keys.frames, keys.secret)
@@ -437,23 +441,23 @@ class _Keys:
         self.secret = secret
         base = _hmac(secret, b"raftkv raft port 1" + dialer + acceptor)
         self.hello = _hmac(base, b"dialer hello")
-        self.answer = _hmac(base, b"acceptor answer")
+        self.reply = _hmac(base, b"acceptor answer")
         self.frames = _hmac(base, b"dialer frames")
 
 
 class _Received:
-    """The bytes that arrived and were not taken yet: at most one greeting and one statement."""
+    """The bytes that have arrived but are not parsed yet: at most one greeting and one statement."""
 
     def __init__(self) -> None:
         self._buffer = bytearray()
         self.last_statement = b""
-        self.last_key = 0  # the one that it was made with
+        self.last_key = 0  # the index of the key that verified it
 
     def add(self, data: bytes) -> None:
         self._buffer += data
 
     def take_greeting(self, role: int, *, own_nonce: bytes) -> bytes | None:
-        """The peer's whole greeting; None while bytes are missing."""
+        """Returns the peer's greeting, or None if it is incomplete."""
         start = bytes(self._buffer[: len(_MAGIC)])
         if start != _MAGIC[: len(start)]:
             raise HandshakeFailed(
@@ -473,8 +477,7 @@ class _Received:
         return greeting
 
     def take_statement(self, keys: Sequence[bytes], before: bytes) -> bytes | None:
-        """The payload of the peer's statement, its MAC verified with one of `keys`; None while bytes are
-        missing."""
+        """Returns the payload of a statement that one of `keys` verifies, or None if it is incomplete."""
         if len(self._buffer) < _LENGTH.size:
             return None
         (length,) = _LENGTH.unpack_from(self._buffer)
@@ -508,8 +511,8 @@ def _statement(key: bytes, before: bytes, payload: bytes) -> bytes:
 
 
 _Payload = TypeVar("_Payload")
-_hellos: msgspec.msgpack.Decoder[Hello] = msgspec.msgpack.Decoder(Hello)
-_answers: msgspec.msgpack.Decoder[Answer] = msgspec.msgpack.Decoder(Answer)
+_hello_decoder: msgspec.msgpack.Decoder[Hello] = msgspec.msgpack.Decoder(Hello)
+_reply_decoder: msgspec.msgpack.Decoder[HelloReply] = msgspec.msgpack.Decoder(HelloReply)
 
 
 def _decode(payload: bytes, decoder: msgspec.msgpack.Decoder[_Payload]) -> _Payload:

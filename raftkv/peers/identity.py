@@ -1,20 +1,20 @@
-"""Who this node is, across restarts: `identity.json` in its data directory.
+"""The node's identity across restarts: `identity.json` in its data directory.
 
     {"format": 1, "name": "n1", "instance": <32 hex digits>, "founding": null | {cluster, members, instances},
      "sha256": <of the JSON of all other fields, as `_digest` writes them>, "joined": <a membership>}
 
-`joined` is there on a node that was added to a cluster that stood already: the membership that let it in.
+`joined` is present on a node that was added to an existing cluster. It is the membership that added it.
 
 Invariants:
-- The instance is drawn once, for a data directory that holds no journal and no snapshot. Data without an
-  identity is refused: someone's votes and entries are in it, and a new instance would disown them.
-- A file is replaced whole (written aside, synced, renamed, the directory synced), so that a crash leaves
-  the old one or the new one.
-- The journal's first entry is where a cluster's founding becomes durable; `founding` here follows it. A
-  crash between the two is put right by `reconcile`. A founding without any data is a lost journal. A node
-  that joins says so here first (`joined` without a founding), since the founding entry does not name it.
+- The instance ID is generated once, for a data directory without a journal or a snapshot. Data without an
+  identity is rejected, because a new instance would disown the votes and entries in it.
+- The file is replaced atomically (written to a temporary file, synced, renamed, and the directory synced), so
+  a crash leaves either the old or the new one.
+- A cluster's founding becomes durable in the journal's first entry, and is recorded here afterwards.
+  `reconcile` repairs a crash between the two. So a `founding` without any data means that the journal was
+  lost. A joining node records `joined` here first, because the founding entry does not name it.
 
-The functions block on the disk; run them before the loop starts or on a worker thread.
+These functions block on the disk. Call them before the event loop starts, or in an executor thread.
 """
 
 from __future__ import annotations
@@ -34,15 +34,17 @@ from raftkv.errors import ConfigError, Fatal
 from raftkv.model import Identity, Membership
 
 FILE = "identity.json"
-UNFINISHED = "restore-unfinished"  # in a directory that a restore has not completed
+UNFINISHED = "restore-unfinished"  # marks a directory whose restore is incomplete
 FORMAT = 1
 DATA_DIRECTORIES = ("journal", "snapshots")
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """`founding` is the membership that the cluster began with, None before this node has formed. `joined` is
-    the membership that let this node in, if it is not a founder."""
+    """`founding` is the cluster's first membership, or None before this node has formed.
+
+    `joined` is the membership that added this node, if it is not a founder.
+    """
 
     identity: Identity
     founding: Membership | None
@@ -63,14 +65,14 @@ class _Format(msgspec.Struct, frozen=True):
 
 
 def draw_id() -> str:
-    """32 unpredictable hex digits, for instances, clusters and rounds of forming."""
+    """Returns 32 unpredictable hex digits, to identify an instance, a cluster or a bootstrap round."""
     return secrets.token_hex(16)
 
 
 def load_or_create(directory: Path, name: str, *, draw: Callable[[], str] = draw_id) -> Stored:
-    """The identity on this disk; a new one if the disk is empty. Creates the directory if need be.
+    """Returns the identity on this disk, creating it (and the directory) if the disk is empty.
 
-    Raises ConfigError if the disk belongs to another name, Fatal if its owner can't be determined.
+    Raises ConfigError if the disk belongs to another name, and Fatal if its owner cannot be determined.
     """
     try:
         directory.mkdir(parents=True, exist_ok=True)
@@ -87,23 +89,26 @@ def load_or_create(directory: Path, name: str, *, draw: Callable[[], str] = draw
 
 
 class _Unfinished(msgspec.Struct, frozen=True):
-    """The content of `restore-unfinished`: the directories that are written together, and a random id by
-    which this disk claims its member (`restore_plan.py`)."""
+    """The contents of the `restore-unfinished` marker.
+
+    `directories` are restored together. With the random ID `claimant`, this disk claims its member
+    (`restore_plan.py`).
+    """
 
     directories: list[str]
     claimant: str
 
 
 def begin_restore(directory: Path, all_directories: Sequence[Path]) -> str:
-    """Marks `directory` as being restored together with the others. Returns its claimant. The marks are
-    removed once all directories are complete and durable: if one is gone, all are complete.
+    """Marks `directory` as being restored together with the others, and returns its claimant.
 
-    Removes what an earlier unfinished restore wrote there, but keeps its claimant.
+    The markers are removed only once all directories are complete and durable, so one missing marker proves
+    that all are complete. The files of an earlier unfinished restore are removed, but its claimant is kept.
     """
     directory.mkdir(parents=True, exist_ok=True)
-    left = _read_unfinished(directory)
+    marker = _read_unfinished(directory)
     names = [str(each.absolute()) for each in all_directories]
-    unfinished = _Unfinished(names, left.claimant if left is not None else draw_id())
+    unfinished = _Unfinished(names, marker.claimant if marker is not None else draw_id())
     _replace(directory / UNFINISHED, msgspec.json.encode(unfinished) + b"\n")
     (directory / FILE).unlink(missing_ok=True)
     for name in DATA_DIRECTORIES:
@@ -114,13 +119,13 @@ def begin_restore(directory: Path, all_directories: Sequence[Path]) -> str:
 
 
 def unfinished_claimant(directory: Path) -> str | None:
-    """The claimant of the unfinished restore in `directory`; None if there is none."""
-    left = _read_unfinished(directory)
-    return None if left is None else left.claimant
+    """Returns the claimant of the unfinished restore in `directory`, or None if there is none."""
+    marker = _read_unfinished(directory)
+    return None if marker is None else marker.claimant
 
 
 def _read_unfinished(directory: Path) -> _Unfinished | None:
-    """None if there is no mark, or a crash left it without content."""
+    """Returns None if there is no marker, or if a crash left it empty."""
     try:
         return msgspec.json.decode((directory / UNFINISHED).read_bytes(), type=_Unfinished)
     except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
@@ -133,8 +138,8 @@ def end_restore(directory: Path) -> None:
 
 
 def _finish_or_refuse(directory: Path) -> None:
-    left = _read_unfinished(directory)
-    others = [] if left is None else [Path(each) for each in left.directories]
+    marker = _read_unfinished(directory)
+    others = [] if marker is None else [Path(each) for each in marker.directories]
     if not any((each / FILE).exists() and not (each / UNFINISHED).exists() for each in others):
         raise Fatal(
             f"{directory} holds a restore that did not finish: remove the directory, and those of the "
@@ -144,16 +149,17 @@ def _finish_or_refuse(directory: Path) -> None:
 
 
 def adopt(directory: Path, name: str, founding: Membership) -> Stored:
-    """Gives a new directory the identity that `founding` has for `name`. For members that are restored, not
-    formed. Raises OSError."""
+    """Gives a restored directory the identity that `founding` has for `name`. Raises OSError."""
     stored = Stored(Identity(name, dict(founding.instances)[name], founding.cluster), founding)
     _write(directory, stored)
     return stored
 
 
 def begin_join(directory: Path, stored: Stored, joined: Membership) -> Stored:
-    """Records durably that the journal about to be created is this node's, although its first entry does not
-    name the node. Raises Fatal; the node must then stop."""
+    """Records durably that the journal about to be created belongs to this node.
+
+    Its first entry will not name the node. Raises Fatal, after which the node must stop.
+    """
     beginning = Stored(stored.identity, None, joined)
     try:
         _write(directory, beginning)
@@ -165,7 +171,7 @@ def begin_join(directory: Path, stored: Stored, joined: Membership) -> Stored:
 def record_founding(
     directory: Path, stored: Stored, founding: Membership, joined: Membership | None = None
 ) -> Stored:
-    """Records the founding, durably. Raises Fatal; the node must then stop."""
+    """Records the founding membership durably. Raises Fatal, after which the node must stop."""
     me = stored.identity
     recorded = Stored(Identity(me.name, me.instance, founding.cluster), founding, joined)
     try:
@@ -176,12 +182,11 @@ def record_founding(
 
 
 def reconcile(directory: Path, stored: Stored, found: Membership | None) -> Stored:
-    """Brings the identity in line with `found`, the membership at the start of this disk's log or in its
-    snapshot.
+    """Reconciles the identity with `found`, the membership in this disk's snapshot or first log entry.
 
-    Raises Fatal if the two can't belong to one node. A node that joined, or was removed and added again, may
-    find a membership without it, or with another disk under its name: the entries that change this are on
-    their way.
+    Raises Fatal if the two cannot belong to the same node. A node that joined, or was removed and added
+    again, may find a membership that lacks it or names another disk, because the later entries have yet to
+    arrive.
     """
     me = stored.identity
     if found is None:
@@ -249,12 +254,12 @@ def _write(directory: Path, stored: Stored) -> None:
 
 
 def _replace(path: Path, content: bytes) -> None:
-    aside = path.with_name(path.name + ".tmp")
-    with open(aside, "wb") as handle:
+    temporary = path.with_name(path.name + ".tmp")
+    with open(temporary, "wb") as handle:
         handle.write(content)
         handle.flush()
         os.fsync(handle.fileno())
-    os.rename(aside, path)
+    os.rename(temporary, path)
     sync_directory(path.parent)
     sync_directory(path.parent.parent)  # the data directory itself may be new
 

@@ -33,7 +33,7 @@ from raftkv.kv.machine import Machine
 from raftkv.model import Member
 from raftkv.peers import forming, handshake, identity
 from raftkv.peers.frames import FrameError, Opener, Sealer
-from raftkv.peers.handshake import Acceptor, Answer, Dialer, Established, HandshakeFailed, Refused, Send
+from raftkv.peers.handshake import Acceptor, Dialer, Established, HandshakeFailed, HelloReply, Refused, Send
 from raftkv.raft import membership, messages
 from raftkv.rest.bodies import Line, parse_line, parse_lines, parse_transaction
 from raftkv.snapshot import codec
@@ -160,7 +160,7 @@ def hello_samples() -> list[bytes]:
         for name in ("n1", "n3")
         for formed in (0, 1)
     ]
-    return [msgspec.msgpack.encode(each) for each in told] + [msgspec.msgpack.encode(Answer(told[0]))]
+    return [msgspec.msgpack.encode(each) for each in told] + [msgspec.msgpack.encode(HelloReply(told[0]))]
 
 
 def run_frames(data: bytes) -> None:

@@ -433,7 +433,7 @@ MUTANTS: tuple[Mutant, ...] = (
         ),
         (
             forming.Forming,
-            "_tell_founding",
+            "_send_found",
             "or self._current.instance(name) != peer.instance",
             "",
         ),

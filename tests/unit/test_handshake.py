@@ -17,12 +17,12 @@ from raftkv.peers.handshake import (
     STATEMENT_BYTES_MAX,
     VERSION,
     Acceptor,
-    Answer,
     Dialer,
     Established,
     Event,
     HandshakeFailed,
     Hello,
+    HelloReply,
     Refusal,
     Refused,
     Send,
@@ -167,7 +167,7 @@ def test_an_acceptor_with_another_secret_is_not_believed() -> None:
     calling = dialer(standing("n1"))
     impostor = acceptor(standing("n2"), secrets=[b"another secret"])
     statement = sent(calling.feed(sent(impostor.feed(calling.greeting))))
-    forged = _statement_under(b"k" * 32, Answer(standing("n2").hello(target="n1", release="0")))
+    forged = _statement_under(b"k" * 32, HelloReply(standing("n2").hello(target="n1", release="0")))
     assert statement
     with pytest.raises(HandshakeFailed, match="secret"):
         calling.feed(forged)
@@ -393,7 +393,7 @@ def _hmac(key: bytes, data: bytes) -> bytes:
     return hmac.new(key, data, hashlib.sha256).digest()
 
 
-def _statement_under(key: bytes, payload: bytes | Answer) -> bytes:
+def _statement_under(key: bytes, payload: bytes | HelloReply) -> bytes:
     """A statement as the module's docstring draws it, made without the module."""
     encoded = payload if isinstance(payload, bytes) else msgspec.msgpack.encode(payload)
     length = len(encoded).to_bytes(2, "little")
