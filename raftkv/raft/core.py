@@ -131,6 +131,8 @@ class Core(MembershipTracker):
         self.last_applied = max(index, 1)
         self.commit_index = max(index, 1, guards.commit_index_within_log(self))
         self._restart_election_timer()
+        if self.voters == {self.name}:  # there is no other leader to wait for
+            self._election_deadline = self.clock()
 
     # --- inputs -------------------------------------------------------------------------------------------
 

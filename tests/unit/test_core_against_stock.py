@@ -602,6 +602,14 @@ def test_isolated_member_does_not_raise_its_term(monkeypatch: pytest.MonkeyPatch
     assert {m for _, m, _ in ours.sent} == {PreVote(1, 1, 0)}
 
 
+def test_only_a_sole_voter_campaigns_at_its_first_tick() -> None:
+    sole, one_of_two = Bench(voters=("n1",), learners=("n2",)), Bench(voters=("n1", "n2"))
+    sole.tick()
+    one_of_two.tick()
+    assert sole.core.is_leader
+    assert one_of_two.core.role == "follower"
+
+
 def test_no_pre_vote_while_the_leader_is_heard() -> None:
     ours = Bench()
     ours.receive("n2", append(1, (1, 0)))
