@@ -1,10 +1,26 @@
-"""`python -m raftkv`: the same as the `raftkv` command.
+"""The entry point of the `raftkv` command and of `python -m raftkv`."""
 
-The command line lives above this package, so it is found by its entry point and not by import.
-"""
+import sys
+from importlib import import_module
+from importlib.machinery import PathFinder
+from importlib.util import module_from_spec
+from pathlib import Path
 
-from importlib.metadata import entry_points
+COMMANDS_PACKAGE = "cluster"
+
+
+def main() -> None:
+    """Runs the command line, which lives in the top-level package `cluster`.
+
+    That name is common, so a user's own `cluster.py` on PYTHONPATH or in the current directory may shadow it.
+    The package is therefore loaded from beside this one instead of being searched for.
+    """
+    spec = PathFinder.find_spec(COMMANDS_PACKAGE, [str(Path(__file__).parents[1])])
+    if spec is not None and spec.loader is not None:
+        sys.modules[COMMANDS_PACKAGE] = package = module_from_spec(spec)
+        spec.loader.exec_module(package)
+    import_module(f"{COMMANDS_PACKAGE}.cli").main(prog_name="raftkv")
+
 
 if __name__ == "__main__":
-    (command,) = entry_points(group="console_scripts", name="raftkv")
-    command.load()(prog_name="raftkv")
+    main()

@@ -70,6 +70,15 @@ def test_the_image_has_the_versions_that_the_tests_run_with(machine: dict[str, s
     assert locked("node", machine).items() <= locked("dev", machine).items()
 
 
+@pytest.mark.parametrize("name", ["node", "dev"])
+def test_intel_macs_get_a_cryptography_that_has_a_wheel_for_them(name: str) -> None:
+    def major(platform: str, machine: str) -> int:
+        versions = locked(name, {"sys_platform": platform, "platform_machine": machine})
+        return int(versions["cryptography"].partition(".")[0])
+
+    assert major("darwin", "x86_64") < 49 <= major("darwin", "arm64") == major("linux", "x86_64")
+
+
 @pytest.mark.parametrize("name", REQUIREMENTS)
 def test_each_package_has_a_hash_and_no_address(name: str) -> None:
     text = (LOCKS / f"{name}.txt").read_text()
