@@ -8,6 +8,7 @@ from pathlib import Path
 import click
 
 from cluster.certificate_authority import DAYS, LOCAL_HOSTS, make_all
+from cluster.commands.duration import Duration
 from raftkv.net.addresses import parse_name
 
 
@@ -61,10 +62,11 @@ Examples:
 )
 @click.option(
     "--days",
-    type=click.FloatRange(0, 3650, min_open=True),
+    type=Duration(0, 3650, min_open=True, unit="d"),
+    metavar="DAYS",
     default=DAYS,
     show_default=True,
-    help="Days until the certificates expire.",
+    help="Days until the certificates expire, or a duration such as 12h.",
 )
 def dev(directory: Path, members: tuple[tuple[str, tuple[str, ...]], ...], days: float) -> None:
     """Make a CA, a certificate for each node, and one for a client.

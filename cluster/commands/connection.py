@@ -15,6 +15,7 @@ from typing import Any, NoReturn, TypeVar
 
 import click
 
+from cluster.commands.duration import Duration
 from cluster.commands.output import escaped
 from raftkv.client import (
     BadRequest,
@@ -107,10 +108,10 @@ def connection_options(command: _Command) -> _Command:
     command = click.option(
         "--timeout",
         "timeout_s",
-        type=click.FloatRange(0, 100, min_open=True),
+        type=Duration(0, 100, min_open=True),
         default=15.0,
         show_default=True,
-        metavar="SECONDS",
+        metavar="DURATION",
         help="Keep retrying for at most this long.",
     )(command)
     return endpoints_option(

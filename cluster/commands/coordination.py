@@ -26,6 +26,7 @@ from cluster.commands.connection import (
     with_client,
     yes_option,
 )
+from cluster.commands.duration import Duration
 from cluster.commands.group import Group
 from cluster.commands.output import preview, print_json, print_table, print_text
 from raftkv.client import Lock, LockLost, SyncClient
@@ -38,17 +39,17 @@ ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 _ttl = click.option(
     "--ttl",
     "ttl_s",
-    type=click.FloatRange(0.5, 86_400),
+    type=Duration(0.5, 86_400),
     default=10.0,
     show_default=True,
-    metavar="SECONDS",
+    metavar="DURATION",
     help="If this process dies, others wait this long.",
 )
 _wait = click.option(
     "--wait",
     "wait_s",
-    type=click.FloatRange(0),
-    metavar="SECONDS",
+    type=Duration(0),
+    metavar="DURATION",
     help="Give up after this long. [default: never]",
 )
 
@@ -295,10 +296,10 @@ def lease() -> None:
 
 
 @lease.command(epilog="Example: raftkv lease grant 30")
-@click.argument("ttl_s", metavar="SECONDS", type=click.FloatRange(0.1))
+@click.argument("ttl_s", metavar="DURATION", type=Duration(0.1))
 @with_client
 def grant(ttl_s: float, client: SyncClient) -> None:
-    """Grant a lease that ends after SECONDS unless it is renewed, and print its id."""
+    """Grant a lease that ends after DURATION unless it is renewed, and print its id."""
     click.echo(client.grant_lease(ttl_s))
 
 

@@ -20,6 +20,7 @@ from cluster.commands.connection import (
     with_client,
     yes_option,
 )
+from cluster.commands.duration import Duration
 from cluster.commands.edit import diff, edit
 from cluster.commands.group import Group
 from cluster.commands.output import preview, print_bytes, print_done, print_json, print_table
@@ -71,8 +72,8 @@ _LOCK = click.option(
 _TTL = click.option(
     "--ttl",
     "ttl_s",
-    type=click.FloatRange(0.1),
-    metavar="SECONDS",
+    type=Duration(0.1),
+    metavar="DURATION",
     help="Delete the key after this time, unless it is written again.",
 )
 _LEASE = click.option("--lease", metavar="ID", help="Delete the key when this lease ends.")

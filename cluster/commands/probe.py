@@ -10,6 +10,7 @@ from collections.abc import Mapping
 
 import click
 
+from cluster.commands.duration import Duration
 from raftkv.net.addresses import Address, parse_address
 
 BODY_BYTES_MAX = 4096
@@ -33,10 +34,10 @@ Exit code 0 if the answer is 200, otherwise 1."""
 @click.option(
     "--timeout",
     "timeout_s",
-    type=click.FloatRange(0, 60, min_open=True),
+    type=Duration(0, 60, min_open=True),
     default=2.0,
     show_default=True,
-    metavar="SECONDS",
+    metavar="DURATION",
     help="Wait at most this long.",
 )
 def probe(what: str, address: str | None, timeout_s: float) -> None:

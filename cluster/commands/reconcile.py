@@ -30,6 +30,7 @@ from cluster.commands.connection import (
     fail,
     yes_option,
 )
+from cluster.commands.duration import Duration
 from raftkv.client import ClientError, NotFound, OutcomeUnknown, SyncClient, Unavailable
 from raftkv.client.answers import Problem
 from raftkv.config.settings import SETTING_BY_NAME
@@ -134,10 +135,10 @@ the same --member list and an empty data directory. It can be run again at any t
 @click.option(
     "--within",
     "within_s",
-    type=click.FloatRange(0, 3600, min_open=True),
+    type=Duration(0, 3600, min_open=True),
     default=60.0,
     show_default=True,
-    metavar="SECONDS",
+    metavar="DURATION",
     help="Give up after this long. --timeout applies to each request.",
 )
 @click.option(

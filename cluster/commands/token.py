@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import math
 import os
-import re
 import sys
 from pathlib import Path
 from typing import Any
@@ -24,10 +24,8 @@ from cluster.commands.output import print_json, print_table
 from cluster.commands.role import described, grant_options, grants_of
 from raftkv.access.secret import new_token
 from raftkv.client import SyncClient
+from raftkv.durations import parse_duration
 from raftkv.kv.tokens import CERTIFICATE
-
-_DURATION = re.compile(r"([0-9]{1,9})([smhd])", re.ASCII)
-_SECONDS = {"s": 1, "m": 60, "h": 3600, "d": 86_400}
 
 
 @click.group(
@@ -48,8 +46,10 @@ def token() -> None:
 def _seconds(ctx: click.Context, option: click.Parameter, text: str | None) -> int:
     if text is None:
         return 0
-    match = _DURATION.fullmatch(text)
-    seconds = 0 if match is None else int(match[1]) * _SECONDS[match[2]]
+    try:
+        seconds = 0 if text[-1:].isdigit() else math.ceil(parse_duration(text))  # a unit is required
+    except ValueError:
+        seconds = 0
     if not seconds:  # to the node, 0 is never
         raise click.BadParameter(f"{text!r} is not a time; allowed: a number with s, m, h or d, such as 30d")
     return seconds

@@ -21,6 +21,7 @@ from rich.table import Table
 from rich.text import Text
 
 from cluster.commands.connection import client_settings, connection_options, output_option
+from cluster.commands.duration import Duration
 from cluster.commands.output import print_json
 from cluster.diagnosis.health import State, best_informed, judge
 from cluster.diagnosis.survey import NODE_SECONDS, Between, Node, Readings, survey
@@ -46,10 +47,10 @@ Ctrl-C ends it. Latencies come from the nodes' histograms, and are as coarse as 
 @click.option(
     "--interval",
     "interval_s",
-    type=click.FloatRange(0.2, 60),
+    type=Duration(0.2, 60),
     default=1.0,
     show_default=True,
-    metavar="SECONDS",
+    metavar="DURATION",
     help="Time between two looks.",
 )
 @output_option

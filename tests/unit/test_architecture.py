@@ -18,7 +18,7 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 # What each part of the house may import from the rest of it. A part is a folder or file of raftkv/.
-WORDS = {"errors", "model", "text_files"}
+WORDS = {"cgroups", "durations", "errors", "model", "text_files"}
 SERVING = WORDS | {
     "access",
     "budget",
@@ -36,6 +36,8 @@ PARTS = {
     "model": {"errors"},
     "text_files": set[str](),
     "budget": set[str](),
+    "cgroups": set[str](),
+    "durations": set[str](),
     "config": WORDS | {"access.secret", "net.addresses"},
     "metrics": WORDS,
     "encryption": {"errors"},

@@ -1,0 +1,82 @@
+"""The CPU and memory limits of this process's control groups, version 1 or 2.
+
+A limit may be set on the process's own group or on any group above it: systemd sets one on a unit or a slice,
+and Kubernetes on a container or a pod. A container may also see its own group as the root of the hierarchy,
+while /proc/self/cgroup still shows the host's path. So every level is read, and the tightest limit wins.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+UNLIMITED_BYTES = 1 << 60  # version 1 shows "no limit" as a number above this
+
+# Version 2 throttles a group at memory.high, which stalls a node long before memory.max kills it.
+_MEMORY_LIMIT_FILES = ("memory.max", "memory.high", "memory.limit_in_bytes")
+
+
+def cpu_quota(root: Path) -> float | None:
+    """Returns how many cores' worth of time the process may use, or None without a quota."""
+    quotas = []
+    for group in _groups(root, "cpu"):
+        fields = _words(group / "cpu.max") or [
+            *_words(group / "cpu.cfs_quota_us"),
+            *_words(group / "cpu.cfs_period_us"),
+        ]
+        if len(fields) == 2 and all(field.isdigit() for field in fields):  # "max" and -1 mean no quota
+            quotas.append(int(fields[0]) / int(fields[1]))
+    return min(quotas, default=None)
+
+
+def memory_limit(root: Path) -> int | None:
+    """Returns the tightest memory limit in bytes, or None without one."""
+    return min((limit for _, limit in _memory_limits(root)), default=None)
+
+
+def memory_available(root: Path) -> int | None:
+    """Returns the bytes left below the limits. Page cache that the kernel would reclaim counts as free."""
+    available = []
+    for group, limit in _memory_limits(root):
+        if usage := _words(group / "memory.current") or _words(group / "memory.usage_in_bytes"):
+            words = _words(group / "memory.stat")
+            stat = dict(zip(words[::2], words[1::2], strict=False))
+            cache = int(stat.get("total_inactive_file", stat.get("inactive_file", 0)))
+            available.append(max(0, limit - int(usage[0]) + cache))
+    return min(available, default=None)
+
+
+def _memory_limits(root: Path) -> Iterator[tuple[Path, int]]:
+    for group in _groups(root, "memory"):
+        for name in _MEMORY_LIMIT_FILES:
+            for word in _words(group / name):
+                if word.isdigit() and int(word) < UNLIMITED_BYTES:
+                    yield group, int(word)
+
+
+def _groups(root: Path, controller: str) -> list[Path]:
+    """Returns the directories of the process's groups for this controller, and those of their ancestors."""
+    top = root / "sys/fs/cgroup"
+    groups = [top]
+    for line in _text(root / "proc/self/cgroup").splitlines():
+        _, controllers, path = line.split(":", 2)
+        if not controllers:
+            mounts = [top]
+        elif controller in controllers.split(","):
+            mounts = [top / controller, top / controllers]
+        else:
+            continue
+        parts = [part for part in path.split("/") if part not in ("", "..")]
+        groups += [mount.joinpath(*parts[:depth]) for mount in mounts for depth in range(len(parts) + 1)]
+    return list(dict.fromkeys(groups))
+
+
+def _words(path: Path) -> list[str]:
+    return _text(path).split()
+
+
+def _text(path: Path) -> str:
+    try:
+        return path.read_text()
+    except (OSError, UnicodeDecodeError):
+        return ""
