@@ -152,6 +152,8 @@ def fields_of(answer: Answer, *, chunked: bool | None = None) -> str:
         fields = f"Content-Type: {answer.content_type}\r\n"
         if chunked is None:
             fields += f"Content-Length: {len(answer.body)}\r\n"
+        else:
+            fields += "X-Accel-Buffering: no\r\n"  # or nginx holds events back until its buffer is full
     for name, value in answer.headers:
         fields += f"{name}: {value}\r\n"
     return fields + "Transfer-Encoding: chunked\r\n" if chunked else fields
