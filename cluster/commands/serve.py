@@ -5,12 +5,13 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import Any, TypeVar
 
 import click
 
-from raftkv.config.load import load
+from raftkv.config.load import Config, load
 from raftkv.config.settings import SETTINGS, Setting
 from raftkv.errors import ConfigError
 
@@ -59,7 +60,12 @@ def _help_of(setting: Setting) -> str:
     metavar="FILE",
     help="TOML file with settings by the same names (data_dir = …). [RAFTKV_CONFIG]",
 )
-@click.option("--check", is_flag=True, help="Only check the settings and the certificates.")
+@click.option(
+    "--check",
+    is_flag=True,
+    help="Check the settings and certificates, then exit. With several members, also try this node's ports "
+    "and store, and everyone's addresses, so run it on the node's machine.",
+)
 @setting_options
 def serve(config_file: Path | None, check: bool, **flags: object) -> None:
     """Run one node in the foreground.
@@ -71,14 +77,31 @@ def serve(config_file: Path | None, check: bool, **flags: object) -> None:
     try:
         config = load(flags, os.environ, config_file=config_file)
         if check:
-            from raftkv.server.wiring import security_of
-
-            security_of(config)
-            click.echo("the settings are valid")
-            return
+            sys.exit(_check(config))
     except ConfigError as error:
         click.echo(f"raftkv serve: {error}", err=True)
         sys.exit(2)
     from raftkv.server.main import run
 
     sys.exit(run(config))
+
+
+def _check(config: Config) -> int:
+    """Prints what the check found, and returns the exit code. Raises ConfigError."""
+    from cluster.diagnosis.store import check_store
+    from raftkv.backup.bucket_url import open_bucket
+    from raftkv.server.preflight import check, tries_this_machine
+    from raftkv.server.wiring import store_environment
+
+    findings = check(config)
+    if config.snapshots is not None and tries_this_machine(config):
+        open_store = partial(open_bucket, config.snapshots, store_environment(config), config.backup_keys)
+        findings.errors += (each.detail for each in check_store(open_store) if each.state == "fail")
+    for warning in findings.warnings:
+        click.echo(f"raftkv serve: warning: {warning}", err=True)
+    for error in findings.errors:
+        click.echo(f"raftkv serve: {error}", err=True)
+    if findings.errors:
+        return 2
+    click.echo("the settings are valid")
+    return 0

@@ -9,8 +9,8 @@ client. A token is accepted if all of this holds:
 - It is valid now, allowing `LEEWAY_S` of clock skew.
 - Its lifetime is at most `LIFETIME_S_MAX`, because it can't be revoked.
 
-The keys are fetched for the first token, again after `KEYS_SECONDS_MAX`, and earlier if a token names an
-unknown key. Anyone can invent key ids, so fetches are at least `PAUSE_S` apart. If a fetch fails, the cached
+The keys are fetched at startup, again after `KEYS_SECONDS_MAX`, and earlier if a token names an unknown
+key. Anyone can invent key ids, so fetches are at least `PAUSE_S` apart. If a fetch fails, the cached
 keys stay in use, and requests don't wait for the issuer.
 """
 
@@ -93,6 +93,19 @@ class Issuers:
         except (jwt.PyJWTError, ValueError, RecursionError) as error:
             raise Unauthenticated(f"the identity token is refused: {error}", presented=True) from error
 
+    async def keep_fresh(self) -> None:
+        """Fetches the keys ahead of need, so that a wrong URL or CA shows before a client is rejected."""
+        while True:
+            await self.refresh()
+            await asyncio.sleep(PAUSE_S if self.errors() else KEYS_SECONDS_MAX)
+
+    async def refresh(self) -> None:
+        await asyncio.gather(*(keys.refresh() for keys in self._keys.values()))
+
+    def errors(self) -> list[str]:
+        """Returns the reason for each issuer whose last fetch failed."""
+        return [keys.error for keys in self._keys.values() if keys.error]
+
     def _verify(self, text: str, issuer: str, algorithm: object, keys: Sequence[jwt.PyJWK]) -> Identity:
         """Tries each key that permits the token's algorithm, at about 0.1 ms each. Raises PyJWTError."""
         candidates = [key for key in keys if key.algorithm_name == algorithm][:CANDIDATE_KEYS_MAX]
@@ -133,6 +146,11 @@ class Keys:
         self._known_at = self._tried_at = float("-inf")
         self._reading: asyncio.Task[None] | None = None
         self._is_away = False  # the last reading has failed, or takes too long
+        self.error = ""
+
+    async def refresh(self) -> None:
+        self._reading = self._reading or asyncio.create_task(self._renew())
+        await self._reading
 
     async def get(self, name: str | None) -> Sequence[jwt.PyJWK]:
         """Returns the keys that may have signed a token with this key id, which is optional.
@@ -161,9 +179,13 @@ class Keys:
         try:
             self._known = await asyncio.to_thread(self._load)
             self._known_at, self._is_away = self._monotonic(), False
+            self.error = ""
         except READING_FAILS as error:
             self._is_away = True
-            log.warning('issuer_keys_failed issuer=%s reason="%s"', self._issuer, error)
+            message = f"the keys of --issuer {self._issuer} can't be read: {error}"
+            if message != self.error:
+                log.warning('issuer_keys_failed issuer=%s reason="%s"', self._issuer, error)
+            self.error = message
         finally:
             self._reading = None
 

@@ -22,14 +22,14 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
+from raftkv import cgroups
 from raftkv.access.secret import FORM, split
 from raftkv.config.limits import MEMORY_BYTES_LEAST, WORKER_BYTES, Limits, within_memory, without_workers
+from raftkv.config.secret_file import legacy_secret, parse_secrets
 from raftkv.config.settings import (
     ENVIRONMENT_PREFIX,
     LIMIT_SETTINGS,
-    SECRET_BYTES_MAX,
     SECRET_BYTES_MIN,
-    SECRETS_MAX,
     SETTING_BY_NAME,
     SETTINGS,
     Setting,
@@ -50,7 +50,6 @@ _SECRETS = {
 }
 WORKERS_MAX = 4  # unless more are asked for: the first process can't keep up with them
 _BACKUP_KEY = re.compile(r"[0-9a-fA-F]{64}")
-_TEXT = re.compile(rb"[\t\r\n -~]*")
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,6 +61,7 @@ class Config:
     members: tuple[Member, ...]  # in order of name
     secrets: tuple[bytes, ...] = field(repr=False)  # the cluster's: the newest first, all are accepted
     secret_file: Path | None = None
+    legacy_secret: bytes | None = field(default=None, repr=False)  # see `secret_file.legacy_secret`
     auth: Auth = "off"
     bootstrap_token: str | None = field(default=None, repr=False)
     bootstrap_token_file: Path | None = None
@@ -142,7 +142,7 @@ def load(
     document = _read_toml(config_file) if config_file else {}
     memory = _value_of(SETTING_BY_NAME["memory_bytes_max"], flags, environment, document, config_file)
     defaults = {setting.name: setting.default for setting in SETTINGS}
-    defaults["workers"] = workers_for(cores(), memory)
+    defaults["workers"] = workers_for(cores(), memory or cgroups.memory_limit(Path("/")) or 0)
     workers = _value_of(
         replace(SETTING_BY_NAME["workers"], default=defaults["workers"]),
         flags,
@@ -160,7 +160,8 @@ def load(
         )
         for setting in SETTINGS
     }
-    secrets, warnings = read_secrets(values["secret_file"], environment)
+    raw_secret, source, warnings = _read_secret_source(values["secret_file"], environment)
+    secrets, values["legacy_secret"] = parse_secrets(raw_secret, source), legacy_secret(raw_secret)
     token, more = _read_bootstrap_token(values["bootstrap_token_file"], environment)
     keys, unwise = read_backup_keys(values["backup_key_file"], environment)
     warnings += more + unwise
@@ -182,13 +183,9 @@ def workers_for(cores: int, memory_bytes_max: int = 0) -> int:
 
 
 def cores(root: Path = Path("/")) -> int:
-    """Those that this process may use: containers often get a share of the machine's."""
-    there = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    try:
-        quota, period = (root / "sys/fs/cgroup/cpu.max").read_text().split()
-    except (OSError, ValueError):
-        return there
-    return min(there, max(1, int(quota) // int(period))) if quota.isdigit() else there
+    """Returns how many cores this process may use, given its CPU affinity and its cgroup quota."""
+    visible = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    return min(visible, max(1, int(cgroups.cpu_quota(root) or visible)))
 
 
 def _value_of(
@@ -228,8 +225,8 @@ def _value_of(
 def _text(raw: object) -> str:
     if isinstance(raw, bool):
         raw = "true" if raw else "false"
-    if not isinstance(raw, str | int | Path):
-        raise ValueError("neither text nor a whole number")
+    if not isinstance(raw, str | int | float | Path):
+        raise ValueError("neither text nor a number")
     if raw == "":
         raise ValueError("empty")
     return str(raw)
@@ -336,36 +333,22 @@ def _read_private(flag: str, what: str, path: Path) -> tuple[bytes, list[str]]:
 
 
 def read_secrets(path: Path | None, environment: Mapping[str, str]) -> tuple[tuple[bytes, ...], list[str]]:
-    """The cluster's secrets, one for each line of text, and what is unwise about where they are. Bytes that
-    are no text are one secret, since random ones may have line ends. Raises ConfigError."""
-    warnings: list[str] = []
+    """Returns the cluster's secrets, newest first, and warnings about their file. Raises ConfigError."""
+    raw, source, warnings = _read_secret_source(path, environment)
+    return parse_secrets(raw, source), warnings
+
+
+def _read_secret_source(path: Path | None, environment: Mapping[str, str]) -> tuple[bytes, str, list[str]]:
     if path is not None:
-        source = str(path)
         raw, warnings = _read_private("--secret-file", "secret", path)
-    elif environment.get("RAFTKV_SECRET"):
-        source, raw = "RAFTKV_SECRET", environment["RAFTKV_SECRET"].encode()
-    else:
-        raise ConfigError(
-            "--secret-file is not set: members prove to each other that they know the cluster's secret. Make "
-            "one with `(umask 077; openssl rand -hex 32 > secret)`, the same file on every member, and give "
-            "--secret-file secret, RAFTKV_SECRET_FILE, or the secret itself in RAFTKV_SECRET"
-        )
-    raw = raw.strip()
-    lines = raw.split(b"\n") if _TEXT.fullmatch(raw) else [raw]
-    secrets = tuple(line.strip() for line in lines if line.strip()) or (b"",)
-    for number, secret in enumerate(secrets, 1):
-        if not SECRET_BYTES_MIN <= len(secret) <= SECRET_BYTES_MAX:
-            which = "the secret" if len(secrets) == 1 else f"the secret in line {number}"
-            raise ConfigError(
-                f"{source}: {which} has {len(secret)} bytes; "
-                f"allowed: {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX}; "
-                "example: the output of `openssl rand -hex 32`"
-            )
-    if len(secrets) > SECRETS_MAX:
-        raise ConfigError(
-            f"{source}: {len(secrets)} secrets; allowed: {SECRETS_MAX}. Remove the old ones at the end"
-        )
-    return secrets, warnings
+        return raw, str(path), warnings
+    if environment.get("RAFTKV_SECRET"):
+        return environment["RAFTKV_SECRET"].encode(), "RAFTKV_SECRET", []
+    raise ConfigError(
+        "--secret-file is not set: members prove to each other that they know the cluster's secret. Make "
+        "one with `(umask 077; openssl rand -hex 32 > secret)`, the same file on every member, and give "
+        "--secret-file secret, RAFTKV_SECRET_FILE, or the secret itself in RAFTKV_SECRET"
+    )
 
 
 def _check_together(config: Config) -> None:

@@ -10,6 +10,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from raftkv.config.limits import LIMITS, Limit
+from raftkv.durations import Unit, format_duration, parse_duration
 from raftkv.model import Member
 from raftkv.net.addresses import parse_address, parse_client_url, parse_name, parse_peer
 
@@ -64,8 +65,6 @@ class Setting:
 # --- parsers: text to value, or ValueError --------------------------------------------------------------
 
 _SIZE = re.compile(r"(\d+)\s*(B|KiB|MiB|GiB)?")
-_DURATION = re.compile(r"(\d{1,9}(?:\.\d{1,3})?)\s*(ms|s|m|h|d)?", re.ASCII)
-_DURATION_UNITS = {None: 1.0, "ms": 0.001, "s": 1.0, "m": 60.0, "h": 3600.0, "d": 86_400.0}
 _HOST_NAME = re.compile(r"[A-Za-z0-9]([A-Za-z0-9.-]{0,252})")
 _ORIGIN = re.compile(r"https?://([a-z0-9.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?")
 _AUDIENCE = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.:/-]{0,254}", re.ASCII)
@@ -193,17 +192,32 @@ def size_bytes(least: int, most: int) -> Callable[[str], int]:
 
 
 def duration(least_s: float, most_s: float, *, or_never: bool = True) -> Callable[[str], float]:
-    """Seconds, from text with or without a unit: 1, 1s, 500ms, 2m, 7d. `or_never`: also 0."""
+    """Returns a parser of durations, in seconds. `or_never` also allows 0."""
 
     def parse(text: str) -> float:
-        match = _DURATION.fullmatch(text)
-        seconds = float(match[1]) * _DURATION_UNITS[match[2]] if match else -1.0
+        seconds = parse_duration(text)
         if not (least_s <= seconds <= most_s or (or_never and seconds == 0)):
             allowed = f"a time from {least_s:g} s to {most_s:g} s"
             raise ValueError(f"neither 0 nor {allowed}" if or_never else f"not {allowed}")
         return seconds
 
     return parse
+
+
+def _setting_of_duration(name: str, default: int, least: int, most: int, help: str) -> Setting:
+    """Declares a duration in whole milliseconds or whole seconds, whichever unit the name has."""
+    unit: Unit = "ms" if "ms" in name.split("_") else "s"
+    allowed = f"{format_duration(least, unit)} to {format_duration(most, unit)}"
+
+    def parse(text: str) -> int:
+        value = parse_duration(text, unit)
+        if not least <= value <= most:
+            raise ValueError(f"not a duration from {allowed}")
+        if not value.is_integer():
+            raise ValueError(f"not a whole number of {'milliseconds' if unit == 'ms' else 'seconds'}")
+        return int(value)
+
+    return Setting(name, parse, allowed, format_duration(default, unit), help, default)
 
 
 def _setting_of_integer(name: str, default: int, least: int, most: int, help: str) -> Setting:
@@ -227,7 +241,9 @@ def _size_text(size: int) -> str:
 
 
 def _setting_of_limit(limit: Limit) -> Setting:
-    setting = _setting_of_size if limit.unit == "bytes" else _setting_of_integer
+    setting = {"bytes": _setting_of_size, "seconds": _setting_of_duration}.get(
+        limit.unit, _setting_of_integer
+    )
     return setting(limit.name, limit.default, limit.least, limit.most, limit.help)
 
 
@@ -339,8 +355,8 @@ SETTINGS: tuple[Setting, ...] = (
         f"a file that only this user can read, with {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX} bytes a line",
         "/etc/raftkv/secret",
         "File with the cluster's secret, the same on every member. Or set RAFTKV_SECRET. To replace it, put "
-        "the new secret into the first line, before the old one. The node reads the file again when it "
-        "changes.",
+        "the new secret into the first line, before the old one. Lines that begin with # are comments. The "
+        "node reads the file again when it changes.",
     ),
     Setting(
         "auth",
@@ -460,7 +476,8 @@ SETTINGS: tuple[Setting, ...] = (
     _setting_of_file(
         "tls_ca",
         "/etc/raftkv/ca.pem",
-        "CA of the other nodes' API certificates. By default those that the system trusts.",
+        "CA of the other nodes' API certificates. By default --peer-tls-ca and the CAs that the system "
+        "trusts.",
     ),
     _setting_of_file(
         "peer_tls_cert",
@@ -474,20 +491,20 @@ SETTINGS: tuple[Setting, ...] = (
     _setting_of_file(
         "peer_tls_ca", "/etc/raftkv/ca.pem", "CA of all members' certificates on the raft port."
     ),
-    _setting_of_integer(
+    _setting_of_duration(
         "election_timeout_ms_min",
         500,
         30,
         600_000,
         "A follower that hears no leader starts an election after a random time between this …",
     ),
-    _setting_of_integer("election_timeout_ms_max", 1000, 31, 600_000, "… and this, in milliseconds."),
-    _setting_of_integer(
+    _setting_of_duration("election_timeout_ms_max", 1000, 31, 600_000, "… and this."),
+    _setting_of_duration(
         "heartbeat_ms",
         100,
         10,
         60_000,
-        "Milliseconds between the leader's heartbeats.",
+        "Time between the leader's heartbeats.",
     ),
     Setting(
         "read_lease",
@@ -513,7 +530,7 @@ SETTINGS: tuple[Setting, ...] = (
         1 << 40,
         "… or after this many bytes, whichever comes first.",
     ),
-    _setting_of_integer(
+    _setting_of_duration(
         "snapshot_interval_seconds",
         600,
         0,
@@ -521,7 +538,7 @@ SETTINGS: tuple[Setting, ...] = (
         "Publish a snapshot to the store at this interval, if enough was written. 0: publish only the "
         "snapshots that compaction takes.",
     ),
-    _setting_of_integer(
+    _setting_of_duration(
         "snapshot_spacing_seconds",
         60,
         0,
@@ -611,12 +628,12 @@ SETTINGS: tuple[Setting, ...] = (
         "Lowest level that is logged.",
         "info",
     ),
-    _setting_of_integer(
+    _setting_of_duration(
         "slow_request_ms",
         1000,
         0,
         3_600_000,
-        "Log requests that take this many milliseconds or longer, except streams. 0: none.",
+        "Log requests that take this long or longer, except streams. 0: none.",
     ),
     Setting(
         "otlp_endpoint",

@@ -69,6 +69,7 @@ class OsFile:
     def __init__(self, descriptor: int, kernel_sync: KernelSync | None) -> None:
         self._descriptor = descriptor
         self._kernel_sync = kernel_sync
+        self._has_link_count = os.fstat(descriptor).st_nlink > 0  # some FUSE file systems always report 0
 
     def preallocate(self, size: int) -> bool:
         if not hasattr(os, "posix_fallocate"):  # as on macOS
@@ -91,9 +92,22 @@ class OsFile:
 
     def sync(self) -> None:
         sync_data(self._descriptor)
+        if error := self._deletion_error():
+            raise error
 
     def begin_sync(self, done: Callable[[OSError | None], None]) -> bool:
-        return self._kernel_sync is not None and self._kernel_sync.begin(self._descriptor, done)
+        if self._kernel_sync is None:
+            return False
+        return self._kernel_sync.begin(self._descriptor, lambda error: done(error or self._deletion_error()))
+
+    def _deletion_error(self) -> OSError | None:
+        """Writes and syncs of a deleted file succeed, but its data is gone once the process exits."""
+        try:
+            if self._has_link_count and os.fstat(self._descriptor).st_nlink == 0:
+                return FileNotFoundError(errno.ENOENT, "the file was deleted")
+        except OSError as error:
+            return error
+        return None
 
     def close(self) -> None:
         if self._descriptor >= 0:
@@ -107,6 +121,7 @@ class OsDisk:
     def __init__(self, directory: Path, kernel_sync: KernelSync | None = None) -> None:
         self._path = directory
         self._kernel_sync = kernel_sync
+        self._created: dict[str, os.stat_result] = {}  # the files that `lost_files` checks
         _make_durably(directory)
         self._descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
 
@@ -132,13 +147,30 @@ class OsDisk:
 
     def create(self, name: str) -> OsFile:
         descriptor = os.open(self._path / name, os.O_RDWR | os.O_CREAT | os.O_EXCL, 0o600)
+        self._created[name] = os.fstat(descriptor)
         return OsFile(descriptor, self._kernel_sync)
 
     def rename(self, name: str, to: str) -> None:
+        created = self._created.pop(name, None)
+        self._created.pop(to, None)
         os.rename(self._path / name, self._path / to)
+        if created is not None:
+            self._created[to] = created
 
     def unlink(self, name: str) -> None:
+        self._created.pop(name, None)
         os.unlink(self._path / name)
+
+    def lost_files(self) -> list[str]:
+        """Returns the files created through this object that someone else has deleted, moved or replaced.
+
+        It may run while another thread uses the disk, because a file is forgotten before it is removed.
+        """
+        return [
+            name
+            for name, created in self._created.copy().items()
+            if not _is_at(created, self._path / name) and self._created.get(name) is created
+        ]
 
     def sync_directory(self) -> None:
         os.fsync(self._descriptor)
@@ -148,6 +180,13 @@ class OsDisk:
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1
+
+
+def _is_at(file: os.stat_result, path: Path) -> bool:
+    try:
+        return os.path.samestat(file, path.stat())
+    except (FileNotFoundError, NotADirectoryError):
+        return False
 
 
 def sync_data(descriptor: int) -> None:

@@ -252,12 +252,22 @@ class Writer:
         return failure
 
 
+def data_removed(what: str) -> JournalFailed:
+    return JournalFailed(
+        f"{what} was deleted, moved or replaced while the node was running, so new writes would not survive "
+        "a restart. If it was moved, move it back. Otherwise empty the data directory and replace the member "
+        "(raftkv member replace), or restore a backup."
+    )
+
+
 def journal_failure(error: OSError, directory: str, doing: str, wanted_bytes: int) -> JournalFailed:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return DiskFull(
             f"no room left in {directory}: {doing} wanted {wanted_bytes} bytes ({error.strerror}). Free some "
             "space and start the node again; nothing that was acknowledged is lost."
         )
+    if error.errno == errno.ENOENT:
+        return data_removed(f"the journal in {directory}")
     return JournalFailed(
         f"{doing} in {directory} failed: {error}. It is not retried, since what the disk holds is unknown "
         "after this. Check the disk, then start the node again: it recovers what is there."

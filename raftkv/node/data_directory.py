@@ -11,9 +11,13 @@ from raftkv.encryption import DiskKeys
 from raftkv.errors import Fatal
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.kernel_sync import KernelSync
+from raftkv.journal.writer import data_removed
 from raftkv.node import startup
 from raftkv.peers.forming import Persist
+from raftkv.peers.identity import FILE as IDENTITY_FILE
 from raftkv.peers.identity import Stored, begin_join, load_or_create, reconcile, record_founding
+from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.store import Store
 
 log = logging.getLogger("raftkv.node")
@@ -25,6 +29,7 @@ class DataDirectory:
     stored: Stored
     opened: startup.Opened
     snapshots: Store
+    journal: OsDisk
 
     @classmethod
     def open(
@@ -47,7 +52,24 @@ class DataDirectory:
             log.warning("journal_tail_cut node=%s torn=%s", name, opened.wal.recovery.torn)
         if renewed := opened.store.renew_encryption():
             log.info("snapshots_rewritten node=%s files=%d encrypted=%s", name, renewed, keys.encrypts)
-        return cls(path, reconcile(path, stored, opened.membership), opened, opened.store)
+        return cls(path, reconcile(path, stored, opened.membership), opened, opened.store, disk)
+
+    def verify(self, snapshot: Manifest | None) -> bool:
+        """Checks that the files which a restart needs still exist. Blocks.
+
+        Returns False if only the newest `snapshot` is incomplete, which the node can write again from memory.
+        Raises JournalFailed if the journal, the identity or a directory is gone, and OSError.
+        """
+        if lost := self.journal.lost_files():
+            raise data_removed(f"{self.journal.directory}/{lost[0]}")
+        if not (self.path / IDENTITY_FILE).exists():
+            raise data_removed(str(self.path / IDENTITY_FILE))
+        if snapshot is None or not isinstance(self.snapshots, DirectoryStore):
+            return True
+        try:
+            return self.snapshots.is_complete(snapshot)
+        except FileNotFoundError as error:
+            raise data_removed(str(error.filename)) from error
 
     def join_cluster(self, action: Persist) -> None:
         """Makes it a disk of the cluster, durably. Blocks."""

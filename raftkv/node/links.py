@@ -28,6 +28,8 @@ log = logging.getLogger("raftkv.node")
 
 EMPTY_DISK_REFUSED: dict[str, type[IdentityRefused]] = {"empty_disk": DiskLost, "unknown_name": NotAMember}
 
+LEVEL_WITHOUT_LEGACY_SECRET = 5  # at this level, no member reads the secret file the old way
+
 
 class Links:
     """`engine`: this node's, None before it is part of a cluster; `on_formed` starts it. `on_members`: the
@@ -42,6 +44,7 @@ class Links:
         joining: bool,
         listen: tuple[str, int],
         secrets: tuple[bytes, ...],
+        legacy_secret: bytes | None,
         limits: Limits,
         credentials: Credentials | None,
         engine: Callable[[], Engine | None],
@@ -68,6 +71,7 @@ class Links:
         self.transport = Transport(
             listen=listen,
             secrets=secrets,
+            legacy_secret=legacy_secret,
             standing=self._standing,
             callbacks=Callbacks(
                 on_message=self._on_message,
@@ -146,6 +150,8 @@ class Links:
             except ReleaseTooOld as error:
                 self._on_fatal(error)
             self.known.effective = engine.membership
+            if engine.membership.level >= LEVEL_WITHOUT_LEGACY_SECRET:
+                self.transport.drop_legacy_secret()
             self.known.learn(engine.core.committed_membership)
         self._on_members()
         self.transport.set_members(self.known.dialed)

@@ -13,7 +13,7 @@ import random
 import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -32,6 +32,7 @@ from raftkv.metrics import Distribution, Sample
 from raftkv.model import Applied, Member, Membership
 from raftkv.net.tls.credentials import Credentials
 from raftkv.node import measures, startup, status
+from raftkv.node.client_urls import ClientUrlMonitor
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.drill_schedule import Drills, DrillSettings
 from raftkv.node.links import Links
@@ -55,6 +56,8 @@ log = logging.getLogger("raftkv.node")
 
 TICK_S = 0.02
 MEMBERS_TICKS = 10  # five times a second
+VERIFY_DISK_TICKS = 50
+CLOCK_STEP_S = 1.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +78,7 @@ class NodeSettings:
     drill: DrillSettings | None = None
     disk_keys: DiskKeys = NOT_ENCRYPTED  # for the journal; `open_store` has its own
     joining: bool = False  # waits to be added to a cluster, and founds none
+    legacy_secret: bytes | None = None  # see `Transport`
 
 
 class RaftNode:
@@ -88,14 +92,19 @@ class RaftNode:
         on_fatal: Callable[[Fatal], None],
         remote: BackupStore | None = None,
         credentials: Credentials | None = None,
+        client_urls: ClientUrlMonitor | None = None,
     ) -> None:
-        """`remote`: the store that the cluster shares. `credentials`: TLS between the members."""
+        """`remote`: the store that the cluster shares. `credentials`: TLS between the members. With
+        `client_urls`, a follower is ready only if it can forward requests to its leader."""
         self.engine: Engine | None = None  # once the cluster has formed
         self.leadership = Leadership("follower", 0, None, None)
         self.threads_left = False  # after `stop`: some still wait for a store
         self._led_until = float("-inf")  # a majority has answered this node as its leader until then
         self._settings = settings
         self._credentials = credentials
+        self._client_urls = client_urls
+        self._verifying_disk = False
+        self._wall_clock_offset_s = time.time() - now_s()
         self._open_store = open_store
         self._on_fatal = on_fatal
         self._workers = Workers()
@@ -143,6 +152,7 @@ class RaftNode:
             joining=settings.joining,
             listen=settings.listen,
             secrets=settings.secrets,
+            legacy_secret=settings.legacy_secret,
             limits=settings.transport,
             credentials=self._credentials,
             engine=lambda: self.engine,
@@ -193,6 +203,7 @@ class RaftNode:
         engine.on_membership = links.membership_changed
         engine.member_of = links.known.member  # the leader may be newer than this log knows
         links.membership_changed()
+        self._check_client_urls()
         log.info(
             "node_formed node=%s cluster=%s members=%s last_index=%d",
             settings.name,
@@ -212,12 +223,16 @@ class RaftNode:
         if engine is None:
             self._links.log_waiting()
             return
+        self._check_wall_clock(engine)
         engine.tick()
         if engine.core.is_leader:
             self._led_until = now_s() - engine.core.timing.election_timeout_s_max
         self.snapshots.advance_backup(engine)
         self._ticks += 1
+        if self._ticks % VERIFY_DISK_TICKS == 0:
+            self._verify_disk(engine)
         if self._ticks % MEMBERS_TICKS == 0:
+            self._check_client_urls()
             backup = self.snapshots.backup
             engine.maintain_members(
                 known.change_due,
@@ -225,10 +240,45 @@ class RaftNode:
                 store=None if backup is None else backup.identity,
             )
 
-    async def wait_ready(self) -> None:
-        """Until the cluster has formed and a linearizable read succeeds here."""
+    def _check_wall_clock(self, engine: Engine) -> None:
+        """Log time is monotonic, so its mapping to wall time goes wrong when the system clock is set."""
+        offset_s = time.time() - now_s()
+        if abs(offset_s - self._wall_clock_offset_s) > CLOCK_STEP_S:
+            self._wall_clock_offset_s = offset_s
+            engine.wall_clock_stepped()
+
+    def _check_client_urls(self) -> None:
+        if self._client_urls is not None:
+            links = self._links
+            connected = [each for each in links.known.members if links.transport.connected(each.name)]
+            self._client_urls.tick(connected, links.cluster)
+
+    def _verify_disk(self, engine: Engine) -> None:
+        """Stops the node if its files were removed, or writes its snapshot again if only that was."""
+        disk, snapshot = self._disk, engine.compaction.manifest
+        assert disk is not None
+
+        def verified(result: bool | BaseException) -> None:
+            self._verifying_disk = False
+            if isinstance(result, Fatal):
+                self._on_fatal(result)
+            elif result is False and snapshot is not None:
+                engine.compaction.replace(snapshot.id)
+
+        if not self._verifying_disk:
+            self._verifying_disk = True
+            self._workers.run("snapshot-read", lambda: disk.verify(snapshot), verified)
+
+    async def wait_ready(self, on_waiting: Callable[[str], None] = lambda reason: None) -> None:
+        """Returns once the node is ready and a linearizable read succeeds. Reports each new reason why it
+        isn't to `on_waiting`."""
+        reported = ""
         while True:
             try:
+                if reason := self._not_ready():
+                    if reason != reported:
+                        on_waiting(reported := reason)
+                    raise NotReady(reason)
                 future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
                 timeout_s = self._settings.timing.election_timeout_s_max
                 self.read_soon(callback_for(future), timeout_s=timeout_s)
@@ -287,6 +337,8 @@ class RaftNode:
         self._measures.forget_collector()
         if self._drills is not None:
             await self._drills.stop()
+        if self._client_urls is not None:
+            await self._client_urls.close()
         await self._exit.aclose()
         self.threads_left = not await self.snapshots.close()
         await self._workers.close()
@@ -452,6 +504,9 @@ class RaftNode:
         self._was_ready = self._was_ready or not reason
         settings, engine, lead, backup = self._settings, self.engine, self.leadership, self.snapshots.backup
         peers = status.peer_statuses(settings.name, lead, self._links)
+        if self._client_urls is not None:
+            errors = self._client_urls.errors()
+            peers = tuple(replace(peer, client_url_error=errors.get(peer.name, "")) for peer in peers)
         return NodeStatus(
             name=settings.name,
             cluster_id=self._links.cluster,
@@ -489,7 +544,13 @@ class RaftNode:
                 f"; {peer}: {each.refusal.reason}" for peer, each in self._links.known.refusals.items()
             )
             return self.engine.core.why_no_leader() + "".join(refusals)
-        return self.engine.why_behind()
+        return self.engine.why_behind() or self._why_not_forwarding(self.engine.core.leader)
+
+    def _why_not_forwarding(self, leader: str) -> str:
+        member = self._links.known.member(leader)
+        if self._client_urls is None or member is None or leader == self._settings.name:
+            return ""
+        return self._client_urls.why_unusable(member)
 
     def samples(self) -> Iterable[Sample | Distribution]:
         """The numbers of this member, for `Metrics.source`; those of the data it holds are the service's."""

@@ -137,9 +137,11 @@ class Transport:
         callbacks: Callbacks,
         limits: Limits | None = None,
         credentials: Credentials | None = None,
+        legacy_secret: bytes | None = None,
     ) -> None:
         """`standing` is called at each handshake, so that a node that forms or changes needs no restart. For
-        `secrets` see `set_secrets`."""
+        `secrets` see `set_secrets`. `legacy_secret` is how an earlier release reads the same secret file. It
+        is tried last, and accepted until the secrets change or `drop_legacy_secret` is called."""
         for secret in secrets:
             if len(secret) < SECRET_BYTES_MIN:
                 raise ConfigError(
@@ -147,7 +149,8 @@ class Transport:
                     "put 32 random bytes (or their hex) in the secret file of every node"
                 )
         self._listen = listen
-        self._secrets = tuple(secrets)
+        self._configured_secrets = tuple(secrets)
+        self._secrets = (*secrets, legacy_secret) if legacy_secret else tuple(secrets)
         self._standing = standing
         self._callbacks = callbacks
         self._limits = limits or Limits()
@@ -246,7 +249,16 @@ class Transport:
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         """Accepts exactly these from now on, the newest first. This node calls with the newest, and with an
         older one if the peer doesn't know that yet."""
-        self._secrets = tuple(secrets)
+        if tuple(secrets) != self._configured_secrets:
+            self._configured_secrets = tuple(secrets)
+            self._use_configured_secrets()
+
+    def drop_legacy_secret(self) -> None:
+        if self._secrets != self._configured_secrets:
+            self._use_configured_secrets()
+
+    def _use_configured_secrets(self) -> None:
+        self._secrets = self._configured_secrets
         for accepted in list(self._accepted.values()):
             if accepted.secret not in self._secrets:
                 accepted.reject(_SECRET_GONE)
@@ -255,7 +267,7 @@ class Transport:
 
     @property
     def secrets_accepted(self) -> int:
-        return len(self._secrets)
+        return len(self._configured_secrets)
 
     def uses_old_secret(self, peer: str) -> bool:
         """Whether a connection from or to the peer stands under another secret than the newest."""

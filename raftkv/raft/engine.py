@@ -527,6 +527,11 @@ class Engine:
         """Of a lease. Where it fails, leadership is lost, and the next leader sees to it."""
         self.propose((command,), lambda _: None)
 
+    def wall_clock_stepped(self) -> None:
+        """Makes a leader record its wall clock in the log again, so that changes show the right time."""
+        self._history_term = 0
+        self._advance_soon()
+
     def _begin_history(self) -> None:
         """The leader's first word, before any client's: see `kv.command.KeepHistory`."""
         if self.core.committed_membership.level < WITH_HISTORY:

@@ -36,6 +36,7 @@ class PeerStatus:
     `reachable`: this node is connected to it, and it answers the leader, or this node if nobody leads.
     `last_contact_ms` is the time since the last authenticated message from it; None: none since the start.
     `old_secret`: a connection with it stands under another secret than the newest that this node has.
+    `client_url_error`: why this node can't forward requests to it, although it is connected.
     """
 
     name: str
@@ -47,6 +48,7 @@ class PeerStatus:
     reachable: bool
     last_contact_ms: int | None
     old_secret: bool = False
+    client_url_error: str = ""
 
 
 @dataclass(frozen=True, slots=True)

@@ -77,7 +77,10 @@ async def cluster(call: Call) -> Answer:
 
 
 async def livez(call: Call) -> Answer:
-    return healthy(call, [("loop", "it answers")])
+    checks = [("loop", "it answers")]
+    if call.query.get("verbose", False):  # lets other members notice a URL that leads to another cluster
+        checks.append(("cluster", call.service.consensus.status().cluster_id))
+    return healthy(call, checks)
 
 
 async def readyz(call: Call) -> Answer:

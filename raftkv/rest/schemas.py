@@ -247,6 +247,7 @@ MEMBER: Json = {
     "reachable": True,
     "last_contact_ms": 41,
     "old_secret": False,
+    "client_url_error": "",
 }
 ROOM = record(
     {

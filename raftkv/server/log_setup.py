@@ -18,11 +18,12 @@ import msgspec
 from raftkv.access.audit_file import AuditFile
 from raftkv.access.redaction import Redacting, redacted
 from raftkv.errors import ConfigError
+from raftkv.server.log_writer import non_blocking
 
 
 def configure_log(form: str, level: str, node: str, stream: TextIO, secrets: Iterable[bytes] = ()) -> None:
-    """Every event on `stream`. What is in `secrets`, and every token, is taken out."""
-    handler = logging.StreamHandler(stream)
+    """Logs to `stream` without ever blocking. Tokens and `secrets` are redacted."""
+    handler = logging.StreamHandler(non_blocking(stream))
     handler.setFormatter(Redacting(_lines(form, node), secrets))
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     for library in ("aiohttp", "boto3", "botocore", "urllib3"):  # botocore's debug lines have session tokens

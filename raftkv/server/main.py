@@ -24,7 +24,9 @@ from raftkv.errors import ConfigError, Fatal, SnapshotDamaged
 from raftkv.http.app import raise_open_files_limit
 from raftkv.kv import collector
 from raftkv.server.log_setup import configure_log
+from raftkv.server.log_writer import drain, non_blocking, print_line
 from raftkv.server.node import NodeServer, replace_lost_member, should_replace
+from raftkv.server.systemd import notify
 from raftkv.server.wiring import secrets_of
 
 log = logging.getLogger("raftkv.server")
@@ -47,6 +49,7 @@ def run(config: Config) -> int:
     sys.setswitchinterval(SWITCH_S)
     keep_freed_memory()
     configure_log(config.log_format, config.log_level, config.name, sys.stderr, secrets_of(config))
+    non_blocking(sys.stdout)
     for warning in config.warnings:
         log.warning("config_warning %s", warning)
     try:
@@ -72,6 +75,7 @@ async def serve(config: Config) -> int:
         config,
         open_files=raise_open_files_limit(),
         on_listening=_tune_collector,
+        on_waiting=lambda reason: notify(f"STATUS={reason}"),
         on_ready=_announce,
         on_fatal=partial(exit_at_once, config),
     )
@@ -83,7 +87,7 @@ async def serve(config: Config) -> int:
     if server.raft.threads_left:
         # A thread is still waiting for the backup store. Nothing depends on its result, and finalizing the
         # interpreter while a library is in the middle of a call can crash.
-        logging.shutdown()
+        drain()
         os._exit(EXIT_OK)
     return EXIT_OK
 
@@ -97,16 +101,18 @@ def _announce(server: NodeServer) -> None:
     """Prints one line that says the node is ready. With JSON logs it is an event instead, because the log of
     a container mixes stdout and stderr."""
     config = server.config
+    notify("READY=1", "STATUS=Ready")
     cluster, leader = server.raft.status().cluster_id, server.raft.leadership.leader
     if config.log_format == "json":
         log.info("node_ready cluster=%s leader=%s", cluster, leader)
         return
     where = where_it_answers(config.api[0], server.port, config.client_url)
-    print(f"raftkv: {config.name} is ready at {where} (cluster {cluster}, leader {leader})", flush=True)
+    print_line(sys.stdout, f"raftkv: {config.name} is ready at {where} (cluster {cluster}, leader {leader})")
 
 
 def _stop_on_signal(server: NodeServer, number: int) -> None:
     log.info("signal_received signal=%s", signal.Signals(number).name)
+    notify("STOPPING=1", "STATUS=Stopping")
     server.stop()
 
 
@@ -114,14 +120,16 @@ def exit_at_once(config: Config, error: Fatal) -> None:
     """Ends the process after a fatal error, before another response can leave it."""
     if should_replace(config, error):
         replace_lost_member(config)
-    os._exit(_report(config, error, EXIT_FATAL))
+    _report(config, error, EXIT_FATAL)
+    drain()
+    os._exit(EXIT_FATAL)
 
 
 def _report(config: Config, error: Fatal | SnapshotDamaged, code: int) -> int:
     log.error("node_stopped code=%s %s", error.code, error)
     if config.log_format == "text":  # whoever reads JSON expects nothing else
-        with contextlib.suppress(OSError):  # its disk may be the one that is full
-            print(f"raftkv serve: {error}", file=sys.stderr, flush=True)
+        print_line(sys.stderr, f"raftkv serve: {error}")
+    notify(f"STATUS={error}")
     return code
 
 

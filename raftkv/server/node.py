@@ -38,6 +38,7 @@ from raftkv.node.raft_node import RaftNode
 from raftkv.peers.identity import sync_directory
 from raftkv.server.log_setup import audit_to_file, hide_in_log
 from raftkv.server.wiring import (
+    client_url_monitor,
     disk_keys,
     issuers_of,
     make_service,
@@ -67,8 +68,8 @@ class NodeServer:
     """One run of one node. Create and use it on the event loop that runs the node.
 
     `open_files` is how many file descriptors the node may use. `on_listening` is called once both ports are
-    open, and `on_ready` once the node can serve requests. `on_fatal` is called at the moment of a fatal
-    error, before `run` unwinds.
+    open, and `on_ready` once the node can serve requests. Until then, `on_waiting` gets each new reason why
+    it can't. `on_fatal` is called at the moment of a fatal error, before `run` unwinds.
     """
 
     def __init__(
@@ -78,6 +79,7 @@ class NodeServer:
         open_files: int,
         on_listening: Callable[[NodeServer], None],
         on_ready: Callable[[NodeServer], None],
+        on_waiting: Callable[[str], None] = lambda reason: None,
         on_fatal: Callable[[Fatal], None] | None = None,
     ) -> None:
         """Reads the certificates and keys. Raises ConfigError."""
@@ -89,10 +91,12 @@ class NodeServer:
             on_fatal=self._fail,
             remote=open_store(config),
             credentials=self.security.peer,
+            client_urls=client_url_monitor(config, self.security),
         )
         self._open_files = open_files
         self._on_listening = on_listening
         self._on_ready = on_ready
+        self._on_waiting = on_waiting
         self._on_fatal = on_fatal
         self._api: ApiServer | None = None
         self._ending = asyncio.Event()
@@ -177,6 +181,10 @@ class NodeServer:
         slow_s = config.slow_request_ms / 1000 if config.slow_request_ms else math.inf
         metrics = Metrics()
         metrics.source(self.raft.samples)
+        issuers = issuers_of(config)
+        if issuers is not None:
+            self.security.issuer_errors = issuers.errors
+            stack.callback(asyncio.create_task(issuers.keep_fresh()).cancel)
         fronts = None
         if config.workers:
             from raftkv.server import worker_main
@@ -191,7 +199,7 @@ class NodeServer:
             route=config.route,
             metrics=metrics,
             security=self.security,
-            issuers=issuers_of(config),
+            issuers=issuers,
             notes=notes,
             requests=RequestLog(slow_s=slow_s, spans=spans),
             other=etcd_api(),
@@ -204,7 +212,7 @@ class NodeServer:
         return api
 
     async def _report_ready(self, service: KVService) -> None:
-        await self.raft.wait_ready()
+        await self.raft.wait_ready(self._on_waiting)
         while service.lacks_token:  # noqa: ASYNC110 (the state machine has no event for new tokens)
             await asyncio.sleep(FIRST_TOKEN_POLL_S)
         self._on_ready(self)

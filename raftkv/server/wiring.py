@@ -16,6 +16,7 @@ from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
 from raftkv.kv import history
 from raftkv.net.tls.credentials import ApiFiles, Credentials, PeerFiles, Security
+from raftkv.node.client_urls import ClientUrlMonitor
 from raftkv.node.drill_schedule import DrillSettings
 from raftkv.node.raft_node import NodeSettings, RaftNode
 from raftkv.peers.transport import Limits as TransportLimits
@@ -28,7 +29,7 @@ from raftkv.service.kv_service import KVService
 from raftkv.watched_files import Keys
 
 if TYPE_CHECKING:
-    from raftkv.access.guard import Verifier
+    from raftkv.access.issuers import Issuers
     from raftkv.api.telemetry.spans import OtlpSpans
 
 
@@ -40,6 +41,7 @@ def node_settings(config: Config) -> NodeSettings:
         joining=config.join,
         disk_keys=disk_keys(config),
         secrets=config.secrets,
+        legacy_secret=config.legacy_secret,
         listen=config.raft,
         timing=Timing(
             election_timeout_s_min=config.election_timeout_ms_min / 1000,
@@ -93,12 +95,21 @@ def security_of(config: Config) -> Security:
         )
     if config.tls_cert is not None and config.tls_key is not None:
         host = urlsplit(config.client_url).hostname
-        files = ApiFiles(config.tls_cert, config.tls_key, config.tls_client_ca, config.tls_ca, host)
+        files = ApiFiles(
+            config.tls_cert, config.tls_key, config.tls_client_ca, config.tls_ca, host, config.peer_tls_ca
+        )
         security.api = Credentials("api", files)
     if config.peer_tls_cert and config.peer_tls_key and config.peer_tls_ca:
         peer = PeerFiles(config.name, config.peer_tls_cert, config.peer_tls_key, config.peer_tls_ca)
         security.peer = Credentials("peer", peer)
     return security
+
+
+def client_url_monitor(config: Config, security: Security) -> ClientUrlMonitor | None:
+    """With `--route redirect` there is none, because the URLs may then be reachable only for clients."""
+    if config.route != "forward":
+        return None
+    return ClientUrlMonitor(lambda: None if security.api is None else security.api.client)
 
 
 def open_store(config: Config) -> BackupStore | None:
@@ -133,7 +144,7 @@ def spans_of(config: Config, situation: Callable[[], tuple[str, int]]) -> OtlpSp
     return Sender(config.otlp_endpoint, node=config.name, version=VERSION, situation=situation)
 
 
-def issuers_of(config: Config) -> Verifier | None:
+def issuers_of(config: Config) -> Issuers | None:
     """Who vouches for clients. The library is loaded only where it is used. Raises ConfigError."""
     if not config.issuer:
         return None
@@ -167,7 +178,7 @@ def make_service(config: Config, node: RaftNode) -> KVService:
         list_bytes_max=limits.list_bytes_max,
         answer_bytes_max=limits.list_bytes_max + limits.value_bytes_max,  # a page, and the value that ends it
         exports_max=limits.exports_max,
-        brings_token=config.auth == "tokens" and config.bootstrap_token is not None,
+        brings_token=config.auth == "tokens",
         capacity=Capacity(
             quota_bytes=limits.quota_bytes,
             disk_free_bytes_min=limits.disk_free_bytes_min,

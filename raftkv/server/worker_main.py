@@ -49,11 +49,11 @@ def encoded(config: Config, address: bytes, sockets: list[int]) -> bytes:
     told = replace(
         config,
         bootstrap_token=None,
+        legacy_secret=None,
         backup_keys=(),
         audit_key=None,
         peer_tls_cert=None,
         peer_tls_key=None,
-        peer_tls_ca=None,
     )
     if config.tls_client_ca is None:  # otherwise it has to vouch for certificates
         told = replace(told, secrets=(), secret_file=None)

@@ -127,6 +127,11 @@ class DirectoryStore:
     def list(self) -> list[Manifest]:
         return [self.manifest(snapshot) for snapshot in self._ids()]
 
+    def is_complete(self, manifest: Manifest) -> bool:
+        """Returns whether all files of the snapshot exist. It doesn't read them."""
+        chunks = (chunk_name(manifest.id, number) for number in range(len(manifest.chunks)))
+        return {manifest_name(manifest.id), *chunks} <= set(self._disk.names())
+
     def _ids(self) -> Sequence[str]:
         return sorted(
             snapshot

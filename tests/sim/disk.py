@@ -198,6 +198,9 @@ class MemoryDisk:
             self._set_name(name, None)
         self._end_if(crashed)
 
+    def lost_files(self) -> list[str]:
+        return []
+
     def sync_directory(self) -> None:
         crashed = self.operate("sync_directory", "")
         if not crashed:

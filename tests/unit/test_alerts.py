@@ -351,6 +351,11 @@ CASES = [
         good=on_all("raftkv_tls_reload_failing", steady(0), port="api"),
     ),
     Case(
+        "RaftkvClientUrlFailing",
+        bad=on_all("raftkv_alarm", steady(0), steady(1), alarm="client_url_failing"),
+        good=on_all("raftkv_alarm", steady(0), steady(0), alarm="client_url_failing"),
+    ),
+    Case(
         "RaftkvAuditFailing",
         bad=on_all("raftkv_alarm", steady(0), steady(1), alarm="audit_failing"),
         good=on_all("raftkv_alarm", steady(0), steady(0), alarm="audit_failing"),

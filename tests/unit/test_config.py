@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from pathlib import Path
 
 import pytest
@@ -84,6 +85,73 @@ def test_a_container_has_the_cores_of_its_quota(tmp_path: Path) -> None:
     ):
         limit.write_text(text + "\n")
         assert cores(tmp_path) == found, text
+
+
+V1_QUOTA = {"cpu.cfs_quota_us": "200000", "cpu.cfs_period_us": "100000"}
+V1_NO_QUOTA = {"cpu.cfs_quota_us": "-1", "cpu.cfs_period_us": "100000"}
+
+
+@pytest.mark.parametrize(
+    ("membership", "groups", "expected"),
+    [
+        ("0::/system.slice/raftkv.service", {"system.slice/raftkv.service": {"cpu.max": "200000 100000"}}, 2),
+        (
+            "0::/a.slice/b",
+            {"a.slice": {"cpu.max": "250000 100000"}, "a.slice/b": {"cpu.max": "max 100000"}},
+            2,
+        ),
+        ("4:cpu,cpuacct:/docker/abc", {"cpu": V1_QUOTA}, 2),
+        (
+            "4:cpuacct,cpu:/pod/abc\n0::/",
+            {"cpuacct,cpu/pod": V1_QUOTA, "cpuacct,cpu/pod/abc": V1_NO_QUOTA},
+            2,
+        ),
+        ("4:cpu:/ours\n3:cpuset:/theirs", {"cpu/ours": V1_NO_QUOTA, "cpu/theirs": V1_QUOTA}, 16),
+    ],
+)
+def test_the_tightest_cpu_quota_of_any_cgroup_version_counts(
+    membership: str,
+    groups: dict[str, dict[str, str]],
+    expected: int,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(16), raising=False)
+    (tmp_path / "proc/self").mkdir(parents=True)
+    (tmp_path / "proc/self/cgroup").write_text(membership + "\n")
+    for group, files in groups.items():
+        (tmp_path / "sys/fs/cgroup" / group).mkdir(parents=True)
+        for name, text in files.items():
+            (tmp_path / "sys/fs/cgroup" / group / name).write_text(text + "\n")
+    assert cores(tmp_path) == expected
+
+
+def test_a_cgroup_memory_limit_reduces_the_default_workers(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("raftkv.cgroups.cpu_quota", lambda _: None)
+    monkeypatch.setattr("os.sched_getaffinity", lambda _: range(16), raising=False)
+    for limit, workers in ((None, 4), (512 << 20, 2), (256 << 20, 0)):
+        monkeypatch.setattr("raftkv.cgroups.memory_limit", lambda _, limit=limit: limit)
+        assert configured().workers == workers
+
+
+DURATIONS = [each for each in SETTINGS if re.search("seconds|_ms|interval|window", each.name)]
+
+
+@pytest.mark.parametrize("setting", DURATIONS, ids=lambda setting: setting.name)
+def test_every_duration_takes_a_unit_and_plain_numbers_keep_theirs(setting: Setting) -> None:
+    plain = "60000" if "_ms" in setting.name else "60"
+    assert {setting.parse(text) for text in ("60s", "1m", "60000ms", "0.5m30s", plain)} == {int(plain)}
+
+
+def test_durations_work_in_flags_variables_and_toml(tmp_path: Path) -> None:
+    file = tmp_path / "raftkv.toml"
+    file.write_text('idle_seconds_max = "2m"\ndrain_seconds = 0.5\nheartbeat_ms = 50\n')
+    environment = {"RAFTKV_SECRET": SECRET, "RAFTKV_ELECTION_TIMEOUT_MS_MAX": "1.1s"}
+    config = load({**FLAGS, "snapshot_interval_seconds": "1h30m"}, environment, config_file=file)
+    assert (config.limits.idle_seconds_max, config.drain_seconds, config.heartbeat_ms) == (120, 0.5, 50)
+    assert (config.election_timeout_ms_max, config.snapshot_interval_seconds) == (1100, 5400)
+    with pytest.raises(ConfigError, match="not a whole number of seconds"):
+        configured({"timeout_seconds": "1500ms"})
 
 
 def test_flag_wins_over_environment_over_toml_over_default(tmp_path: Path) -> None:
@@ -235,6 +303,32 @@ def test_a_secret_file_has_a_secret_in_each_line_of_text(tmp_path: Path) -> None
         secrets(new + b"\nshort")
     with pytest.raises(ConfigError, match="9 secrets; allowed: 8"):
         secrets(b"\n".join([old] * 9))
+
+
+@pytest.mark.parametrize(
+    "content",
+    [
+        f"# the cluster secret, keep private\n{SECRET}\n#{SECRET[::-1]}\n".encode(),
+        f"{SECRET}\r\n".encode("utf-8-sig"),
+        f"# a comment\r\n\r\n{SECRET}\r\n".encode("utf-16"),
+        f"# Schlüssel\n{SECRET}\n".encode(),
+        f"# Schlüssel\n{SECRET}\n".encode("cp1252"),
+    ],
+)
+def test_comments_and_encodings_do_not_change_the_secret(content: bytes, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_bytes(content)
+    config = configured({"secret_file": str(tmp_path / "secret")})
+    assert config.secrets == (SECRET.encode(),)
+    assert config.legacy_secret == content.strip()
+
+
+@pytest.mark.parametrize(
+    "secret", [SECRET, f"#{SECRET}", "a passphrase # of some words", "größer als sechzehn"]
+)
+def test_a_file_with_one_secret_means_what_it_always_did(secret: str, tmp_path: Path) -> None:
+    (tmp_path / "secret").write_text(secret + "\n", encoding="utf-8")
+    config = configured({"secret_file": str(tmp_path / "secret")})
+    assert (config.secrets, config.legacy_secret) == ((secret.encode(),), None)
 
 
 def test_a_secret_file_that_others_can_read_is_warned_about(tmp_path: Path) -> None:

@@ -101,6 +101,17 @@ groups:
             others reach {{ $labels.peer }}.
           runbook: docs/operations.md#alert-raftkvpeerunreachable
 
+      - alert: RaftkvClientUrlFailing
+        expr: >-
+          raftkv_alarm{alarm="client_url_failing"} == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} can't forward requests to another member"
+          description: A member's client URL or certificate is wrong. While it leads, this node is not ready.
+          runbook: docs/operations.md#alert-raftkvclienturlfailing
+
       - alert: RaftkvFollowerLagging
         expr: >-
           max by (namespace, job, peer) (raftkv_peer_lag) > 1000

@@ -19,6 +19,7 @@ QUOTA_SHARE_MAX = 0.85
 
 ALARMS = (
     "no_leader",
+    "client_url_failing",
     "state_diverged",
     "disk_low",
     "no_room",
@@ -30,6 +31,7 @@ ALARMS = (
     "drill_failing",
     "certificate_expiring",
     "certificate_reload_failing",
+    "issuer_failing",
     "audit_failing",
 )
 
@@ -56,7 +58,7 @@ def alarms(
     return (
         *_raised(known, state_bytes),
         *_of_room(state_bytes, refusing or {}, quota_bytes),
-        *_of_certificates(security),
+        *_of_security(security),
         *(
             [Alarm("audit_failing", f"the audit file can't be written: {audit_failure}")]
             if audit_failure
@@ -76,7 +78,7 @@ def _of_room(state_bytes: int, refusing: Mapping[str, str], quota_bytes: int) ->
         )
 
 
-def _of_certificates(security: Security) -> Iterator[Alarm]:
+def _of_security(security: Security) -> Iterator[Alarm]:
     ending = [each for port in security.ports for each in port.certificates if each.ends_soon()]
     first = min(ending, key=lambda each: each.not_after, default=None)
     if first is not None:
@@ -87,11 +89,15 @@ def _of_certificates(security: Security) -> Iterator[Alarm]:
         )
     if security.problems:
         yield Alarm("certificate_reload_failing", "; ".join(security.problems))
+    if errors := security.issuer_errors():
+        yield Alarm("issuer_failing", "; ".join(errors))
 
 
 def _raised(known: NodeStatus, state_bytes: int) -> Iterator[Alarm]:
     if known.leader is None:
         yield Alarm("no_leader", known.ready_reason or "no leader is known here")
+    if errors := [peer.client_url_error for peer in known.peers if peer.client_url_error]:
+        yield Alarm("client_url_failing", "; ".join(errors))
     divergence = known.agreement.divergence
     if divergence is not None:
         yield Alarm(

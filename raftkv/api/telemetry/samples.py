@@ -21,7 +21,7 @@ from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.service.resources import memory_limit
 
-MISSING = ("stopping", "other_members", "leader", "catching_up", "disk", "first_token")
+MISSING = ("stopping", "other_members", "leader", "catching_up", "disk", "first_token", "leader_url")
 FORWARDED_METHODS = ("GET", "PUT", "POST", "DELETE")
 DENIAL_CODES = ("unauthenticated", "forbidden", "rate_limited")
 
@@ -132,6 +132,8 @@ def what_is_missing(known: NodeStatus, *, lacks_token: bool) -> str | None:
     if known.leader is None:
         return "leader"
     if not known.ready:
+        if any(peer.client_url_error for peer in known.peers if peer.name == known.leader):
+            return "leader_url"
         return "catching_up" if known.snapshot.state == "installing" else "disk"
     return "first_token" if lacks_token else None
 

@@ -35,6 +35,7 @@ EXPIRES_SOON_SHARE = 0.25
 REMIND_SECONDS = 86_400.0
 # OpenSSL's x509_vfy.h: the certificate's time has not begun, or is over.
 X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED = 9, 10
+X509_V_ERR_INVALID_PURPOSE = 26
 PEER_SUFFIX = ".raftkv"  # a member's certificate names it NAME or NAME.raftkv
 
 Use = Literal["api", "peer"]
@@ -77,18 +78,20 @@ class Loaded:
 @dataclass(frozen=True, slots=True)
 class ApiFiles:
     """The files of the API's port. With `client_ca`, clients must show a certificate from that CA. `ca`
-    verifies other nodes when this node calls them; by default the system's CAs do. They call this one by the
-    name `host`."""
+    verifies other nodes when this node calls them; by default `peer_ca` and the system's CAs do. They call
+    this one by the name `host`."""
 
     cert: Path
     key: Path
     client_ca: Path | None = None
     ca: Path | None = None
     host: str | None = None
+    peer_ca: Path | None = None
 
     @property
     def paths(self) -> tuple[Path, ...]:
-        return tuple(path for path in (self.cert, self.key, self.client_ca, self.ca) if path is not None)
+        paths = (self.cert, self.key, self.client_ca, self.ca or self.peer_ca)
+        return tuple(path for path in paths if path is not None)
 
     def load(self) -> Loaded:
         """Raises ConfigError."""
@@ -102,6 +105,8 @@ class ApiFiles:
         if self.ca is not None:
             self._check_chain(self.ca)
             refused = _refusal(partial(self._check_chain, self.ca, self.host))
+        elif self.peer_ca is not None:
+            load_ca(client, "--peer-tls-ca", self.peer_ca)
         if self.client_ca is not None:
             _require_certificates(server)
             load_ca(server, "--tls-client-ca", self.client_ca)
@@ -231,6 +236,13 @@ def _check_together(
                 ends[0][0].write(ends[1][1].read())
                 ends[1][0].write(ends[0][1].read())
     except ssl.SSLCertVerificationError as error:
+        if error.verify_code == X509_V_ERR_INVALID_PURPOSE:
+            usage = "clientAuth" if end is called else "serverAuth"
+            raise ConfigError(
+                f"{what} would be refused by {who}: {error.verify_message}. Members connect to each other "
+                f"with it, so its extended key usage must include {usage}; have it issued with both "
+                "serverAuth and clientAuth"
+            ) from error
         if error.verify_code not in (X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED):
             raise ConfigError(f"{what} would be refused by {who}: {error.verify_message}") from error
     except ssl.SSLError as error:
@@ -269,6 +281,11 @@ class Credentials:
     @property
     def certificates(self) -> tuple[Certificate, ...]:
         return self._loaded.certificates
+
+    @property
+    def expected_rejection(self) -> str:
+        """Why other nodes would reject this certificate, or "" if they would accept it."""
+        return self._loaded.refused
 
     def look(self, *, at_once: bool = False) -> Loaded | ConfigError | None:
         """Reads the files if they have changed, else returns None. Files that came before their time are read
@@ -344,6 +361,7 @@ class Security:
     peer: Credentials | None = None
     auth: str = "off"
     keys: tuple[Keys, ...] = ()  # from files that are watched
+    issuer_errors: Callable[[], Sequence[str]] = tuple  # why the keys of OIDC providers can't be fetched
 
     @property
     def off(self) -> list[str]:

@@ -307,7 +307,7 @@ def observed(world: World) -> Iterator[None]:
         mock.patch("raftkv.server.node.RaftNode", ObservedNode),
         mock.patch.object(wiring, "open_bucket", lambda *_: world.store),
         mock.patch.object(restoring, "open_bucket", lambda *_: world.store),
-        mock.patch.object(server, "print", lambda *_, **__: None, create=True),
+        mock.patch.object(server, "print_line", lambda *_: None),
         mock.patch.object(startup.open_state, "__defaults__", (open_wal,)),
         mock.patch.object(
             raft_node,

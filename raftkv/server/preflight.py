@@ -1,0 +1,160 @@
+"""`raftkv serve --check`: finds the mistakes that would leave a node running but unusable.
+
+Whether an advertised address leads to a node depends on DNS, NAT and proxies, so it can't be judged from the
+settings. The check listens on the node's ports for a moment, with its real certificates, and connects to its
+advertised addresses the way other members will. A single member is never dialed, so its check only reads
+files and can run on any machine.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import os
+import ssl
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import AsyncExitStack, suppress
+from dataclasses import dataclass, field
+from datetime import UTC, datetime
+
+from raftkv.config.load import Config
+from raftkv.model import Member
+from raftkv.net.addresses import Address, both_families, parse_address
+from raftkv.net.resolver import Resolver
+from raftkv.net.tls.credentials import Security
+from raftkv.node.client_urls import TIMEOUT_S, ProbeFailed, connect, describe, probe
+from raftkv.server.wiring import issuers_of, security_of
+
+Handler = Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+
+
+@dataclass(slots=True)
+class Findings:
+    errors: list[str] = field(default_factory=list)
+    warnings: list[str] = field(default_factory=list)
+
+
+def check(config: Config) -> Findings:
+    """Changes no file. Raises ConfigError if a certificate or key can't be loaded."""
+    security = security_of(config)
+    findings = Findings(list(_certificate_errors(security)), list(config.warnings))
+    if tries_this_machine(config):
+        findings.errors += _data_directory_errors(config)
+        asyncio.run(_AddressCheck(config, security, findings).run())
+        if (issuers := issuers_of(config)) is not None:
+            asyncio.run(issuers.refresh())
+            findings.errors += issuers.errors()
+    return findings
+
+
+def tries_this_machine(config: Config) -> bool:
+    """The Helm chart checks its settings in a job without the nodes' volumes, as a single made-up member."""
+    return len(config.members) > 1
+
+
+def _certificate_errors(security: Security) -> Iterator[str]:
+    """Skips CA files: they may rightly keep an expired CA beside its successor."""
+    now = datetime.now(UTC)
+    own = {port.certificates[0].file: port.certificates[0] for port in security.ports}
+    for file, certificate in own.items():
+        if now > certificate.not_after:
+            yield f"the certificate {file} expired at {certificate.not_after}"
+        elif now < certificate.not_before:
+            yield f"the certificate {file} is not valid before {certificate.not_before}; is the clock right?"
+
+
+def _data_directory_errors(config: Config) -> Iterator[str]:
+    path = config.data_dir.absolute()
+    existing = next(each for each in (path, *path.parents) if os.path.exists(each))
+    if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
+        yield f"--data-dir {config.data_dir}: {existing} is not a directory that this user can write to"
+
+
+class _AddressCheck:
+    def __init__(self, config: Config, security: Security, findings: Findings) -> None:
+        self._config = config
+        self._api = security.api
+        self._findings = findings
+        self._resolver = Resolver(wait_seconds_max=TIMEOUT_S)
+        self._marker = f"raftkv check of {config.name} by process {os.getpid()}\n".encode()
+        self._stack = AsyncExitStack()
+
+    async def run(self) -> None:
+        config = self._config
+        async with self._stack:
+            try:
+                tls = None if self._api is None else self._api.server
+                api_is_free = await self._listen("--api", config.api, self._serve_api, tls)
+                raft_is_free = await self._listen("--raft", config.raft, self._serve_raft, None)
+            except ProbeFailed as error:
+                self._findings.errors.append(str(error))
+                return
+            if api_is_free != raft_is_free:  # if both are in use, the node is probably running
+                flag, (host, port) = ("--raft", config.raft) if api_is_free else ("--api", config.api)
+                self._findings.errors.append(f"{flag} {host}:{port}: another process is listening there")
+                return
+            checks = [self._check_raft_address()] if raft_is_free else []
+            if config.route == "forward":
+                checks += map(self._check_client_url, config.members)
+            await asyncio.gather(*checks)
+
+    async def _listen(self, flag: str, address: Address, serve: Handler, tls: ssl.SSLContext | None) -> bool:
+        """Returns False if the port is in use. Raises ProbeFailed."""
+
+        async def handle(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+            try:
+                with suppress(OSError, EOFError, asyncio.LimitOverrunError, asyncio.CancelledError):
+                    await serve(reader, writer)
+            finally:
+                writer.close()
+
+        host, port = address
+        try:
+            server = await asyncio.start_server(handle, both_families(host), port, ssl=tls)
+        except OSError as error:
+            if error.errno == errno.EADDRINUSE:
+                return False
+            raise ProbeFailed(f"{flag} {host}:{port}: can't listen there: {describe(error)}") from error
+        self._stack.callback(server.close)
+        return True
+
+    async def _serve_api(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Responds with 503, because a real client may arrive at this moment too."""
+        head = f"HTTP/1.1 503 Checking\r\nRaftkv-Served-By: {self._config.name}\r\nContent-Length: 0\r\n\r\n"
+        request = await reader.read(1 << 16)
+        writer.write(head.encode() if request[:1].isalpha() else b"HTTP/1.1 400 Bad Request\r\n\r\n")
+
+    async def _serve_raft(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        if await reader.read(1 << 16) == self._marker:
+            writer.write(self._marker)
+
+    async def _check_raft_address(self) -> None:
+        advertised = self._config.member.peer
+        reason = "something else responded"
+        try:
+            async with asyncio.timeout(TIMEOUT_S):
+                reader, writer = await connect(*parse_address(advertised), None, self._resolver)
+                self._stack.callback(writer.close)
+                writer.write(self._marker)
+                if await reader.read(1 << 16) == self._marker:
+                    return
+        except OSError as error:
+            reason = describe(error)
+        host, port = self._config.raft
+        self._findings.errors.append(
+            f"the other members dial {self._config.name} at {advertised}, which does not lead to --raft "
+            f"{host}:{port}: {reason}"
+        )
+
+    async def _check_client_url(self, member: Member) -> None:
+        try:
+            await probe(member, "", None if self._api is None else self._api.client, self._resolver)
+        except ProbeFailed as error:
+            message = f"the client URL of {member.name}, {member.client_url}, does not work: {error}"
+            if member == self._config.member:
+                rejection = "" if self._api is None else self._api.expected_rejection
+                self._findings.errors.append(f"{message} {rejection}".strip())
+            elif error.transient:
+                self._findings.warnings.append(f"{message} (Expected if {member.name} is not running.)")
+            else:
+                self._findings.errors.append(message)

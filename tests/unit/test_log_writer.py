@@ -1,0 +1,56 @@
+"""Log output never blocks its caller, and says how many lines it had to drop."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from contextlib import suppress
+
+import pytest
+
+from raftkv.server.log_writer import LogWriter
+from tests.waiting import HANG_S, wait_until
+
+
+@pytest.fixture
+def pipe() -> Iterator[tuple[int, int]]:
+    ends = os.pipe()
+    yield ends
+    for end in ends:
+        os.close(end)
+
+
+def fill(descriptor: int) -> int:
+    """Returns how many bytes the pipe took."""
+    os.set_blocking(descriptor, False)
+    size = 0
+    with suppress(BlockingIOError):
+        while True:
+            size += os.write(descriptor, b"x" * 4096)
+    return size
+
+
+@pytest.mark.parametrize("blocking", [True, False])
+def test_a_stalled_reader_costs_lines_but_no_waiting(
+    pipe: tuple[int, int], blocking: bool, caplog: pytest.LogCaptureFixture
+) -> None:
+    reading, writing = pipe
+    filled = fill(writing)
+    os.set_blocking(writing, blocking)
+    writer = LogWriter(writing, queued_bytes_max=20)
+    for number in range(100):
+        writer.write(f"{number:03}\n")
+    assert not writer.drain(0.01)
+    while filled:
+        filled -= len(os.read(reading, filled))
+    assert writer.drain(HANG_S)
+    assert os.read(reading, 1000) == b"000\n001\n002\n003\n004\n"
+    wait_until(lambda: caplog.messages == ["log_lines_dropped count=95"])
+
+
+def test_a_full_disk_does_not_stop_the_writer() -> None:
+    with open("/dev/full", "w") as full:
+        writer = LogWriter(full.fileno())
+        for _ in range(2):
+            writer.write("a line\n")
+            assert writer.drain(HANG_S)
