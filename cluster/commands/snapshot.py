@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from datetime import UTC, datetime
-from functools import wraps
+from functools import cached_property, wraps
 from pathlib import Path
 from typing import Any, Protocol
 
@@ -25,7 +25,6 @@ from cluster.commands.store import (
     cluster_option,
     exit_on_refusal,
     opened,
-    published,
     store_option,
     target_options,
 )
@@ -33,11 +32,12 @@ from cluster.local import NodeFailed
 from cluster.local.data_directory import NODES_MAX
 from raftkv.backup.catalogue import Newest
 from raftkv.backup.moments import text_of
-from raftkv.backup.recovery import Target
+from raftkv.backup.recovery import Target, choose_cluster
 from raftkv.backup.snapshots import Listed, PublishedSnapshots
+from raftkv.backup.store import BackupStore
 from raftkv.client import BadRequest, ClientError, NotFound, SyncClient
 from raftkv.errors import SnapshotMissing
-from raftkv.snapshot.codec import Manifest, time_of
+from raftkv.snapshot.codec import Manifest, cluster_of, time_of
 from raftkv.snapshot.loader import verify as verify_everything
 from raftkv.snapshot.store import Reader
 
@@ -128,11 +128,21 @@ class _OfNodes:
 
 
 class _OfStore:
-    def __init__(self, snapshots: PublishedSnapshots) -> None:
-        self._snapshots = snapshots
+    """`cluster` is the beginning of an id. A list covers all clusters that match; the rest needs one."""
+
+    def __init__(self, store: BackupStore, cluster: str) -> None:
+        self._store = store
+        self._cluster = cluster
+
+    @cached_property
+    def _snapshots(self) -> PublishedSnapshots:
+        return PublishedSnapshots(self._store, choose_cluster(self._store, self._cluster))
 
     def list(self) -> Sequence[Mapping[str, Any]]:
-        return [_described(each) for each in reversed(self._snapshots.list())]
+        matching = (each for each in self._store.clusters() if each.startswith(self._cluster))
+        clusters = [PublishedSnapshots(self._store, each) for each in matching] or [self._snapshots]
+        listed = [each for cluster in clusters for each in cluster.list()]
+        return [_described(each) for each in sorted(listed, key=lambda each: each.manifest.id, reverse=True)]
 
     def inspect(self, name: str) -> Mapping[str, Any]:
         manifest = self._find(name)
@@ -170,7 +180,7 @@ def _with_snapshots(command: Callable[..., None]) -> Callable[..., None]:
 
     @wraps(command)
     def run(*args: Any, source: str | None, cluster: str, client: SyncClient, **options: Any) -> None:
-        with _snapshots(source, cluster, client) as snapshots:
+        with _opened(source, cluster or cluster_of(options.get("name", "")), client) as snapshots:
             command(*args, snapshots=snapshots, **options)
 
     return click.option(
@@ -183,12 +193,12 @@ def _with_snapshots(command: Callable[..., None]) -> Callable[..., None]:
 
 
 @contextmanager
-def _snapshots(source: str | None, cluster: str, client: SyncClient) -> Iterator[_Snapshots]:
+def _opened(source: str | None, cluster: str, client: SyncClient) -> Iterator[_Snapshots]:
     if source is None:
         yield _OfNodes(client)
     else:
-        with published(source, cluster) as snapshots:
-            yield _OfStore(snapshots)
+        with opened(source) as store:
+            yield _OfStore(store, cluster)
 
 
 def _described(listed: Listed) -> dict[str, Any]:
@@ -315,14 +325,22 @@ Examples:
 @click.option(
     "--keep", type=click.IntRange(1), required=True, metavar="N", help="Keep the newest N sound ones."
 )
+@click.option("--age-seconds", type=click.FloatRange(0), hidden=True)  # deprecated
 @yes_option
 @_with_snapshots
-def prune(keep: int, yes: bool, snapshots: _Snapshots) -> None:
+def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: _Snapshots) -> None:
     """Delete old snapshots of one cluster. Asks first on a terminal. The oldest one that stays is read back.
 
     With --from, also the log before it and unfinished uploads. The leader does all of this by itself, as
     --backup-window says. Nodes without a store have snapshots of their own: name the node with --endpoints.
     """
+    if age_seconds is not None:
+        click.echo(
+            "raftkv: warning: --age-seconds is deprecated. Use --backup-window on the nodes.", err=True
+        )
+        now = datetime.now(UTC)
+        made = (datetime.fromisoformat(each["time"]) for each in snapshots.list() if not each.get("damage"))
+        keep = max(1, min(keep, sum((now - each).total_seconds() <= age_seconds for each in made)))
     confirm(f"Delete all snapshots but the newest {keep}?", yes=yes)
     gone, unfinished = snapshots.prune(keep)
     for each in gone:

@@ -113,9 +113,12 @@ def _problems_of(node: Node, down: set[str]) -> Iterator[str]:
 
 
 def document(health: Health, nodes: Sequence[Node]) -> dict[str, Any]:
-    """For programs."""
+    """Returns the JSON output. `ready` counts the voters that serve clients."""
+    best = best_informed(nodes)
+    voters = () if best is None else best.status.get("quorum", {}).get("voters", ())
     return {
         **asdict(health),
+        "ready": len({node.name for node in nodes if node.serves and node.name in voters}),
         "nodes": [
             {
                 "name": node.name,

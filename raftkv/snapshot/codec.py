@@ -143,6 +143,11 @@ def term_of(snapshot: str) -> int:
     return int(snapshot.split("-")[1])
 
 
+def cluster_of(snapshot: str) -> str:
+    """Returns the beginning of the cluster's id in a snapshot's id, or "" if the text is not such an id."""
+    return snapshot.rpartition("-")[2] if is_snapshot_id(snapshot) else ""
+
+
 def time_of(snapshot: str) -> int:
     """The Unix time in ms in a snapshot's id."""
     text = snapshot.split("-")[3]

@@ -26,7 +26,7 @@ DELIBERATE = {
         # A grant may name any role now, so the schema no longer lists the three built-in ones.
         r"/v1/tokens > .*\.grants\[\]\.role = (read|write|admin) is gone",
         # To be restored.
-        r"(?i)rejoin|snapshots.kept|age.seconds|\.ready is|Client > \.\w+ is|Problem > acc|restore\.until",
+        r"(?i)rejoin|snapshots.kept|age.seconds|Client > \.\w+ is|Problem > acc",
     ],
     "683bbb5": [],
 }

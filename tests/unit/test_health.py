@@ -120,6 +120,7 @@ def test_the_document_has_every_node() -> None:
         ("n2", False, False),
         ("n3", True, False),
     ]
+    assert told["ready"] == 1
 
 
 def test_nodes_are_found_through_each_other_and_stand_once() -> None:

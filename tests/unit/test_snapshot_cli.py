@@ -85,6 +85,20 @@ def test_prune_keeps_the_newest(url: str, made: list[Manifest]) -> None:
     assert manifests(opened(open_bucket(url, {}))) == made[2:]
 
 
+@pytest.mark.parametrize(("age_s", "kept"), [("0", 1), ("3153600000", 2)])
+def test_prune_still_takes_an_age(url: str, made: list[Manifest], age_s: str, kept: int) -> None:
+    shown = run("snapshot", "prune", "--keep", "2", "--age-seconds", age_s, "--from", url)
+    assert "--age-seconds is deprecated" in shown.stderr
+    assert manifests(opened(open_bucket(url, {}))) == made[-kept:]
+
+
+def test_a_list_and_an_id_need_no_cluster_in_a_shared_store(url: str, made: list[Manifest]) -> None:
+    BackupStore(open_bucket(url, {})).change("e" * 32, lambda catalogue: catalogue)
+    assert run("snapshot", "list", "--from", url).stdout.count("\n") == 1 + len(made)
+    assert run("snapshot", "verify", made[0].id, "--from", url).exit_code == 0
+    assert "--cluster" in run("snapshot", "verify", "latest", "--from", url).stderr
+
+
 @pytest.mark.parametrize(
     ("store", "code", "word"),
     [

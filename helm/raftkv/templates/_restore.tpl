@@ -11,6 +11,12 @@ filled: a pod whose volume is lost later starts with an empty one, and its membe
         echo "$RAFTKV_DATA_DIR holds a member's data already: nothing to restore"
         exit 0
       fi
+      {{- with .Values.restore.until }}
+      if [ "$(date +%s)" -ge "$(date -d {{ squote . }} +%s)" ]; then
+        echo "restore.until has passed: the volume stays empty"
+        exit 0
+      fi
+      {{- end }}
       code=0
       raftkv restore --data-dir "$RAFTKV_DATA_DIR" --only "$RAFTKV_NAME" "$@" || code=$?
       if [ "$code" -eq 4 ]; then
@@ -20,7 +26,7 @@ filled: a pod whose volume is lost later starts with an empty one, and its membe
       exit "$code"
     - restore
     - --from={{ .Values.restore.from | default .Values.snapshots.url }}
-    - --id={{ .Values.restore.snapshot }}
+    - --id={{ .Values.restore.snapshot | default "latest" }}
     {{- with .Values.restore.toRevision }}
     - --to-revision={{ include "raftkv.text" . }}
     {{- end }}
