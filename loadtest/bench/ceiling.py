@@ -109,14 +109,13 @@ class ConstantService:
     def __init__(self, value_bytes: int) -> None:
         found = record.pack(1, REVISION, 1, DEFAULT_CONTENT_TYPE, b"x" * value_bytes)
         self.machine = SimpleNamespace(revision=REVISION, lookup=lambda key: found)
+        self.consensus = self
         self._applied = Applied(REVISION, Written(REVISION, False))
 
-    def reach_soon(self, freshness: Freshness, done: Callable[[Any], None], *, timeout_s: float) -> bool:
-        return True
+    def reach_soon(self, freshness: Freshness, done: Callable[[Any], None], *, timeout_s: float) -> None:
+        done(None)
 
-    def write_soon(
-        self, commands: Sequence[Command], done: Done, *, timeout_s: float, size_bytes: int, owner: str
-    ) -> int:
+    def write_soon(self, commands: Sequence[Command], done: Done, **options: object) -> int:
         done((self._applied,))
         return 1
 

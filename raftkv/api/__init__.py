@@ -2,12 +2,13 @@
 
 **The problem.** A rule that each protocol implements for itself soon differs between them.
 
-    routes.py      the table of routes
-    request.py     one request, as handlers receive it
+    pipeline.py    the steps that every request takes. Start here
+    request.py     one request, and the plan that a protocol decodes it to
+    routes.py      the table of routes; `router.py` finds a request's
     admission.py   admits or rejects a request
     scheduler.py   keeps long requests from delaying short ones
     reads.py       what all reads share; `writes.py` has the same for writes
-    forwarding/    sends a follower's writes to the leader
+    forwarding/    relays whole requests that need the leader
     telemetry/     metrics, the request log, traces and alarms
 
 Nothing here decides what happens to data: `service/` does.

@@ -73,7 +73,7 @@ class Admission:
         if self.guard is None:
             return ANYONE
         try:
-            return self.known_caller(head, certificate)
+            caller = self.known_caller(head, certificate)
         except Unverified:
             authorization = self.shown(head, certificate)
             caller = await self.guard.identify(authorization, timeout_s=timeout_s, address=address)
@@ -81,7 +81,8 @@ class Admission:
         return caller
 
     def known_caller(self, head: Head, certificate: Certificate | None) -> Caller:
-        """As `identify`, but at once. Raises Unverified if the token must be verified first."""
+        """Returns the caller at once, without counting the request. Raises Unauthenticated, or Unverified if
+        the token must be verified first."""
         guard = self.guard
         assert guard is not None
         proof = head if certificate is None else self._proof(head, certificate)
@@ -90,8 +91,12 @@ class Admission:
             guard.check_time(caller)
         else:
             caller = proof.caller = guard.caller(self.shown(head, certificate))
-        guard.check_rate(caller)
         return caller
+
+    def check_rate(self, caller: Caller) -> None:
+        """Counts one operation against the caller's rate limit. Raises RateLimited."""
+        if self.guard is not None:
+            self.guard.check_rate(caller)
 
     def admit(self, caller: Rights, route: Route, key: bytes | None, query: Mapping[str, Any]) -> None:
         """Checks that the caller may use the route. `key`: the one in the request, on routes of one key.

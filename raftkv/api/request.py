@@ -1,18 +1,11 @@
-"""One request, from its head to its answer: what the connection, the server and the handlers hand on.
-
-Connection  reads it: first line, head, the first of its body
-ApiServer   finds its route and its caller, and parses the query
-a handler   asks the service, and answers
-"""
+"""A request, and the plan that it decodes to: what connections, the pipeline and handlers share."""
 
 from __future__ import annotations
 
 import asyncio
-import re
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
-from types import MappingProxyType
 from typing import Any, Final, Protocol, TypeVar
 
 import msgspec
@@ -21,22 +14,30 @@ from raftkv.access.audit import Touched
 from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate
 from raftkv.api.admission import Admission
-from raftkv.api.routes import Effect, Route
+from raftkv.api.routes import CONDITION_HEADERS, Effect, Route
 from raftkv.api.scheduler import Turns
-from raftkv.api.telemetry.request_log import AnySpan, Ended, RequestLog
+from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
-from raftkv.errors import BadRequest, NotLeader, Overloaded, RaftkvError
+from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.kv.operations import Command, Get, GetRange
+from raftkv.kv.record import Record
 from raftkv.metrics import RequestTimes
 from raftkv.raft.protocol import WITH_OWNED_KEYS
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import Freshness
-from raftkv.wire.body import Body, BodyServer, Carrier, no_room
+from raftkv.wire.body import Body, Carrier, no_room
 from raftkv.wire.http2.streams import Grpc
-from raftkv.wire.parsing import body_too_large, check_value, media_type, shown, value_too_large
+from raftkv.wire.parsing import (
+    body_too_large,
+    check_key,
+    decoded,
+    media_type,
+    route_of,
+    shown,
+)
 from raftkv.wire.problems import NotImplementedHere, UnsupportedMediaType
-from raftkv.wire.request_head import Head
+from raftkv.wire.request_head import GOES_ON, Head
 from raftkv.wire.responses import JSON, Answer
 
 # What a large write takes of each node's loop: to receive, log, send and apply it.
@@ -44,130 +45,182 @@ SECONDS_A_BYTE: Final = 4e-9
 SECONDS_A_KEY: Final = 1.3e-6  # of a range that is deleted, read or searched
 RANGE_KEYS_LONG: Final = 1_000  # of one write. Those with more take turns
 
+ADMINISTRATION: Final = frozenset({"tokens", "operator", "cluster"})  # values of `Route.access`
+PERCENT: Final = ord("%")
+
 _Body = TypeVar("_Body")
 
 
 @dataclass(frozen=True, slots=True)
 class Streamed:
-    """An answer whose body is made while it is sent. `holds`: bytes in memory that it will be made from."""
+    """A response whose body is made while it is sent. `holds` is the memory that it pins meanwhile.
+    `size_bytes` is the length of the body, if gRPC is to send it as one message."""
 
     answer: Answer
     chunks: AsyncIterator[bytes]
     then: Callable[[bool], asyncio.Protocol] | None = None  # takes over after them; True: in chunks
     holds: int = 0
+    size_bytes: int | None = None
 
 
 Handler = Callable[["Call"], Awaitable[Answer | Streamed]]
 
 
+class Write(msgspec.Struct, gc=False):
+    """The plan of a request that is one command. `encode` gets its result if it succeeds."""
+
+    command: Command
+    encode: Callable[[Call, Any], Answer]
+    size_bytes: int = 0
+
+
+class Lookup(msgspec.Struct, gc=False):
+    """The plan of a request that reads one key. `encode` gets the key and its record. `operation` is what to
+    authorize, unless the route already tells."""
+
+    key: bytes
+    encode: Callable[[Call, bytes, Record | None], Answer]
+    freshness: Freshness
+    operation: Get | None = None
+
+
+# A request with several steps decodes to a coroutine function.
+Plan = Write | Lookup | Callable[[], Awaitable[Answer | Streamed]]
+
+
+@dataclass(frozen=True, slots=True)
+class Planned:
+    """A handler in two parts. `receive` reads the body, which becomes `Call.value`. `decode` must have no
+    side effects: the pipeline may call it twice."""
+
+    receive: Callable[[Call], Awaitable[bytes]]
+    decode: Callable[[Call], Plan]
+
+    async def __call__(self, call: Call) -> Answer | Streamed:
+        call.value = await self.receive(call)
+        return await call.pipeline.execute(call, self.decode(call))
+
+
 @dataclass(frozen=True, slots=True)
 class OtherApi:
-    """Another API on the same port. Its requests go the same way as those of our own. `told` gives an answer
-    the form that its clients expect: the answer can be a problem."""
+    """A second API on the same port. `render` converts a response, which may be a problem, to the form that
+    its clients expect."""
 
     handlers: Sequence[tuple[Route, Handler]]
-    told: Callable[[Call, Answer], Answer]
+    render: Callable[[Call, Answer], Answer]
     grpc: Callable[[Any], Grpc]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Endpoint:
-    """A route for one method, with its handler. `label`: the route's name in logs and metrics."""
+    """A route for one method, with its handler. `label` is the route's name in logs and metrics."""
 
     method: str
     label: str
     effect: Effect
     times: RequestTimes
-    writes: bool = False
-    asks_store: bool = False
+    uses_store: bool = False
     route: Route | None = None
     handler: Handler | None = None
-    begin: Callable[[Any], bool] | None = None  # answers a plain request without a task; False: it needs one
-    told: Callable[[Call, Answer], Answer] | None = None  # see `OtherApi`
+    decode: Callable[[Call], Plan] | None = None  # of a `Planned` handler
+    render: Callable[[Call, Answer], Answer] | None = None  # see `OtherApi`
 
 
-class CallServer(BodyServer, Protocol):
-    """What a call needs of `app.ApiServer`."""
+class Query:
+    """The parsed parameters of a request. Requests with the same query share one, so it must not change."""
+
+    __slots__ = ("freshness", "timeout_s", "values")
+
+    def __init__(self, values: Mapping[str, Any], limits: Limits) -> None:
+        self.values = values
+        self.timeout_s: float = values.get("timeout", limits.timeout_seconds)
+        self.freshness = Freshness(
+            values.get("consistency", "linearizable"),
+            values.get("min_revision"),
+            values.get("max_staleness_ms"),
+        )
+
+
+class CallPipeline(Protocol):
+    """What a call needs of `pipeline.Pipeline`."""
 
     service: KVService
-    route: str
     admission: Admission
-    guarded: bool
-    requests: RequestLog
+    limits: Limits
+    route: str
     turns: Turns
 
-    def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]: ...
-    def unmatched(self, method: bytes) -> Endpoint: ...
-    async def answer(self, call: Call, *, ops: bool) -> Answer | Streamed: ...
-    def refusal(self, call: Call, error: Exception) -> Answer: ...
-    def elsewhere(self, call: Call, error: NotLeader) -> Answer | None: ...
+    async def serve_step(self, call: Call, path: str, body: bytes) -> Answer: ...
+    async def execute(self, call: Call, plan: Plan) -> Answer | Streamed: ...
 
 
 class CallConnection(Carrier, Protocol):
-    """What a call needs of the `connections.connection.Connection` that it came on."""
+    """What a call needs of the connection or stream that it came on."""
 
     caller: Caller
     certificate: Certificate | None
 
-    @property
-    def server(self) -> CallServer: ...
-    def answered(self) -> None: ...
-    def rest(self) -> None: ...
+    def answered(self, call: Call) -> None:
+        """The call has its response."""
+        ...
+
+    def throttle(self) -> None:
+        """The client sends too many requests."""
+        ...
+
     def identified(self, call: Call) -> None: ...
-    def pass_on_first(self) -> None: ...
     def is_next(self, call: Call) -> bool:
-        """Its answer is the next one that the client gets."""
+        """Whether no other response has to be written before this call's."""
         ...
 
 
 class Call(msgspec.Struct, eq=False, gc=False):
-    """`rest` is the raw part of the path that the template names. `extra`: header lines that come before the
-    answer's own, even if the answer is a problem. `caller` was admitted to the route; `permit` checks what
-    the body asks for beyond that. `target_id` is what an administrator's request is about, for the audit, and
-    `touched` the keys that it uses, if the audit log has keys. `sent_on`: another node carries it out.
-    `lease`: the leader must end it if the client leaves before its answer.
+    """One request and its context.
 
-    The garbage collector skips it, since one is made for each request. Its only reference cycle goes through
-    the connection, which drops the call after the answer.
+    The garbage collector skips it, since one is made for each request. So nothing that it refers to may refer
+    back to it, except the connection, which drops the call after the response.
     """
 
+    pipeline: CallPipeline
     connection: CallConnection
     endpoint: Endpoint
-    line: re.Match[bytes]  # a match of `request_head.REQUEST_LINE`
     head: Head
+    target: bytes  # the path and the query
+    parsed: Query
     request_id: str
     began: float
-    ending: str  # the last lines of the answer's head
-    value: bytes = b""  # the body, if it came whole with the head
-    answer: Answer | None = None
-    extra: str = ""
-    caller: Caller = ANYONE
     timeout_s: float = 0.0
-    passes_on: bool = False  # to the leader, if this node does not lead
-    to_pass_on: bool = False  # once it is the first call of its connection
-    rest: bytes | None = None
-    query: Mapping[str, Any] = MappingProxyType({})
+    value: bytes = b""  # the body, once all of it is here
+    rest: bytes | None = None  # the raw part of the path that the route's template leaves open
+    ending: str = GOES_ON  # the last lines of the response's head in HTTP/1.1
     stream: Body | None = None
-    trace: TraceContext | None = None  # the trace for the node that goes on with this request
+    caller: Caller = ANYONE
+    plan: Plan | None = None
+    deferred: Callable[[Call], None] | None = None  # the connection calls it once this response is next
+    answer: Answer | None = None
+    extra: str = ""  # header lines for the response, even if it is a problem
+    revision: int | None = None  # that the response shows, if that may not be the newest
+    trace: TraceContext | None = None  # for the node that the request is relayed to
     span: AnySpan = None
-    target_id: str = ""
-    touched: Touched | None = None
-    sent_on: bool = False
-    lease: int = 0
+    target_id: str = ""  # what an administrator's request is about, for the audit log
+    touched: Touched | None = None  # the keys that it uses, if the audit log records keys
+    relayed: bool = False  # it is being relayed to the leader, or waits for that
+    sent_on: bool = False  # the last attempt went to another node
+    lease: int = 0  # the leader must end it if the client leaves before the response
 
     # --- the request -------------------------------------------------------------------------------
 
     @property
     def service(self) -> KVService:
-        return self.connection.server.service
+        return self.pipeline.service
 
     @property
     def limits(self) -> Limits:
-        return self.connection.server.limits
+        return self.pipeline.limits
 
     @property
     def admission(self) -> Admission:
-        return self.connection.server.admission
+        return self.pipeline.admission
 
     @property
     def route(self) -> Route:
@@ -179,8 +232,8 @@ class Call(msgspec.Struct, eq=False, gc=False):
         return self.endpoint.method
 
     @property
-    def target(self) -> bytes:
-        return self.line[2]
+    def query(self) -> Mapping[str, Any]:
+        return self.parsed.values
 
     @property
     def headers(self) -> Mapping[str, str]:
@@ -194,25 +247,46 @@ class Call(msgspec.Struct, eq=False, gc=False):
 
     @property
     def cause(self) -> bytes:
-        """The request's key or its prefix, for the statistics of what causes load."""
-        return self.rest or self.query.get("prefix") or b""
+        """The request's key or prefix, for the statistics of what causes load."""
+        plan = self.plan
+        key = getattr(plan.command if isinstance(plan, Write) else plan, "key", None)
+        return key or self.rest or self.query.get("prefix") or b""
 
     @property
     def owner(self) -> str:
-        """The id of the token that its idempotency key belongs to. Empty without a token, and while a member
-        may run an older release."""
+        """The id of the token that its idempotency key belongs to. It is empty without a token, and while a
+        member may run an older release."""
         return self.caller.id if self.service.leadership.level >= WITH_OWNED_KEYS else ""
 
     @property
     def what(self) -> str:
-        """The request as logs show it: never with a key."""
+        """The request as logs show it, which is never with a key."""
         return f"{self.endpoint.method} {self.endpoint.label}"
 
-    def freshness(self) -> Freshness:
-        query = self.query
-        return Freshness(
-            query.get("consistency", "linearizable"), query.get("min_revision"), query.get("max_staleness_ms")
+    @property
+    def routing(self) -> str:
+        """What a follower does with the request if it needs the leader: forward, redirect or local. `--route`
+        is for our API only, since the clients of the other one can't follow a redirect."""
+        return route_of(self.head.headers, "forward" if self.endpoint.render else self.pipeline.route)
+
+    @property
+    def may_forward(self) -> bool:
+        """Whether a follower may forward this request's writes as operations. Administrators' requests are
+        relayed whole, so that the leader audits them. So are tokens that this node doesn't check."""
+        return (
+            self.routing == "forward"
+            and self.endpoint.route.access not in ADMINISTRATION  # type: ignore[union-attr]
+            and (self.pipeline.admission.guard is not None or "Authorization" not in self.head.headers)
         )
+
+    def check_writable(self, *, keyed: bool = False) -> None:
+        """As `Writes.check_leads`, but also passes on a follower that will forward the write."""
+        service = self.pipeline.service
+        if service.leads or not (self.may_forward and service.accepts_writes):
+            service.check_leads(keyed=keyed)
+
+    def freshness(self) -> Freshness:
+        return self.parsed.freshness
 
     def serve(self) -> Awaitable[Answer | Streamed]:
         """Runs the handler on this node."""
@@ -221,24 +295,26 @@ class Call(msgspec.Struct, eq=False, gc=False):
         return self.endpoint.handler(self)
 
     def waited(self, seconds: float) -> None:
-        """The client asked to wait for others, and did for so long. That makes no request slow."""
+        """Leaves the time that the client asked to wait for others out of the request's duration."""
         self.began += seconds
 
-    async def turn(self) -> None:
-        """Call this right before anything that may keep the loop for a while: see `scheduler.py`.
+    # --- long requests -----------------------------------------------------------------------------
 
-        Raises Overloaded if others are before it for too long, or if the caller fills the memory with answers
-        that it doesn't read; and ConnectionResetError if the client is gone."""
+    async def turn(self) -> None:
+        """Call this right before anything that may block the loop for a while. See `scheduler.py`.
+
+        Raises Overloaded if the wait is too long, or if the caller fills the memory with responses that it
+        doesn't read. Raises ConnectionResetError if the client is gone."""
         await self.write_turn()
         server = self.connection.server
         if server.memory.is_filled_by(self._caller_id):
             raise no_room(server)
 
     async def write_turn(self) -> None:
-        """As `turn`, before a write that keeps every node for a while. Its answer is short."""
+        """As `turn`, before a write that is expensive for every node but has a short response."""
         try:
             async with asyncio.timeout(self.timeout_s):
-                await self.connection.server.turns.take(self._caller_id)
+                await self.pipeline.turns.take(self._caller_id)
         except TimeoutError:
             raise Overloaded(
                 f"after {self.timeout_s:g} s, long requests were still before this one; nothing was done, "
@@ -248,40 +324,46 @@ class Call(msgspec.Struct, eq=False, gc=False):
             raise ConnectionResetError("the client is gone")
 
     async def next_turn(self) -> None:
-        """As `turn`, before each further part of a long answer. Waits for as long as it takes."""
-        await self.connection.server.turns.take(self._caller_id, goes_on=True)
+        """As `turn`, before each further part of a long response. It has no timeout."""
+        await self.pipeline.turns.take(self._caller_id, goes_on=True)
+
+    def many_range_keys(self, command: Command) -> int:
+        """Returns the number of keys that every node will scan for this write, or 0 if they are few."""
+        keys = command.range_keys(self.pipeline.service.machine)
+        return keys if keys > RANGE_KEYS_LONG else 0
 
     async def range_turn(self, command: Command) -> int:
-        """Waits for a `write_turn` if every node will look at many keys for this write. Returns how many, and
-        0 for a few."""
-        keys = command.range_keys(self.service.machine) if self.service.leads else 0
-        if keys <= RANGE_KEYS_LONG:
+        """Returns `many_range_keys`, after a `write_turn` if there are any."""
+        keys = self.many_range_keys(command) if self.service.accepts_writes else 0
+        if not keys:
             return 0
         await self.write_turn()
-        self.connection.server.turns.keep(keys * SECONDS_A_KEY)
+        self.pipeline.turns.keep(keys * SECONDS_A_KEY)
         return keys
 
     def wrote(self, size_bytes: int, keys: int) -> None:
-        """A write with so many bytes was applied, or one of ranges with so many keys."""
-        seconds = size_bytes * SECONDS_A_BYTE + keys * SECONDS_A_KEY
-        self.connection.server.turns.spent(self._caller_id, seconds)
+        """Charges the caller for an applied write of this size, which has scanned so many keys."""
+        self.pipeline.turns.spent(self._caller_id, size_bytes * SECONDS_A_BYTE + keys * SECONDS_A_KEY)
 
     @property
     def _caller_id(self) -> str:
         return self.caller.id or self.connection.who
 
+    # --- authorization and audit -------------------------------------------------------------------
+
     def permit(self, operation: Command | Get | GetRange) -> None:
-        """Raises Forbidden, Unauthenticated, NotAudited."""
-        self.admission.operation(self.caller, operation)
+        """Raises Forbidden, Unauthenticated or NotAudited."""
+        admission = self.pipeline.admission
+        if admission.guard is not None:
+            admission.operation(self.caller, operation)
         if self.touched is not None and self.route.access == "operations":  # others are known by the route
             touched, self.touched = self.touched, None  # nothing is recorded if this is refused
             operation.permit(touched)
-            self.admission.audit.check_touched(touched)
+            admission.audit.check_touched(touched)
             self.touched = touched
 
     def record(self, status: int) -> None:
-        """Tells the audit log which keys the request used, if it wants to know. Refusals have their own
-        event."""
+        """Records in the audit log which keys the request used. Denials have an event of their own."""
         touched, self.touched = self.touched, None
         if touched is None or self.sent_on or status in (401, 403, 429):
             return
@@ -294,46 +376,40 @@ class Call(msgspec.Struct, eq=False, gc=False):
             request_id=self.request_id,
         )
 
-    # --- the answer --------------------------------------------------------------------------------
+    # --- the response ------------------------------------------------------------------------------
 
     def add_header(self, name: str, value: str) -> None:
-        """Adds a header to the answer, even if the answer is a problem."""
+        """Adds a header to the response, even if that is a problem."""
         self.extra += f"{name}: {value}\r\n"
 
     def reply(self, answer: Answer) -> None:
         self.answer = answer
-        self.connection.answered()
-
-    def answer_in_turn(self) -> Answer | None:
-        """Makes an answer that has waited for the ones before it, so that it takes up no memory until then.
-        None: there is none yet."""
-        return self.answer
-
-    def refuse(self, error: Exception) -> None:
-        """Answers with the error, if the client still waits. The audit log has it in any case: the write may
-        have happened, or may yet."""
-        if not self.connection.gone:
-            self.reply(self.connection.server.refusal(self, error))
-        elif self.touched is not None:
-            self.record(self.connection.server.refusal(self, error).status)
-
-    def ended(self, status: int, seconds: float, body: bytes, *, streamed: bool = False) -> Ended:
-        """The request's entry for the log."""
-        endpoint = self.endpoint
-        return Ended(
-            endpoint.method,
-            endpoint.label,
-            status,
-            seconds,
-            self.request_id,
-            self.headers,
-            body,
-            streamed=streamed,
-            probe=endpoint.effect == "node",
-        )
+        self.connection.answered(self)
 
 
 # --- what most handlers need first -----------------------------------------------------------------------
+
+
+def key_of(call: Call) -> bytes:
+    """Returns the key from the path or from `?key=`. Raises BadRequest or KeyTooLarge."""
+    rest = call.rest
+    if rest is None:
+        key: bytes = call.query["key"]
+        return key
+    limits = call.pipeline.limits
+    if PERCENT not in rest and 0 < len(rest) <= limits.key_bytes_max:  # a request line is ASCII
+        return rest
+    return check_key(decoded(rest, "path: key"), "path: key", limits)
+
+
+def refuse_conditions(call: Call) -> None:
+    """Rejects a condition that the route would ignore, since the write would then happen in any case."""
+    for name in CONDITION_HEADERS:
+        if name in call.headers and call.route.effect == "write" and name not in call.route.headers:
+            raise BadRequest(
+                f"header {name}: {call.what} does not take it; allowed is a condition on a write of one key, "
+                "or compare in /v1/txn"
+            )
 
 
 async def no_body(call: Call, instead: str = "allowed is none") -> None:
@@ -343,16 +419,6 @@ async def no_body(call: Call, instead: str = "allowed is none") -> None:
         return BadRequest(f"body: {call.method} takes no body here; {instead}")
 
     await call.body.read(0, not_allowed)
-
-
-async def value_of(call: Call) -> bytes:
-    """The body as a value. Makes all checks that don't need the body before reading it."""
-    refuse_encoding(call)
-    limits = call.limits
-    too_large = partial(value_too_large, limits)
-    call.body.check_length(limits.value_bytes_max, too_large)
-    call.service.check_leads(keyed="Idempotency-Key" in call.headers)
-    return check_value(await call.body.read(limits.value_bytes_max, too_large), "body", limits)
 
 
 async def read_body(call: Call, shape: type[_Body], allowed: str) -> _Body:

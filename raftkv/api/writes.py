@@ -1,21 +1,26 @@
-"""What all writes share: permission, idempotency key, lock, and the way to the log."""
+"""The pipeline's steps for a write: fencing, authorization, the idempotency key, and the result."""
 
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 import msgspec
 
+from raftkv.access.caller import Caller
+from raftkv.access.guard import Guard
 from raftkv.api.request import Call
 from raftkv.errors import BadRequest, Forbidden, NotReady
-from raftkv.kv.operations import Command, Condition, Fenced, KeyWrites, Put
+from raftkv.kv.operations import Command, Condition, EndLease, Fenced, KeyWrites, Put
+from raftkv.kv.operations.operation import KeyWrite
 from raftkv.kv.record import Key
-from raftkv.model import Result
+from raftkv.model import Applied, IdempotencyExpired, IdempotencyMismatch, Refused, Result
 from raftkv.raft.protocol import WITH_HISTORY
 from raftkv.service.coordination import lock_prefix
 from raftkv.service.idempotency import keyed
+from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_kept
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import WriteConditions, idempotency_key_of
@@ -23,6 +28,7 @@ from raftkv.wire.problems import refusal
 
 # Of a write whose fingerprint is made on the loop. It takes 0.5 ms, and 7 ms for a transaction of 4 MiB.
 HASHED_BYTES_MAX: Final = 256 << 10
+FAILURES: Final = (Refused, IdempotencyMismatch, IdempotencyExpired)
 
 
 async def write(
@@ -33,45 +39,89 @@ async def write(
     asked: Command | None = None,
     attempt: int = 0,
 ) -> Result:
-    """Runs the command and returns its result. For `asked` see `keyed`. Raises the error if the command is
-    refused or did not succeed. A call that may then try another command counts its attempts: each has an
-    outcome of its own under the call's idempotency key, so a repeated call goes the same way."""
-    command, asked = fenced(call, command), None if asked is None else fenced(call, asked)
-    call.permit(command)
-    check_history_and_leases(call, command)
-    key = idempotency_key_of(call.headers)
-    if key is not None and attempt:
-        key += b"\0%d" % attempt
+    """Runs one command for the request's caller, on any node, and returns its result. Raises the error if
+    the command is rejected or fails, and NotLeader if this node can neither propose nor forward it.
+
+    `asked` is as for `keyed`. A handler that writes more than once numbers its attempts. Each has its own
+    outcome under the request's idempotency key, so a repeated request takes the same steps.
+    """
+    command = permitted(call, command)
     alternatives = conditions.revisions if conditions is not None else ()
-    if key is not None:
+    if "Idempotency-Key" in call.headers:
         extra = repr(alternatives).encode() if alternatives else b""
-        under_key = partial(keyed, command, key, extra, asked, owner=call.owner)
-        command = await asyncio.to_thread(under_key) if size_bytes > HASHED_BYTES_MAX else under_key()
+        add_key = partial(under_key, call, command, extra, asked and fenced(call, asked), attempt)
+        command = await asyncio.to_thread(add_key) if size_bytes > HASHED_BYTES_MAX else add_key()
     if alternatives:
         command = await choose_revision(call, command, alternatives)
     keys = 0 if command.only_reads else await call.range_turn(command)
     applied = await call.service.write(
-        command, timeout_s=call.timeout_s, size_bytes=size_bytes, owner=call.caller.id, turn=call.turn
+        command,
+        timeout_s=call.timeout_s,
+        size_bytes=size_bytes,
+        owner=call.caller.id,
+        turn=call.turn,
+        forward=call.may_forward,
     )
     if command.only_reads:
         call.admission.still(call.caller)
-    if applied.replayed and not attempt:  # it was said already
-        call.add_header("Raftkv-Replayed", "true")
     call.wrote(size_bytes, max(keys, getattr(applied.result, "deleted", 0)))
-    error = refusal(applied.result)
-    if error is not None:
+    return result_of(call, applied, first=not attempt)
+
+
+def is_short(call: Call, command: Command) -> bool:
+    """Whether the command goes into the log and can be applied without waiting for a turn."""
+    if call.parsed.values:
+        command = fenced(call, command)
+    return isinstance(command, KeyWrite) or not (command.only_reads or call.many_range_keys(command))
+
+
+def permitted(call: Call, command: Command) -> Command:
+    """Returns the command, fenced if the request says so. Raises as `Call.permit`, and NotReady."""
+    if call.parsed.values:
+        command = fenced(call, command)
+    call.permit(command)
+    check_history_and_leases(call, command)
+    return command
+
+
+def under_key(
+    call: Call, command: Command, extra: bytes = b"", asked: Command | None = None, attempt: int = 0
+) -> Command:
+    """Returns the command under the request's idempotency key. Raises BadRequest if that is malformed."""
+    key = idempotency_key_of(call.headers)
+    assert key is not None
+    return keyed(command, b"%b\0%d" % (key, attempt) if attempt else key, extra, asked, owner=call.owner)
+
+
+def result_of(call: Call, applied: Applied, *, first: bool = True) -> Result:
+    """Returns the command's result, or raises it as an error if nothing was written."""
+    if applied.replayed and first:
+        call.add_header("Raftkv-Replayed", "true")
+    result = applied.result
+    if isinstance(result, FAILURES) and (error := refusal(result)) is not None:
         raise error
-    return applied.result
+    return result
+
+
+def authorize_forwarded(service: KVService, guard: Guard, owner: str, command: Command) -> None:
+    """The leader's check of a forwarded write. The follower's tokens and leases may have been out of date."""
+    caller = guard.by_id(owner)
+    guard.check_time(caller)
+    command.permit(caller)
+    for lease in (command.lease,) if isinstance(command, EndLease) else command.leases():
+        _check_lease_keys(service, caller, lease, lambda put: put.permit(caller))
 
 
 def check_history_and_leases(call: Call, command: Command) -> None:
     """Raises NotReady while a member's release may not know the command, and Forbidden (`permit_lease`)."""
-    if command.level > WITH_HISTORY and command.level > call.service.leadership.level:
+    level = command.level
+    if level < WITH_HISTORY:
+        return
+    if level > WITH_HISTORY and level > call.service.leadership.level:
         raise NotReady("a member runs a release that doesn't know this yet: upgrade all members first")
-    if command.level >= WITH_HISTORY:
-        check_kept(call.service.machine)
-        for lease in command.leases():
-            permit_lease(call, lease)
+    check_kept(call.service.machine)
+    for lease in command.leases():
+        permit_lease(call, lease)
 
 
 def permit_lease(call: Call, lease: int, *, ends: bool = False) -> None:
@@ -81,16 +131,18 @@ def permit_lease(call: Call, lease: int, *, ends: bool = False) -> None:
     caller may not know of it."""
     if call.admission.guard is None or not call.service.leads:
         return  # the leader checks again, with the newest state
-    leases = call.service.machine.leases
+    check = call.permit if ends else partial(call.admission.operation, call.caller)
+    _check_lease_keys(call.service, call.caller, lease, check)
+
+
+def _check_lease_keys(service: KVService, caller: Caller, lease: int, check: Callable[[Put], None]) -> None:
+    leases = service.machine.leases
     found = leases.get(lease)
     try:
         for key in () if found is None else leases.keys_of(lease, found.keys):
-            if ends:
-                call.permit(Put(key, b""))
-            else:
-                call.admission.operation(call.caller, Put(key, b""))
+            check(Put(key, b""))
     except Forbidden:
-        raise Forbidden(f"token {call.caller.who} has no write for all keys of the lease {lease:x}") from None
+        raise Forbidden(f"token {caller.who} has no write for all keys of the lease {lease:x}") from None
 
 
 def fenced(call: Call, command: Command) -> Command:
@@ -119,7 +171,7 @@ async def choose_revision(call: Call, command: Command, revisions: tuple[int, ..
         inner = await choose_revision(call, command.command, revisions)
         return msgspec.structs.replace(command, command=inner)
     assert isinstance(command, KeyWrites)
-    call.service.check_leads()
+    call.check_writable()
     await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
     item = call.service.machine.get(command.key)
     current = 0 if item is None else item.mod_revision

@@ -1,13 +1,13 @@
-"""etcd's methods as requests of HTTP: in JSON below `/v3`, as etcd's own gateway has them, and as plain
-messages under the paths of gRPC. `grpc.py` makes the second kind of what comes over gRPC, and a node can pass
-that on to the leader.
+"""The endpoints of etcd's methods: JSON below `/v3`, as in etcd's own gateway, and protobuf under gRPC's
+paths. `grpc.py` calls the second kind, and a follower can relay such a call to the leader over HTTP/1.1.
 
 In JSON whole numbers are text, bytes are in base64, and what has its default value is left out.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing
 from functools import partial
 from typing import Any, Final
 
@@ -15,7 +15,7 @@ import msgspec
 from google.protobuf.json_format import MessageToDict, Parse, ParseError
 from google.protobuf.message import DecodeError, Message
 
-from raftkv.api.request import Call, Handler, Streamed
+from raftkv.api.request import Call, Handler, Plan, Planned, Streamed
 from raftkv.api.routes import TIMEOUT, WRITE_HEADERS, Route
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.etcd import locks
@@ -23,6 +23,7 @@ from raftkv.etcd import messages_pb2 as messages
 from raftkv.etcd.cluster import VERSION
 from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, status_of
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
+from raftkv.etcd.responses import MESSAGE, LargeMessage
 from raftkv.etcd.watching import Watching
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.service.kv_service import LONG_BYTES
@@ -31,7 +32,6 @@ from raftkv.wire.problems import PROBLEM
 from raftkv.wire.responses import JSON, Answer, encode_json, json_answer
 
 VERSIONS: Final = ("/v3", "/v3beta", "/v3alpha")
-MESSAGE: Final = "application/x-protobuf"
 STRANGERS_BYTES_MAX: Final = 4 << 10  # of a body that needs no token
 # Braces and commas for each operation of a transaction: a `RangeRequest` has the most. A part takes 3 µs.
 PARTS_AN_OPERATION: Final = 16
@@ -44,10 +44,10 @@ HEALTH_QUERY: Final = (
 
 def handlers() -> Iterator[tuple[Route, Handler]]:
     for method in methods():
-        yield _route(method, method.path, MESSAGE), partial(_answer_message, method)
+        yield _route(method, method.path, MESSAGE), _message_handler(method)
         for path in method.json:
             for version in VERSIONS:
-                yield _route(method, version + path, JSON), partial(_answer_json, method)
+                yield _route(method, version + path, JSON), partial(_respond_in_json, method)
     for path in (WATCH, OBSERVE):
         yield _stream_route(path), opened
     for version in VERSIONS:
@@ -59,6 +59,11 @@ def handlers() -> Iterator[tuple[Route, Handler]]:
             Route(f"etcd.{name}", "GET", f"/{name}", summary, "node", {200: ""}, query, access="open"),
             handler,
         )
+
+
+def _message_handler(method: Method) -> Handler:
+    planned = Planned(_body, partial(_decode, method))
+    return planned if method.plan is not None else planned.__call__  # then it always needs a task
 
 
 def _route(method: Method, path: str, produces: str) -> Route:
@@ -86,29 +91,61 @@ def _stream_route(path: str) -> Route:
 # --- one request, one answer -----------------------------------------------------------------------------
 
 
-async def _answer_message(method: Method, call: Call) -> Answer:
+def _decode(method: Method, call: Call) -> Plan:
     try:
-        asked = method.request.FromString(await _body(call))
+        request = method.request.FromString(call.value)
     except DecodeError as error:
         raise BadRequest(f"body: it is not a {method.request.DESCRIPTOR.name} ({error})") from error
-    try:
-        return Answer(200, (await method.answer(call, asked)).SerializeToString(), MESSAGE)
-    except locks.Refusal as refused:
-        return refused.answer
+    return (method.plan and method.plan(call, request)) or partial(_respond, method, call, request)
 
 
-async def _answer_json(method: Method, call: Call) -> Answer:
-    asked = await _read_json(call, method.request)
+async def _respond(method: Method, call: Call, request: Message) -> Answer | Streamed:
+    if method.responses is not None:
+        messages = method.responses(call, request)
+        first = await anext(messages)  # so that a rejection is audited and counted like any other
+        return Streamed(Answer(200, content_type=MESSAGE), _encode_each(first, messages))
+    assert method.answer is not None
     try:
-        made = await _answer_as_json(call, await method.answer(call, asked))
+        response = await method.answer(call, request)
     except locks.Refusal as refused:
         return refused.answer
-    return json_answer(200, {"result": made} if method.streams else made)
+    if isinstance(response, LargeMessage):
+        return Streamed(
+            Answer(200, content_type=MESSAGE), response.chunks, None, response.holds, response.size_bytes
+        )
+    return Answer(200, _encode(response), MESSAGE)
+
+
+def _encode(message: Message | bytes) -> bytes:
+    return message if isinstance(message, bytes) else message.SerializeToString()
+
+
+async def _encode_each(
+    first: Message | bytes, rest: AsyncGenerator[Message | bytes, None]
+) -> AsyncIterator[bytes]:
+    async with aclosing(rest):
+        yield _encode(first)
+        async for message in rest:
+            yield _encode(message)
+
+
+async def _respond_in_json(method: Method, call: Call) -> Answer | Streamed:
+    request = await _read_json(call, method.request)
+    plan = (method.plan and method.plan(call, request)) or partial(_respond, method, call, request)
+    response = await call.pipeline.execute(call, plan)
+    if isinstance(response, Streamed):
+        response = Answer(200, b"".join([chunk async for chunk in response.chunks]), MESSAGE)
+    if response.status != 200:
+        return response
+    body = await _answer_as_json(call, method.response.FromString(response.body))
+    return json_answer(200, {"result": body} if method.streams else body)
 
 
 async def _body(call: Call) -> bytes:
     """To be parsed now."""
     if call.route.access == "open":
+        if len(call.value) > STRANGERS_BYTES_MAX:  # over gRPC, it has already arrived
+            raise _too_long_for_a_stranger(None)
         return await call.body.read(STRANGERS_BYTES_MAX, _too_long_for_a_stranger)
     body = await call.body.read(call.limits.body_bytes_max, partial(body_too_large, call.limits))
     if len(body) > LONG_BYTES:
@@ -214,6 +251,8 @@ async def health(call: Call) -> Answer:
 
 def status_of_answer(call: Call, answer: Answer) -> Status:
     """What a problem is in etcd's words."""
+    if answer.content_type != PROBLEM:  # from a proxy in front of the leader
+        return Status(Code.UNAVAILABLE, f"the leader's address responded with HTTP status {answer.status}")
     problem = msgspec.json.decode(answer.body)
     if problem["code"] == "unauthenticated" and "Authorization" not in call.headers:
         return Status(Code.INVALID_ARGUMENT, NO_USER)

@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
 
 import msgspec
 
-from raftkv.api.request import Call
+from raftkv.api.request import Call, Lookup, Write
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Compacted, Overloaded
-from raftkv.etcd.answers import compacted, header, key_value, unsigned
+from raftkv.etcd.answers import compacted, header, key_value, stored, unsigned
 from raftkv.etcd.errors import (
     DUPLICATE_KEY,
     FUTURE_REVISION,
@@ -32,6 +33,7 @@ from raftkv.etcd.messages_pb2 import (
     PutRequest,
     PutResponse,
     RangeRequest,
+    RangeResponse,
     RequestOp,
     ResponseHeader,
     ResponseOp,
@@ -39,6 +41,7 @@ from raftkv.etcd.messages_pb2 import (
     TxnResponse,
 )
 from raftkv.etcd.ranges import ALL, bounds, get_range, range_response, select
+from raftkv.etcd.responses import MESSAGE
 from raftkv.kv import operations
 from raftkv.kv.operations import (
     Command,
@@ -46,6 +49,7 @@ from raftkv.kv.operations import (
     Condition,
     Delete,
     DeleteRange,
+    Get,
     GetRange,
     LeasedPut,
     Put,
@@ -57,14 +61,16 @@ from raftkv.kv.operations.get import GotRange
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX
 from raftkv.kv.operations.put import Written
 from raftkv.kv.operations.transaction import ANSWER_BYTES_MAX, CompareOperator, RangeTarget, TransactionDone
-from raftkv.kv.record import Key
+from raftkv.kv.record import Key, Record
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
-from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.service.writes import too_much_to_answer
 from raftkv.wire.parsing import check_key, value_too_large
 from raftkv.wire.problems import ConditionFailed
+from raftkv.wire.responses import Answer
 
 ATTEMPTS_MAX: Final = 100  # to write a key that others change at the same time
+STALE: Final = Freshness("stale")
 
 Find = Callable[[Key], Item | None]
 Past = dict[bytes, GotRange]  # by its request
@@ -90,13 +96,41 @@ def _checked(key: bytes, limits: Limits) -> Key:
     return check_key(key, "key", limits)
 
 
+def plan_get(call: Call, request: RangeRequest) -> Lookup | None:
+    """Plans a range that is one whole key at the current revision."""
+    key = request.key
+    if not key or len(request.ListFields()) != 1 + request.serializable:
+        return None
+    return Lookup(key, _encode_get, STALE if request.serializable else LINEARIZABLE, Get(key))
+
+
+def _encode_get(call: Call, key: Key, found: Record | None) -> Answer:
+    kvs = () if found is None else (stored(key, found),)
+    return Answer(
+        200, RangeResponse(header=header(call.service), kvs=kvs, count=len(kvs)).SerializeToString(), MESSAGE
+    )
+
+
 # --- writes ----------------------------------------------------------------------------------------------
 
 
-async def put(call: Call, asked: PutRequest) -> PutResponse:
-    result = await _write(
-        call, lambda find: _put(asked, call.limits, find), keeps=_keeps(asked), size_bytes=len(asked.value)
+def plan_put(call: Call, request: PutRequest) -> Write | None:
+    if _keeps(request):
+        return None
+    command = _put(request, call.pipeline.limits, _nothing)
+    return Write(command, _encode_put, len(command.value))
+
+
+def _encode_put(call: Call, result: Written) -> Answer:
+    return Answer(
+        200, _put_response(header(call.service, result.revision), result).SerializeToString(), MESSAGE
     )
+
+
+async def put_keeping(call: Call, request: PutRequest) -> PutResponse:
+    """A put that keeps the key's value or lease."""
+    make = partial(_put, request, call.limits)
+    result = await _write(call, make, keeps=True, size_bytes=len(request.value))
     assert isinstance(result, Written)
     return _put_response(header(call.service, result.revision), result)
 
@@ -108,7 +142,7 @@ async def _write(call: Call, make: Callable[[Find], Command], *, keeps: bool, si
         return await write(call, make(_nothing), size_bytes=size_bytes)
     service = call.service
     for attempt in range(ATTEMPTS_MAX):
-        service.check_leads()
+        call.check_writable()
         await service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
         command, asked = make(service.machine.get), make(_nothing)
         try:
@@ -150,6 +184,14 @@ def _put(asked: PutRequest, limits: Limits, find: Find) -> Put:
 def _put_response(header: ResponseHeader, result: Written) -> PutResponse:
     previous = None if result.previous is None else key_value(result.previous)
     return PutResponse(header=header, prev_kv=previous)
+
+
+def plan_delete(call: Call, request: DeleteRangeRequest) -> Write | None:
+    return None if request.range_end else Write(_delete(request), _encode_delete)
+
+
+def _encode_delete(call: Call, result: Deleted) -> Answer:
+    return Answer(200, _deleted(header(call.service, result.revision), result).SerializeToString(), MESSAGE)
 
 
 async def delete_range(call: Call, asked: DeleteRangeRequest) -> DeleteRangeResponse:
@@ -215,6 +257,21 @@ async def compact(call: Call, asked: CompactionRequest) -> CompactionResponse:
 # --- transactions ----------------------------------------------------------------------------------------
 
 
+def plan_transaction(call: Call, request: TxnRequest) -> Write | None:
+    most = call.limits.transaction_operations_max
+    _check_count(request, 3 * most)
+    if any(_keeps(each.request_put) or each.request_range.revision > 0 for each in _steps(request)):
+        return None
+    command = _transaction(request, call.limits, _nothing, most)
+    _check_keys(request)
+    return Write(command, partial(_encode_transaction, request), request.ByteSize())
+
+
+def _encode_transaction(request: TxnRequest, call: Call, result: TransactionDone) -> Answer:
+    response = _transaction_response(header(call.service, result.revision), request, result, {})
+    return Answer(200, response.SerializeToString(), MESSAGE)
+
+
 async def transact(call: Call, asked: TxnRequest) -> TxnResponse:
     def command(find: Find) -> RangeTransaction:
         made = _transaction(asked, call.limits, find, call.limits.transaction_operations_max)
@@ -236,7 +293,7 @@ async def _read_past(call: Call, asked: TxnRequest) -> Past:
     for each in ranges:
         call.permit(get_range(each))
     if ranges:
-        call.service.check_leads()
+        call.check_writable()
         await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
     past: Past = {}
     size_bytes = count = 0

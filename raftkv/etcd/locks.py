@@ -7,7 +7,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import suppress
-from time import monotonic
 from typing import Final, TypeVar
 
 from google.protobuf.message import Message
@@ -51,7 +50,6 @@ from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service.coordination import claim_of, lock_prefix
 from raftkv.service.reads import LINEARIZABLE
-from raftkv.wire.request_head import GOES_ON, REQUEST_LINE
 from raftkv.wire.responses import Answer
 
 T = TypeVar("T", bound=Message)
@@ -140,13 +138,7 @@ class Refusal(Exception):
 
 async def _ask(call: Call, path: str, asked: Message, kind: type[T]) -> T:
     """Raises Refusal."""
-    server, line = call.connection.server, REQUEST_LINE.match(f"POST {path} HTTP/1.1\r\n".encode())
-    assert line is not None
-    endpoint, message = server.unmatched(b"POST"), asked.SerializeToString()
-    head = call.head
-    step = Call(call.connection, endpoint, line, head, call.request_id, monotonic(), GOES_ON, message)
-    made = await server.answer(step, ops=False)
-    assert isinstance(made, Answer)
+    made = await call.pipeline.serve_step(call, path, asked.SerializeToString())
     if made.status != 200:
         raise Refusal(made)
     return kind.FromString(made.body)

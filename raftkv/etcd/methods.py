@@ -7,16 +7,17 @@ users and roles, since there are tokens; adding members, since ours join by name
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from raftkv.api.request import Call
+from raftkv.api.request import Call, Lookup, Write
 from raftkv.api.routes import Access, Effect
 from raftkv.etcd import cluster, keys, leases, locks, ranges
 from raftkv.etcd import messages_pb2 as messages
+from raftkv.etcd.responses import LargeMessage
 
 KV: Final = "etcdserverpb.KV"
 LEASE: Final = "etcdserverpb.Lease"
@@ -33,23 +34,35 @@ RANGE: Final = f"/{KV}/Range"
 WATCH: Final = "/etcdserverpb.Watch/Watch"
 OBSERVE: Final = f"/{ELECTION}/Observe"
 
-Answerer = Callable[[Call, Any], Awaitable[Message]]
+Answerer = Callable[[Call, Any], Awaitable[Message | bytes | LargeMessage]]
+Planner = Callable[[Call, Any], Write | Lookup | None]
+Responses = Callable[[Call, Any], AsyncGenerator[Message | bytes, None]]
 
 
 @dataclass(frozen=True, slots=True)
 class Method:
-    """`answer` gets a `request`. `json`: its paths in the gateway, below `/v3`. `effect` and `access` are
-    those of a `Route`: without an `access`, nobody may call the method. `streams`: over gRPC it answers a
-    stream of requests, one by one."""
+    """`json` has the method's paths in the gateway, below `/v3`. `effect` and `access` are as for a `Route`.
+
+    `plan` decodes a request that is a single write or lookup, and returns None for any other. Those go to
+    `answer`, or to `responses` if the method has a stream of at least one response. With `streams`, the gRPC
+    method takes a stream of requests, and responds to each.
+    """
 
     service: str
     name: str
     json: tuple[str, ...]
     request: type[Message]
-    answer: Answerer
+    answer: Answerer | None
     effect: Effect = "read"
     access: Access = "nobody"
     streams: bool = False
+    plan: Planner | None = None
+    responses: Responses | None = None
+
+    @property
+    def response(self) -> type[Message]:
+        kind: type[Message] = getattr(messages, self.request.__name__.replace("Request", "Response"))
+        return kind
 
     @property
     def takes_key(self) -> bool:
@@ -65,8 +78,25 @@ def methods() -> tuple[Method, ...]:
     """All that answer a request with one message."""
     alarms = cluster.Alarms()
     return (
-        Method(KV, "Range", ("/kv/range",), messages.RangeRequest, ranges.read_range, access="operations"),
-        Method(KV, "Put", ("/kv/put",), messages.PutRequest, keys.put, "write", access="operations"),
+        Method(
+            KV,
+            "Range",
+            ("/kv/range",),
+            messages.RangeRequest,
+            ranges.read_range,
+            access="operations",
+            plan=keys.plan_get,
+        ),
+        Method(
+            KV,
+            "Put",
+            ("/kv/put",),
+            messages.PutRequest,
+            keys.put_keeping,
+            "write",
+            access="operations",
+            plan=keys.plan_put,
+        ),
         Method(
             KV,
             "DeleteRange",
@@ -75,8 +105,18 @@ def methods() -> tuple[Method, ...]:
             keys.delete_range,
             "write",
             access="operations",
+            plan=keys.plan_delete,
         ),
-        Method(KV, "Txn", ("/kv/txn",), messages.TxnRequest, keys.transact, "write", access="operations"),
+        Method(
+            KV,
+            "Txn",
+            ("/kv/txn",),
+            messages.TxnRequest,
+            keys.transact,
+            "write",
+            access="operations",
+            plan=keys.plan_transaction,
+        ),
         Method(
             KV, "Compact", ("/kv/compaction",), messages.CompactionRequest, keys.compact, "write", "cluster"
         ),

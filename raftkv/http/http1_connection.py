@@ -18,9 +18,9 @@ Requests that have to wait are kept as bytes. After the wait, the connection han
 had just arrived, so it needn't remember why it was waiting. It reads nothing more from the client meanwhile,
 which limits the bytes.
 
-Complete requests for one key run together, without a task (`rest/keys.py`), if all of them are reads or
+Complete requests for one key run together, without a task (`Pipeline.start`), if all of them are reads or
 all are writes (RFC 9112 §9.3.2). Writes reach the log in their order, and a read after a write on the same
-connection sees it. Any other request runs alone, in a task.
+connection sees it. Any other request runs alone.
 
 A connection that begins with HTTP/2's preface, or that has agreed on HTTP/2 in the TLS handshake, is handed
 over to `http2_connection.py` at once.
@@ -47,14 +47,13 @@ from typing import Final, Protocol, cast
 
 from raftkv.access.caller import ANYONE
 from raftkv.access.certificates import Certificate
-from raftkv.api.forwarding.forwarder import Forwarder
-from raftkv.api.request import Call, CallServer, Endpoint, Streamed
-from raftkv.api.telemetry.causes import Causes
+from raftkv.api.pipeline import Pipeline
+from raftkv.api.request import Call, Endpoint, Streamed
 from raftkv.budget import Budget, Part
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
+from raftkv.http.response_heads import ResponseHeads
 from raftkv.net.tls.port import bytes_taken, chosen_protocol, client_certificate, secured, unsent_mark
-from raftkv.rest.keys import KeyCall, Queries, path_key
-from raftkv.wire.body import PATIENCE_S, Body, no_room
+from raftkv.wire.body import PATIENCE_S, Body, BodyServer, no_room
 from raftkv.wire.http2.frames import PREFACE
 from raftkv.wire.pause_detector import Presence, reset, waited_s
 from raftkv.wire.problems import RequestTimeout
@@ -68,7 +67,7 @@ from raftkv.wire.request_head import (
     Heads,
     check_unfinished,
 )
-from raftkv.wire.responses import STATUS_LINES, Answer, fields_of
+from raftkv.wire.responses import Answer, fields_of
 
 log = logging.getLogger("raftkv.http")
 
@@ -130,9 +129,11 @@ class AnyConnection(Protocol):
     def drop(self) -> None: ...
 
 
-class Server(CallServer, Protocol):
+class Server(BodyServer, Protocol):
     """What connections need of `app.ApiServer`, and what they count there."""
 
+    pipeline: Pipeline
+    response_heads: ResponseHeads
     connections: set[AnyConnection]
     places: Budget
     ops_places: Budget  # for probes and metrics: otherwise a flood of clients would have the node restarted
@@ -143,16 +144,9 @@ class Server(CallServer, Protocol):
     closing: bool
     presence: Presence
     heads: Heads
-    queries: Queries
-    key_endpoints: dict[bytes, Endpoint]
-    key_call: type[KeyCall]
+    planned: dict[tuple[bytes, bytes | None], Endpoint]
     new_request_id: Callable[[], str]
-    causes: Causes
-    forwarder: Forwarder
 
-    def unmatched(self, method: bytes) -> Endpoint: ...
-    async def answer(self, call: Call, *, ops: bool) -> Answer | Streamed: ...
-    def common_headers(self, now: float) -> str: ...
     def flush_soon(self, connection: AnyConnection) -> None: ...
     def answered_at_once(self, connection: AnyConnection) -> None: ...
     def speak_http2(self, *, ops: bool) -> asyncio.Protocol: ...
@@ -172,13 +166,12 @@ class Connection(asyncio.Protocol):
         "_held_since",
         "_idle_seconds_max",
         "_kept",
-        "_key_bytes_max",
-        "_key_endpoints",
         "_loop",
         "_memory",
-        "_no_query",
         "_ops",
+        "_pipeline",
         "_place",
+        "_planned",
         "_sent_much",
         "_stalled",
         "_stay",
@@ -202,10 +195,9 @@ class Connection(asyncio.Protocol):
         self.state = READY
         self.unanswered: deque[Call] = deque()
         self._ops = ops
-        self._key_endpoints = {} if ops else server.key_endpoints
+        self._pipeline = server.pipeline
+        self._planned = {} if ops else server.planned
         self._find_head = server.heads.find
-        self._no_query = server.queries.none
-        self._key_bytes_max = limits.key_bytes_max
         self._head_bytes_max = min(limits.request_line_bytes_max, limits.header_bytes_max)
         self._idle_seconds_max = limits.idle_seconds_max
         self._loop = asyncio.get_running_loop()
@@ -485,67 +477,72 @@ class Connection(asyncio.Protocol):
             head = self._find_head(lines) or self.server.heads.read(lines)
         except RaftkvError as error:
             return self._refuse(error)
-        method, key, query = line.group(1, 3, 4)
-        endpoint = self._key_endpoints.get(method) if key is not None and head.plain else None
-        if endpoint is not None:
+        method, target, key, query = line.group(1, 2, 3, 4)
+        endpoint = self._planned.get((method, None if key else target.partition(b"?")[0]))
+        if endpoint is not None and head.plain:
             end = body_at + head.length  # type: ignore[operator]  # a plain one has a length
             if end <= len(data) and end - at <= PLAIN_BYTES_MAX:
-                if self._begin(endpoint, line, head, key, query, data[body_at:end]):
+                if self._start(endpoint, head, target, key, query, data[body_at:end]):
                     return end - at
             elif end - at <= PLAIN_BYTES_MAX and not self._is_overdue(at, UNFINISHED_S):
                 self._wanted_bytes = end - at
                 return 0
         return self._start_task(line, head, data, at, body_at) if self.state is TAKING else 0
 
-    def _begin(
+    def _start(
         self,
         endpoint: Endpoint,
-        line: re.Match[bytes],
         head: Head,
-        key: bytes,
+        target: bytes,
+        key: bytes | None,
         query: bytes | None,
-        value: bytes,
+        body: bytes,
     ) -> bool:
-        """Answers a request for one key without a task. False: it needs one, or has to wait."""
-        server, calls, asked = self.server, self.unanswered, self._no_query
-        if query or b"%" in key or len(key) > self._key_bytes_max:
-            try:
-                key = path_key(key, server.limits)
-                asked = server.queries.find(endpoint.method, query or b"")
-            except RaftkvError:  # a task will report the error
-                return False
-            if not asked.plain:
-                return False
-        if calls and (
-            calls[0].endpoint.writes is not endpoint.writes
-            # If this node leads by now, this write would overtake those that it passes on.
-            or (calls[-1].passes_on and server.service.leads)
-        ):
+        """Starts a complete request without a task. Returns False if it needs one, or has to wait."""
+        server, calls, pipeline = self.server, self.unanswered, self._pipeline
+        if calls and not self._may_overlap(endpoint, key):
             self._enter(WAITING)
             return False
+        try:
+            parsed = pipeline.router.query(endpoint, query) if query else pipeline.router.no_query
+        except RaftkvError:  # the task reports it
+            return False
         request_id = head.request_id or server.new_request_id()
-        call = server.key_call(
-            self, endpoint, line, head, request_id, self._active_at, GOES_ON, value, key=key, asked=asked
+        call = Call(
+            pipeline,
+            self,
+            endpoint,
+            head,
+            target,
+            parsed,
+            request_id,
+            self._active_at,
+            parsed.timeout_s,
+            body,
+            key,
         )
         calls.append(call)
         server.requests_in_flight += 1
         server.asked = self.who
-        try:
-            if endpoint.begin(call):  # type: ignore[misc]  # those of one key have it
-                return True
-        except Exception as error:  # noqa: BLE001  # the edge: whatever it is, the client is told
-            call.refuse(error)
+        if pipeline.start(call):
             return True
         calls.pop()
         server.requests_in_flight -= 1
         return False
+
+    def _may_overlap(self, endpoint: Endpoint, key: bytes | None) -> bool:
+        """Whether a request may start before the earlier ones have their responses. A transaction runs alone,
+        since its response can be large."""
+        last = self.unanswered[-1]
+        if key is None or last.rest is None or last.endpoint.effect != endpoint.effect:
+            return False
+        return not (last.relayed and self._pipeline.service.accepts_writes)  # or it would overtake that one
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
         """Starts a task that answers the request. Gives it the part of the body that is there."""
         if self.unanswered:
             self._enter(WAITING)
             return 0
-        server = self.server
         call = self._add_call(line, head)
         body = Body(head.length, self, awaits_continue=head.expects_continue)
         rest = body.feed(data[body_at:])
@@ -553,7 +550,7 @@ class Connection(asyncio.Protocol):
             body.cut()
         call.stream = self._body = body
         self._enter(TASK)
-        self._task = server.start(self._answer(call, body))
+        self._task = self._pipeline.spawn(self._answer(call, line, body))
         return len(data) - len(rest) - at
 
     def _take_unfinished(self, data: bytes, at: int) -> int:
@@ -589,22 +586,26 @@ class Connection(asyncio.Protocol):
         """Answers with an error instead of taking a request. This is the last answer."""
         call = self._add_call(NO_LINE, NO_HEAD)
         self._enter(CLOSING)
-        call.refuse(error)
+        self._pipeline.fail(call, error)
         return 0
 
     def _add_call(self, line: re.Match[bytes], head: Head) -> Call:
         """Adds a call whose route is not known yet."""
         server = self.server
         request_id = head.request_id or server.new_request_id()
-        call = Call(self, server.unmatched(line[1]), line, head, request_id, self._active_at, head.ending)
+        pipeline = self._pipeline
+        endpoint, query = pipeline.router.unmatched(line[1]), pipeline.router.no_query
+        call = Call(
+            pipeline, self, endpoint, head, line[2], query, request_id, self._active_at, ending=head.ending
+        )
         self.unanswered.append(call)
         server.requests_in_flight += 1
         return call
 
     # --- requests that had to wait -----------------------------------------------------------------
 
-    def rest(self) -> None:
-        """The client asked too often, so the server reads nothing from it for a moment."""
+    def throttle(self) -> None:
+        """Reads nothing for a moment from a client that sends too many requests."""
         if self.state in (READY, TAKING, WAITING):
             self._enter(RESTING)
             self._transport.pause_reading()
@@ -644,8 +645,7 @@ class Connection(asyncio.Protocol):
 
     # --- outgoing answers --------------------------------------------------------------------------
 
-    def answered(self) -> None:
-        """A call has got its answer."""
+    def answered(self, call: Call) -> None:
         calls = self.unanswered
         if self.state is TAKING or self._flushing or not calls or calls[0].answer is None:
             return  # earlier calls come first, or the caller will flush
@@ -657,31 +657,28 @@ class Connection(asyncio.Protocol):
     def flush(self) -> None:
         """Writes the answers that are ready, in order."""
         server, calls = self.server, self.unanswered
-        now, observe_s = monotonic(), server.requests.observe_s
+        now = monotonic()
         out: list[bytes] = []
         size = count = 0
         ending = GOES_ON
         if calls and self._stalled is None:
-            common = server.common_headers(now)
             ends = self._ends()
             while (
                 calls
                 and ending is not CLOSES
                 and size < JOINED_BYTES_MAX
-                and (answer := calls[0].answer or self._answer_in_turn(calls[0]))
+                and (answer := calls[0].answer or self._run_deferred(calls[0]))
             ):
                 call = calls.popleft()
                 count += 1
-                endpoint, status, body = call.endpoint, answer.status, answer.body
                 ending = CLOSES if answer.close or (ends and not calls) else call.ending
-                out.append(head_of(call, status, common, answer.fields or fields_of(answer), ending))
-                if status != 304 and endpoint.method != "HEAD":
-                    out.append(body)
-                    size += len(body)
-                seconds = now - call.began
-                endpoint.times.add(status, seconds)
-                if seconds >= observe_s or status >= 500:
-                    server.requests.ended(call.ended(status, seconds, body), call.span)
+                out.append(
+                    server.response_heads.http1(call, answer, answer.fields or fields_of(answer), ending, now)
+                )
+                if answer.status != 304 and call.endpoint.method != "HEAD":
+                    out.append(answer.body)
+                    size += len(answer.body)
+                self._pipeline.measure(call, answer, now)
         if count:
             self._active_at = now
             joined = b"".join(out)
@@ -690,16 +687,12 @@ class Connection(asyncio.Protocol):
             self._transport.write(joined)
             if size >= JOINED_BYTES_MAX:
                 self._note_long_answer(size)
-            if endpoint.asks_store and server.causes.due(count):
-                server.causes.note(call.caller.who, call.cause)
             if ending is CLOSES:
                 self._finish()
             elif self.state is TASK:
                 self._end_task()
             elif size >= JOINED_BYTES_MAX:
                 server.flush_soon(self)
-        if calls and calls[0].to_pass_on:
-            self.pass_on_first()
         if self.state is WAITING:
             self._loop.call_soon(self._go_on)
 
@@ -707,22 +700,19 @@ class Connection(asyncio.Protocol):
         """No request will follow those that were taken."""
         return self.server.closing or (self._client_ended and not self._held)
 
-    def _answer_in_turn(self, call: Call) -> Answer | None:
-        self._flushing = True
-        try:
-            return call.answer_in_turn()
-        finally:
-            self._flushing = False
+    def _run_deferred(self, call: Call) -> Answer | None:
+        """Runs the step that has waited for this call to be next. Returns the response if that makes one."""
+        step, call.deferred = call.deferred, None
+        if step is not None:
+            self._flushing = True
+            try:
+                step(call)
+            finally:
+                self._flushing = False
+        return call.answer
 
     def is_next(self, call: Call) -> bool:
         return bool(self.unanswered) and self.unanswered[0] is call
-
-    def pass_on_first(self) -> None:
-        """Passes on the first call, if it waits for that."""
-        first = self.unanswered[0]
-        if first.to_pass_on:
-            first.to_pass_on = False
-            self.server.forwarder.pass_on(first)
 
     def _end_task(self) -> None:
         """The answer of a task is sent. The rest of the request's body may still come."""
@@ -749,15 +739,15 @@ class Connection(asyncio.Protocol):
 
     # --- answers made by tasks ---------------------------------------------------------------------
 
-    async def _answer(self, call: Call, body: Body) -> None:
+    async def _answer(self, call: Call, line: re.Match[bytes], body: Body) -> None:
         try:
-            made = await self.server.answer(call, ops=self._ops)
+            made = await self._pipeline.serve(call, line[1], ops=self._ops)
             if body.failed or body.is_awaited:
                 call.ending = CLOSES  # the rest of the body would look like the next request
             if isinstance(made, Answer):
                 call.reply(made)
             else:
-                await self._stream(call, made)
+                await self._stream(call, made, chunked=line[5] == b"1")
         except ConnectionError:  # the client is gone
             if self.state is not CLOSED:
                 self.abort()
@@ -767,11 +757,10 @@ class Connection(asyncio.Protocol):
             # its error as well, both would stay in memory.
             call.stream = call.head.refusal = self._task = None
 
-    async def _stream(self, call: Call, made: Streamed) -> None:
+    async def _stream(self, call: Call, made: Streamed, *, chunked: bool) -> None:
         """Sends a body of unknown length. If its chunks raise, the connection is cut without an end, so that
         no client takes a part for the whole. With `then`, that protocol takes over the connection afterwards
         and sends the rest of the body."""
-        chunked = call.line[5] == b"1"
         if made.then is not None or not chunked or self._ends():
             call.ending = CLOSES
         self._kept = made.holds
@@ -797,12 +786,7 @@ class Connection(asyncio.Protocol):
             raise ConnectionResetError("the stream was cut") from error
         finally:
             self._kept = 0
-            seconds = monotonic() - call.began
-            call.endpoint.times.add(made.answer.status, seconds)
-            if seconds >= self.server.requests.observe_s:
-                self.server.requests.ended(
-                    call.ended(made.answer.status, seconds, b"", streamed=True), call.span
-                )
+            self._pipeline.measure(call, made.answer, monotonic(), streamed=True)
         if self.state is CLOSED:
             return
         self.unanswered.popleft()
@@ -817,7 +801,7 @@ class Connection(asyncio.Protocol):
 
     def _stream_head(self, call: Call, answer: Answer, *, chunked: bool) -> bytes:
         fields = fields_of(answer, chunked=chunked)
-        return head_of(call, answer.status, self.server.common_headers(monotonic()), fields, call.ending)
+        return self.server.response_heads.http1(call, answer, fields, call.ending, monotonic())
 
     def _write(self, *parts: bytes) -> None:
         if self.gone:
@@ -913,20 +897,3 @@ def address_of(transport: asyncio.BaseTransport) -> str:
         return host
     address = IPv6Address(host)
     return str(address.ipv4_mapped or IPv6Address(int(address) >> 64 << 64))
-
-
-_REVISION: Final = re.compile(r"Raftkv-Revision: [0-9]+\r\n")
-
-
-def common_of(call: Call, common: str, fields: str) -> str:
-    """The common headers of an answer. If the leader gave it, so is the revision: this node may not have
-    applied the write yet."""
-    return _REVISION.sub("", common) if call.sent_on and _REVISION.search(fields) else common
-
-
-def head_of(call: Call, status: int, common: str, fields: str, ending: str) -> bytes:
-    if call.sent_on:
-        common = common_of(call, common, fields)
-    return (
-        f"{STATUS_LINES[status]}{common}Request-Id: {call.request_id}\r\n{call.extra}{fields}{ending}"
-    ).encode()

@@ -562,7 +562,7 @@ class Http2Connection(asyncio.Protocol):
             work.close()
             raise Broken(REFUSED_STREAM, "too many connections and streams are open", stream.number)
         self._tasks += 1
-        stream.task = self.server.start(work)
+        stream.task = self.server.pipeline.spawn(work)
         stream.task.add_done_callback(partial(self._ran, stream, place))
 
     def _ran(self, stream: Stream, place: Part, task: asyncio.Task[None]) -> None:

@@ -19,12 +19,12 @@ from typing import Any, cast
 from raftkv.access.caller import ANYONE
 from raftkv.api.request import Call, Streamed
 from raftkv.errors import Overloaded, RaftkvError
-from raftkv.http.http1_connection import Server, common_of
+from raftkv.http.http1_connection import Server
 from raftkv.wire.body import PATIENCE_S, Body, no_room
 from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Broken, header_frames
 from raftkv.wire.http2.header_blocks import Request, encoded, encoded_once
 from raftkv.wire.http2.streams import Link, Stream
-from raftkv.wire.request_head import GOES_ON, NO_HEAD, NO_LINE, REQUEST_LINE, Head, check_unfinished
+from raftkv.wire.request_head import NO_HEAD, NO_LINE, REQUEST_LINE, Head, check_unfinished
 from raftkv.wire.responses import Answer, fields_of
 
 log = logging.getLogger("raftkv.http")
@@ -51,7 +51,7 @@ class RequestStream(Stream):
         try:
             line, head = _read_head(self.request, self.server, ends=ends)
         except RaftkvError as error:
-            self._add_call(NO_LINE, NO_HEAD).refuse(error)
+            self.server.pipeline.fail(self._add_call(NO_LINE, NO_HEAD), error)
             return None
         self._left = head.length
         self._count_body(0, ends=ends)
@@ -64,14 +64,16 @@ class RequestStream(Stream):
     def _add_call(self, line: re.Match[bytes], head: Head) -> Call:
         server = self.server
         request_id = head.request_id or server.new_request_id()
-        call = Call(self, server.unmatched(line[1]), line, head, request_id, self.began, GOES_ON)
+        router = server.pipeline.router
+        endpoint = router.unmatched(line[1])
+        call = Call(server.pipeline, self, endpoint, head, line[2], router.no_query, request_id, self.began)
         self._call = call
         server.requests_in_flight += 1
         return call
 
     async def _answer(self, call: Call, body: Body, *, ops: bool) -> None:
         try:
-            made = await self.server.answer(call, ops=ops)
+            made = await self.server.pipeline.serve(call, self.request.method, ops=ops)
             if isinstance(made, Answer):
                 call.reply(made)
             else:
@@ -84,13 +86,11 @@ class RequestStream(Stream):
 
     # --- the answer --------------------------------------------------------------------------------
 
-    def answered(self) -> None:
-        """The call has got its answer."""
-        call = self._call
-        if call is None or call.answer is None:
-            return  # the client is gone
+    def answered(self, call: Call) -> None:
         answer = call.answer
-        self._count(call, answer.status, answer.body)
+        if self._call is None or answer is None:
+            return  # the client is gone
+        self.server.pipeline.measure(call, answer, monotonic())
         if answer.close:
             self.link.leave()
         if answer.body and answer.status != 304 and call.method != "HEAD":
@@ -101,24 +101,15 @@ class RequestStream(Stream):
             self._over()
 
     def _begin(self, call: Call, answer: Answer, fields: str, *, ends: bool) -> None:
-        common = common_of(call, self.server.common_headers(monotonic()), fields)
+        heads = self.server.response_heads
         block = (
             encoded(((":status", str(answer.status)),))
-            + _encoded_lines(common)
-            + encoded_once((("request-id", call.request_id),))
+            + _encoded_lines(heads.common(monotonic()))
+            + _encoded_lines(heads.own(call, answer))
             + _encoded_lines(call.extra + fields)
         )
         self._begun = True
         self.link.send(header_frames(self.number, block, ends=ends))
-
-    def _count(self, call: Call, status: int, body: bytes = b"", *, streamed: bool = False) -> None:
-        seconds = monotonic() - call.began
-        server = self.server
-        call.endpoint.times.add(status, seconds)
-        if seconds >= server.requests.observe_s or status >= 500:
-            server.requests.ended(call.ended(status, seconds, body, streamed=streamed), call.span)
-        if call.endpoint.asks_store and server.causes.due(1):
-            server.causes.note(call.caller.who, call.cause)
 
     async def _stream(self, call: Call, made: Streamed) -> None:
         """Sends a body of unknown length. If its chunks raise, the stream is reset, so that no client takes a
@@ -141,7 +132,7 @@ class RequestStream(Stream):
             raise ConnectionResetError("the stream was cut") from error
         finally:
             self.holds = 0
-            self._count(call, made.answer.status, streamed=True)
+            self.server.pipeline.measure(call, made.answer, monotonic(), streamed=True)
         if made.then is None or call.method == "HEAD":
             self.end()
         elif not self.ended:
@@ -220,14 +211,11 @@ class RequestStream(Stream):
     def no_room(self) -> Overloaded:
         return no_room(self.server)
 
-    def rest(self) -> None:
+    def throttle(self) -> None:
         """Streams don't wait for each other."""
 
     def is_next(self, call: Call) -> bool:
         return True
-
-    def pass_on_first(self) -> None:
-        """Only calls without a task are passed on in order."""
 
 
 class StreamTransport(asyncio.Transport):

@@ -26,7 +26,7 @@ from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from itertools import groupby
 from operator import attrgetter
-from typing import Final, cast
+from typing import Final
 
 import msgspec
 
@@ -238,7 +238,7 @@ def _message(session: _Session, writes: Sequence[_Write], now: float) -> Forward
 
 def _error_of(message: ForwardRejected) -> RaftkvError:
     kind = _ERRORS.get(message.code, CommitTimeout)  # a newer release's error may mean anything
-    error = cast(RaftkvError, kind.__new__(kind, message.detail))
+    error = kind.__new__(kind, message.detail)
     vars(error).update(message.fields)
     return error
 

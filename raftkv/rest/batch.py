@@ -18,6 +18,7 @@ import hashlib
 import logging
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Sequence
+from functools import partial
 from time import monotonic
 from typing import Any
 
@@ -33,6 +34,7 @@ from raftkv.model import Applied
 from raftkv.rest.bodies import Line, parse_lines
 from raftkv.service.idempotency import keyed
 from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.writes import Outcome
 from raftkv.wire.parsing import idempotency_key_of, over_limit, shown
 from raftkv.wire.problems import KeyNotFound, problem, refusal, status_of
 from raftkv.wire.responses import JSON, NDJSON, Answer, encode_json, envelope, result_body
@@ -52,7 +54,7 @@ NO_WRITES = (Get, type(None))
 async def batch(call: Call) -> Streamed:
     refuse_media_type(call, NDJSON, JSON, "application/jsonl", "application/octet-stream")
     idempotency_key_of(call.headers)
-    call.service.check_leads()
+    call.check_writable()
     call.body.ask()  # the answer begins before the body is read
     return Streamed(Answer(200, content_type=NDJSON), Batch(call).answers())
 
@@ -68,12 +70,14 @@ class Part:
     """Lines that are handled together, until their answers are sent. `size` is what they hold in memory:
     their own bytes, then those of their answers."""
 
-    __slots__ = ("answers", "first", "lines", "size")
+    __slots__ = ("answers", "first", "groups", "lines", "pending", "size")
 
     def __init__(self, lines: Sequence[Line], first: int, size: int) -> None:
         self.lines = lines
         self.first = first  # the number of its first line, from 1
         self.size = size
+        self.pending = len(lines)  # writes without an outcome
+        self.groups: dict[int, bytes] = {}  # the responses to the others, by their first line
         self.answers: bytes | None = None
 
 
@@ -260,28 +264,26 @@ class Batch:
     # --- writing -----------------------------------------------------------------------------------
 
     def _write(self, lines: list[Line]) -> None:
-        """Proposes the lines, all together if possible."""
+        """Proposes or forwards the lines, all together if possible."""
+        if not lines:
+            return
         commands = [self._command(line, number) for number, line in enumerate(lines, self._number + 1)]
-        while lines:
-            size = sum(command.size_bytes for command in commands)
-            part = self._part(lines, size)
-            try:
-                count = self._service.write_soon(
-                    commands,
-                    lambda outcome, part=part: self._written(part, outcome),  # type: ignore[misc]
-                    timeout_s=self._time_left_s(),
-                    size_bytes=size,
-                    owner=self._call.caller.id,
-                )
-                if count < len(lines):
-                    self._keep_first(part, count)
-            except RaftkvError as error:
-                self._keep_first(part, 1)
-                self._settle(part, self._refused(error))
-            except Exception as bug:  # noqa: BLE001  # the edge, as for a single call
-                self._keep_first(part, 1)
-                self._settle(part, self._internal(bug, part.first))
-            lines, commands = lines[len(part.lines) :], commands[len(part.lines) :]
+        size = sum([command.size_bytes for command in commands])
+        done = partial(self._written, self._part(lines, size))
+        try:
+            timeout_s = self._time_left_s()
+        except Overloaded as error:
+            done(0, len(lines), error)
+            return
+        call = self._call
+        self._service.writes.write_all(
+            commands,
+            done,
+            timeout_s=timeout_s,
+            size_bytes=size,
+            owner=call.caller.id,
+            forward=call.may_forward,
+        )
 
     def _command(self, line: Line, number: int) -> Command:
         operation = line.operation
@@ -293,21 +295,23 @@ class Batch:
             key = b"batch-" + hashlib.blake2b(text, digest_size=16).hexdigest().encode()
         return operation if key is None else keyed(operation, key, owner=self._call.owner)
 
-    def _written(self, part: Part, outcome: Sequence[Applied] | RaftkvError) -> None:
-        if not isinstance(outcome, RaftkvError):
-            self._keep_first(part, len(outcome))  # it was answered at once, before its part was split
+    def _written(self, part: Part, start: int, count: int, outcome: Outcome) -> None:
+        """`count` lines of the part have their outcome."""
+        lines = part.lines[start : start + count]
         if self._call.admission.audit.writes:
-            for number, line in enumerate(part.lines):
-                made = outcome if isinstance(outcome, RaftkvError) else refusal(outcome[number].result)
-                self._record(line.operation, 200 if made is None else status_of(made).status)
-        if isinstance(outcome, RaftkvError):
-            self._settle(part, self._refused(outcome) * len(part.lines))
-            return
+            for number, line in enumerate(lines):
+                error = outcome if isinstance(outcome, RaftkvError) else refusal(outcome[number].result)
+                self._record(line.operation, 200 if error is None else status_of(error).status)
         try:
-            answers = b"".join(map(self._answer, part.lines, outcome))
+            if isinstance(outcome, RaftkvError):
+                part.groups[start] = self._refused(outcome) * count
+            else:
+                part.groups[start] = b"".join(map(self._answer, lines, outcome))
         except Exception as bug:  # noqa: BLE001  # the edge, as for a single call
-            answers = self._internal(bug, part.first) * len(part.lines)
-        self._settle(part, answers)
+            part.groups[start] = self._internal(bug, part.first + start) * count
+        part.pending -= count
+        if not part.pending:
+            self._settle(part, b"".join([part.groups.pop(each) for each in sorted(part.groups)]))
 
     def _answer(self, line: Line, applied: Applied) -> bytes:
         result = applied.result
@@ -340,13 +344,6 @@ class Batch:
         self._unanswered += 1
         self._parts.append(part)
         return part
-
-    def _keep_first(self, part: Part, count: int) -> None:
-        """Splits the newest part after `count` lines. The others go on in another part."""
-        rest = len(part.lines) - count
-        part.lines = part.lines[:count]
-        self._number -= rest
-        self._lines -= rest
 
     def _settle(self, part: Part, answers: bytes) -> None:
         part.answers = answers

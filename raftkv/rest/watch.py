@@ -99,7 +99,7 @@ class Server(Protocol):
     places: Budget
     memory: Budget
     bytes_sent: int
-    followers: Followers
+    followers: set[WatchStream]
 
 
 class WatchStream(asyncio.Protocol):
@@ -254,16 +254,6 @@ class WatchStream(asyncio.Protocol):
         self._memory.release()
         server.followers.discard(self)
         server.service.watches.leave(self._feed, self)
-
-
-Follower = WatchStream
-
-
-class Followers(set[WatchStream]):
-    """The open watch streams of a server."""
-
-    def look(self) -> None:
-        """Does nothing: `service/watches.py` sends the progress messages."""
 
 
 # --- the requests ----------------------------------------------------------------------------------------

@@ -7,9 +7,9 @@ caller go to the service together, as the lines of a batch do. Their answers lea
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections import deque
 from collections.abc import Sequence
+from functools import partial
 from itertools import groupby
 from operator import itemgetter
 from time import monotonic
@@ -17,17 +17,16 @@ from time import monotonic
 import msgspec
 
 from raftkv.access.guard import Guard
-from raftkv.errors import InternalErrorOnWrite, Overloaded, RaftkvError
+from raftkv.errors import Overloaded, RaftkvError
 from raftkv.http.app import ApiServer
 from raftkv.kv.operations import Command, Get
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import lease
 from raftkv.kv.tokens import ROLES_MAX, TOKENS_MAX
-from raftkv.model import Applied
-from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.reads import Freshness
+from raftkv.service.writes import Outcome
 from raftkv.workers.following import Following
 from raftkv.workers.frames import (
     MESSAGE,
@@ -51,10 +50,9 @@ from raftkv.workers.frames import (
     Who,
     Write,
     encode,
+    encode_result,
     frame,
 )
-
-log = logging.getLogger("raftkv.http")
 
 RECORD_BYTES_MAX = 4 << 10  # of a record that is not the next one that its client waits for
 FOUND_BYTES_MAX = 1 << 20  # of records in one message
@@ -62,18 +60,8 @@ TELL_S = 0.02  # between looks at what the front has to know: nobody says when i
 COUNT_S = 1.0  # for a front to say what it has counted
 
 _decode = msgspec.msgpack.Decoder(FromFront).decode
-_same_terms = itemgetter(1, 2)
+_same_terms = itemgetter(1, 2, 4)
 _same_freshness = itemgetter(1, 4, 5)
-
-
-class Group:
-    """Writes that were proposed together. `first` is the number of the first one."""
-
-    __slots__ = ("count", "first")
-
-    def __init__(self, first: int, count: int) -> None:
-        self.first = first
-        self.count = count
 
 
 class Link:
@@ -145,61 +133,47 @@ class Link:
         try:
             operation.permit(guard.by_id(request[2]))
         except RaftkvError as error:
-            self._fail(Group(request[0], 1), error)
+            self._fail(request[0], error)
             return False
         return True
 
     def _carry_out(self, writes: Sequence[Write], reads: Sequence[Read]) -> None:
         """The numbers of the writes have no gaps."""
-        for (timeout_s, caller), some in groupby(writes, _same_terms):
+        for (timeout_s, caller, forward), some in groupby(writes, _same_terms):
             group = list(some)
-            self._write(group[0][0], [each[3] for each in group], timeout_s, caller)
+            commands = [each[3] for each in group]
+            self._service.writes.write_all(
+                commands,
+                partial(self._written_together, group[0][0]),
+                timeout_s=timeout_s,
+                size_bytes=sum([command.size_bytes for command in commands]),
+                owner=caller,
+                forward=forward,
+            )
         for (timeout_s, staleness_ms, stale), others in groupby(reads, _same_freshness):
             freshness = Freshness("stale" if stale else "linearizable", None, staleness_ms)
             self._read(list(others), freshness, timeout_s)
 
     # --- writes ------------------------------------------------------------------------------------
 
-    def _write(self, first: int, commands: Sequence[Command], timeout_s: float, caller: str) -> None:
-        """Proposes them, all together if possible."""
-        while commands:
-            group = Group(first, len(commands))
-            size = sum([command.size_bytes for command in commands])
-            try:
-                group.count = self._service.write_soon(
-                    commands, self._done(group), timeout_s=timeout_s, size_bytes=size, owner=caller
-                )
-            except RaftkvError as error:
-                group.count = 1
-                self._fail(group, error)
-            except Exception:  # the edge, as for a single call
-                log.exception("internal_error link=front")
-                group.count = 1
-                self._fail(group, InternalErrorOnWrite("something went wrong on this node; its log has it"))
-            first += group.count
-            commands = commands[group.count :]
-
-    def _done(self, group: Group) -> Done:
-        def done(outcome: Sequence[Applied] | RaftkvError) -> None:
-            if isinstance(outcome, RaftkvError):
-                self._fail(group, outcome)
-                return
-            revisions = []
-            for number, applied in enumerate(outcome):
-                result = applied.result
-                if type(result) is Written and result.previous is None and not applied.replayed:
-                    revisions.append(-result.revision if result.created else result.revision)
-                    continue
+    def _written_together(self, first: int, offset: int, count: int, outcome: Outcome) -> None:
+        first += offset
+        if isinstance(outcome, RaftkvError):
+            self._fail(first, outcome, count)
+            return
+        revisions = []
+        for number, applied in enumerate(outcome, first):
+            result = applied.result
+            if type(result) is Written and result.previous is None and not applied.replayed:
+                revisions.append(-result.revision if result.created else result.revision)
+            else:
                 revisions.append(0)
-                kind = type(result).__name__
-                self._results.append((group.first + number, kind, encode(result), applied.replayed))
-            self._written.append((group.first, revisions))
-            self._flush_soon()
+                self._results.append((number, *encode_result(result), applied.replayed))
+        self._written.append((first, revisions))
+        self._flush_soon()
 
-        return done
-
-    def _fail(self, group: Group, error: RaftkvError) -> None:
-        self._failed.append((group.first, group.count, Failure.of(error)))
+    def _fail(self, first: int, error: RaftkvError, count: int = 1) -> None:
+        self._failed.append((first, count, Failure.of(error)))
         self._flush_soon()
 
     # --- reads -------------------------------------------------------------------------------------
@@ -211,11 +185,10 @@ class Link:
                 self._flush_soon()
             else:
                 for each in reads:
-                    self._fail(Group(each[0], 1), error)
+                    self._fail(each[0], error)
 
         try:
-            if self._service.reach_soon(freshness, done, timeout_s=timeout_s, count=len(reads)):
-                done(None)
+            self._service.reach_soon(freshness, done, timeout_s=timeout_s, count=len(reads))
         except RaftkvError as error:
             done(error)
 
@@ -261,7 +234,7 @@ class Link:
             if monotonic() < until:
                 await self._has_room.wait()
                 await asyncio.sleep(0)  # first, the node reads what the front has asked meanwhile
-                await self._server.turns.take(caller)
+                await self._server.pipeline.turns.take(caller)
             if self._lost:
                 return
             reads = self._long.pop(caller)
@@ -274,7 +247,7 @@ class Link:
                 self._flush()
             else:
                 self._fail(
-                    Group(number, 1),
+                    number,
                     Overloaded("other long values were before this one for too long; try again shortly"),
                 )
 

@@ -32,7 +32,9 @@ from typing import Any, Final, cast
 import msgspec
 
 from raftkv.errors import RaftkvError
+from raftkv.kv.idempotency import decode_outcome, encode_outcome
 from raftkv.kv.operations import Command
+from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.kv.tokens import Grant
 from raftkv.model import Result
 from raftkv.rest.watch import Form
@@ -124,8 +126,8 @@ class Watch(Message, frozen=True, gc=False):
     expires_s: float
 
 
-# (number, timeout in seconds, id of the caller's token, command)
-Write = tuple[int, float, str, Command]
+# (number, timeout in seconds, id of the caller's token, command, whether a follower may forward it)
+Write = tuple[int, float, str, Command, bool]
 # (number, timeout in seconds, id of the caller's token, key, `max_staleness_ms` or None, stale, of any size)
 Read = tuple[int, float, str, bytes, int | None, bool, bool]
 # (number, ranges, form, position)
@@ -268,8 +270,17 @@ class Failure(Message, frozen=True, gc=False):
         return made
 
 
+def encode_result(result: Result) -> tuple[str, bytes]:
+    """Returns the kind of a result, and its bytes."""
+    if isinstance(result, TransactionDone):  # its type doesn't tell which results are nested in it
+        return TransactionDone.__name__, encode_outcome(result)
+    return type(result).__name__, encode(result)
+
+
 def result_of(kind: str, data: bytes) -> Result:
-    """What `encode` made of a result of that kind."""
+    """The inverse of `encode_result`."""
+    if kind == TransactionDone.__name__:
+        return decode_outcome(data)
     found: Result = msgspec.msgpack.decode(data, type=_kinds(Result)[kind])
     return found
 

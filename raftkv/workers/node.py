@@ -19,12 +19,13 @@ from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Record
 from raftkv.model import Applied
 from raftkv.raft.proposals import Done
+from raftkv.raft.protocol import WITH_FORWARDING
 from raftkv.raft.status import Leadership, Role
 from raftkv.service.consensus import Consensus
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import Freshness
 from raftkv.service.watches import Watches
-from raftkv.service.writes import not_leading
+from raftkv.service.writes import Origin, not_leading
 from raftkv.workers.frames import (
     LINK,
     MESSAGE,
@@ -82,6 +83,11 @@ class Node(asyncio.Protocol):
         self._frames = Frames()
         self._transport: asyncio.Transport
 
+    @property
+    def forwards_writes(self) -> bool:
+        """As far as this process knows. If the node can't forward a write after all, it says NotLeader."""
+        return self.leadership.level >= WITH_FORWARDING
+
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.write(frame(LINK))
@@ -95,12 +101,12 @@ class Node(asyncio.Protocol):
 
     # --- asking ------------------------------------------------------------------------------------
 
-    def write(self, command: Command, done: Done, *, timeout_s: float, caller: str) -> None:
+    def write(self, command: Command, done: Done, *, timeout_s: float, caller: str, forward: bool) -> None:
         """`done` is called once."""
         self._flush_soon()
         number = self._writes_asked = self._writes_asked + 1
         self._waiting[number] = done
-        self._writes.append((number, timeout_s, caller, command))
+        self._writes.append((number, timeout_s, caller, command, forward))
 
     def read(
         self, key: bytes, freshness: Freshness, found: Found, *, timeout_s: float, caller: str, whole: bool
@@ -194,7 +200,7 @@ class NodeService(KVService):
         self.check_leads = self._check_leads
         self.write_soon = self._write_soon
         self.held = HeldWatches(node.send, lambda turn: asyncio.get_running_loop().call_soon(turn))
-        self.watches = cast(Watches, self.held)  # as far as a `Follower` needs it
+        self.watches = cast(Watches, self.held)  # as far as a `WatchStream` needs it
         node.on_next = self.held.answered
 
     def _check_leads(self, *, keyed: bool = False) -> None:
@@ -210,9 +216,13 @@ class NodeService(KVService):
         timeout_s: float,
         size_bytes: int = 0,
         owner: str = "",
+        forward: bool = False,
+        origin: Origin | None = None,
     ) -> int:
         """As `Writes.write_soon`. A front has one command at a time."""
-        self.node.write(commands[0], done, timeout_s=timeout_s, caller=owner)
+        if forward and not self.node.forwards_writes:
+            self._check_leads()  # so that this process relays the request
+        self.node.write(commands[0], done, timeout_s=timeout_s, caller=owner, forward=forward)
         return 1
 
     def lease_left_ms(self, lease: int) -> int | None:

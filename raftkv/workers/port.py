@@ -105,8 +105,8 @@ async def open_front_port(server: ApiServer, links: Links, is_front: Callable[[i
     """Listens until the server closes. Returns the address. `links` always has the fronts that are connected,
     and the server's metrics have what they count."""
     server.workers = lambda: links.count
-    server.in_flight_elsewhere = partial(links.requests_in_flight, server.causes)
-    server.metrics.gather = partial(links.gather, server.causes)
+    server.in_flight_elsewhere = partial(links.requests_in_flight, server.pipeline.causes)
+    server.metrics.gather = partial(links.gather, server.pipeline.causes)
     server.metrics.requests_elsewhere = links.requests
     server.metrics.source(links.samples)
     listening = socket.socket(socket.AF_UNIX)
@@ -115,5 +115,5 @@ async def open_front_port(server: ApiServer, links: Links, is_front: Callable[[i
     listener = await asyncio.get_running_loop().create_unix_server(
         lambda: FrontStream(server, links, is_front), sock=listening, backlog=BACKLOG
     )
-    server.opened(listener)
+    server.listeners.add(listener)
     return address

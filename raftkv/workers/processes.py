@@ -22,7 +22,8 @@ from importlib import metadata
 from time import monotonic
 from typing import Final
 
-from raftkv.http.app import BACKLOG, ApiServer
+from raftkv.http.app import ApiServer
+from raftkv.http.listeners import BACKLOG
 from raftkv.metrics import Sample
 from raftkv.net.addresses import both_families
 from raftkv.wire.pause_detector import AWAY_S

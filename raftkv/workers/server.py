@@ -1,6 +1,7 @@
 """The HTTP server of a front: the node's own, with two differences.
 
-- A plain request for one key is parsed and permitted here, and the node gets only its command or key.
+- A small request for one key or a small transaction is decoded and authorized here. The node gets only its
+  command or key.
 - With any other request, the client's connection is lent to the node until that request is answered. HTTP/2
   is lent for good.
 
@@ -18,12 +19,16 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from time import monotonic
 from typing import Any, cast
 
 from raftkv.access.audit import Audit
-from raftkv.api.admission import DENIALS
+from raftkv.access.guard import Guard, Unverified
+from raftkv.api.pipeline import Pipeline
+from raftkv.api.request import Call, Lookup, Plan, Write
 from raftkv.api.telemetry.samples import http_samples, tls_samples
+from raftkv.api.writes import fenced
 from raftkv.errors import RaftkvError, Unauthenticated
 from raftkv.http.app import ApiServer
 from raftkv.http.http1_connection import (
@@ -38,79 +43,79 @@ from raftkv.http.http1_connection import (
 from raftkv.kv.record import Record
 from raftkv.metrics import Sample
 from raftkv.net.tls.port import secured
-from raftkv.rest.keys import KeyCall
-from raftkv.rest.watch import Follower
+from raftkv.raft.protocol import WITH_HISTORY
+from raftkv.rest.watch import WatchStream
 from raftkv.wire.request_head import Head
 from raftkv.workers.frames import Client, Counted, Denied, Failure, Known, Watch, Who
 from raftkv.workers.lending import NodeStreams, connected
 from raftkv.workers.links import counted
 from raftkv.workers.node import Node, NodeService
-from raftkv.workers.watches import HeldFollowers, still
+from raftkv.workers.watches import still
 
 log = logging.getLogger("raftkv.http")
 
 ASKED_MAX = 1024  # tokens that the node was asked about
 
 
-class FrontCall(KeyCall, gc=False):
-    """A request for one key whose record the node looks up. `found`: that record, as it was at the revision
-    `at`. `left_ms`: how long its lease will last, if the node can tell."""
+class WorkerPipeline(Pipeline):
+    """Starts the requests that need none of the node's data to be decoded and authorized. The node carries
+    out their commands and looks their keys up. Any other request makes the connection go to the node."""
 
-    found: Record | None = None
-    at: int = -1
-    left_ms: int | None = None
+    server: FrontServer
 
-    def write(self) -> bool:
-        """Only the node can say why there is no leader."""
-        return server_of(self).service.leadership.leader is not None and KeyCall.write(self)
+    def _guard_forwarded_writes(self, guard: Guard) -> None:
+        """Followers forward to the node, not to its workers."""
 
-    def _reach(self) -> None:
-        self._ask(whole=self.connection.is_next(self))
+    def _recognize(self, call: Call) -> None:
+        try:
+            super()._recognize(call)
+        except (Unverified, Unauthenticated):  # only the node knows the identity providers
+            self.server.ask_who(call)
+            raise
 
-    def _ask(self, *, whole: bool) -> None:
-        asked = self.asked
-        server_of(self).node.read(
-            self.key,
-            asked.freshness,
-            self._answered,
-            timeout_s=asked.timeout_s,
-            caller=self._caller_id,
-            whole=whole,
+    def _can_start(self, call: Call, plan: Plan) -> bool:
+        """Only the node counts requests against a rate limit, records denials, and knows why there is no
+        leader. It also has the leases and ranges that commands above the first level depend on."""
+        if call.caller.bucket is not None:
+            return False
+        if type(plan) is Write:
+            command = fenced(call, plan.command)
+            if command.level >= WITH_HISTORY or self.service.leadership.leader is None:
+                return False
+            call.permit(command)
+        if self.admission.guard is not None:
+            self._authorize(call)
+        return super()._can_start(call, plan)
+
+    def _read_barrier(self, call: Call, plan: Lookup) -> None:
+        self._fetch(call, whole=call.connection.is_next(call))
+
+    def _fetch(self, call: Call, *, whole: bool) -> None:
+        plan, caller = cast(Lookup, call.plan), call.caller.id or call.connection.who
+        done = partial(self._fetched, call)
+        self.server.node.read(
+            plan.key, plan.freshness, done, timeout_s=call.timeout_s, caller=caller, whole=whole
         )
 
-    def _answered(self, found: Record | RaftkvError | None) -> None:
+    def _fetched(self, call: Call, found: Record | RaftkvError | None) -> None:
+        node = self.server.node
         if isinstance(found, RaftkvError):
-            self._reached(found)
-            return
-        self.found, self.left_ms = found, server_of(self).node.left_ms
-        self.has_turn = True  # at the node, if it is a long one
-        self.at = -1 if found == b"" else server_of(self).node.machine.revision
-        self._reached(None)
-
-    def _answer_read(self) -> None:
-        """Asks again if the record was too long to wait here, or if the answer's head would say that it is
-        from a later revision."""
-        node = server_of(self).node
-        if self.at == node.machine.revision:
-            node.left_ms = self.left_ms
-            KeyCall._answer_read(self)
+            self.fail(call, found)
+        elif found != b"" and call.connection.is_next(call):
+            self._found(call, found)
+        elif call.connection.is_next(call):
+            self._fetch(call, whole=True)
         else:
-            self._ask(whole=True)
+            call.deferred = partial(self._use_or_fetch, found, node.machine.revision, node.left_ms)
 
-    def _look_up(self) -> Record | None:
-        return self.found
-
-    def _is_admitted(self) -> bool:
-        """Leaves to the node what this front can't decide."""
-        try:
-            admitted = KeyCall._is_admitted(self)
-        except Unauthenticated:  # only the node knows the identity providers
-            admitted = False
-        except DENIALS:
-            return False
-        if not admitted:
-            server_of(self).ask_who(self)
-        return admitted and self.caller.bucket is None
+    def _use_or_fetch(self, found: Record | None, revision: int, left_ms: int | None, call: Call) -> None:
+        """Fetches again if the record was too long to wait here, or if the store has moved on since."""
+        node = self.server.node
+        if found != b"" and revision == node.machine.revision:
+            node.left_ms = left_ms
+            self._found(call, found)
+        else:
+            self._fetch(call, whole=True)
 
 
 class FrontConnection(Connection):
@@ -151,7 +156,7 @@ class FrontConnection(Connection):
         )
         if not self._lend_now(client, data):
             self._transport.pause_reading()
-            self.server.start(self._lend_later(client, data))
+            self._pipeline.spawn(self._lend_later(client, data))
 
     def _lend_now(self, client: Client, data: bytes) -> bool:
         streams = cast(FrontServer, self.server).streams
@@ -190,7 +195,7 @@ class FrontConnection(Connection):
             return
         server = cast(FrontServer, self.server)
         check = still(server.admission.guard, watch)
-        follower = Follower(server, watch.ranges, watch.form, watch.position, check, watch.who)
+        follower = WatchStream(server, watch.ranges, watch.form, watch.position, check, watch.who)
         self._leave_to(follower)
         if paused:
             follower.pause_writing()
@@ -224,7 +229,7 @@ class ToldAudit(Audit):
 class FrontServer(ApiServer):
     """Made by `start_front`. `node`: the link. `streams`: for connections that are lent."""
 
-    key_call: type[KeyCall] = FrontCall
+    pipeline_class = WorkerPipeline
 
     def __init__(self, node: Node, name: str, streams: NodeStreams, **options: Any) -> None:
         """`name`: the node's. `options`: as `ApiServer` has them."""
@@ -234,7 +239,7 @@ class FrontServer(ApiServer):
         self._asked_with = 0  # the tokens that there were
         service = NodeService(node, name)
         super().__init__(service, audit=ToldAudit(node), **options)
-        self.followers = HeldFollowers()
+        cast(WorkerPipeline, self.pipeline).server = self
         self._watches = service.held
         node.on_known = self._known
         node.on_count = self._count
@@ -257,7 +262,7 @@ class FrontServer(ApiServer):
 
     # --- who asks ----------------------------------------------------------------------------------
 
-    def ask_who(self, call: FrontCall) -> None:
+    def ask_who(self, call: Call) -> None:
         """Asks the node whose token this is, for the next requests with it."""
         authorization = self.admission.shown(call.head, call.connection.certificate)
         if self._asked_with != self.node.tokens or len(self._asked) >= ASKED_MAX:
@@ -291,11 +296,7 @@ class FrontServer(ApiServer):
         samples += [each for each in tls_samples(self.security) if each.name == "tls_handshakes_refused"]
         help = "CPU time of the worker processes."
         samples.append(Sample("workers_cpu_seconds", help, time.process_time(), {}, counter=True))
-        return counted(number, self.metrics.requests, samples, self.causes)
-
-
-def server_of(call: FrontCall) -> FrontServer:
-    return cast(FrontServer, call.connection.server)
+        return counted(number, self.metrics.requests, samples, self.pipeline.causes)
 
 
 async def start_front(
@@ -318,5 +319,6 @@ async def start_front(
     await connected(address, lambda: node)
     await node.ready.wait()
     for each in sockets:
-        await server.listen_on(each, server.security.api)
+        await server.listeners.listen_on(each, server.connect, server.security.api)
+    server.check_timeouts()
     return server

@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard, unknown_token
-from raftkv.rest.watch import Followers, Form
+from raftkv.rest.watch import Form
 from raftkv.service.feeds import BYTES_SENT_A_WORK, Range, Watcher
 from raftkv.service.watches import TURN_WORK
 from raftkv.workers.frames import Follow, Next, Wanted, Watch
@@ -129,6 +129,3 @@ def still(guard: Guard | None, watch: Watch) -> Callable[[], None]:
         guard.check_still(caller)
 
     return check
-
-
-HeldFollowers = Followers

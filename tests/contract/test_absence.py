@@ -97,7 +97,7 @@ async def test_what_was_under_way_before_goes_no_further(node: Node) -> None:
             while not node.consensus.proposed:  # noqa: ASYNC110  # it tells nobody
                 await asyncio.sleep(0)
         leave(node)
-        node.api._look()
+        node.api.check_timeouts()
         url = f"http://127.0.0.1:{leader.api.port}"
         node.consensus.follow("n2", url)
         node.consensus.commit_error = NotLeader("n2 leads", leader="n2", leader_url=url)

@@ -556,7 +556,7 @@ async def test_a_token_is_hashed_once_and_then_needs_no_task(monkeypatch: pytest
             for _ in range(count):
                 assert (await connection.reply("PUT")).status in (200, 201)
         with monkeypatch.context() as patched:
-            patched.setattr(node.api, "answer", None)  # what tasks ask
+            patched.setattr(node.api.pipeline, "serve", None)
             for connection in (one, other):
                 connection.send(request("PUT", "/v1/kv/a", list(token.headers.items()), b"v"))
                 assert (await connection.reply("PUT")).status == 200

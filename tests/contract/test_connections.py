@@ -20,11 +20,11 @@ from time import monotonic
 
 import pytest
 
+from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Call, Streamed
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotLeader, Overloaded, RaftkvError
 from raftkv.http import http1_connection as connections
-from raftkv.http.app import ApiServer
 from raftkv.http.http1_connection import MAY_FOLLOW, State
 from raftkv.kv.operations import Append, Command, Put
 from raftkv.kv.operations.put import Written
@@ -144,7 +144,7 @@ SAME = [
     sent("a key that is too long", "PUT", "/v1/kv/" + "k" * 4097, [], b"v", plain=False),
     sent("a key by query", "GET", "/v1/kv?key=a", plain=False),
     sent("a list", "GET", "/v1/kv?prefix=a", plain=False),
-    sent("an append", "POST", "/v1/kv/a?op=append", [], b"x", plain=False),
+    sent("an append", "POST", "/v1/kv/a?op=append", [], b"x"),
     sent("a status", "GET", "/livez", plain=False),
     sent("the absolute form", "GET", "http://elsewhere/v1/kv/a", plain=False),
     Sent("an older version", b"GET /v1/kv/a HTTP/1.0\r\n\r\n", plain=False),
@@ -192,13 +192,13 @@ async def both() -> AsyncIterator[tuple[Node, Node]]:
 def tasks(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     """Grows by its target with every request that a task answers."""
     made: list[bytes] = []
-    answer = ApiServer.answer
+    serve = Pipeline.serve
 
-    async def noted(api: ApiServer, call: Call, *, ops: bool) -> Answer | Streamed:
+    async def noted(pipeline: Pipeline, call: Call, method: bytes, *, ops: bool) -> Answer | Streamed:
         made.append(call.target)
-        return await answer(api, call, ops=ops)
+        return await serve(pipeline, call, method, ops=ops)
 
-    monkeypatch.setattr(ApiServer, "answer", noted)
+    monkeypatch.setattr(Pipeline, "serve", noted)
     return made
 
 
@@ -525,7 +525,7 @@ async def live(node: Node, rng: random.Random) -> None:
         receive: 40,
         served.pause_writing: 5,
         served.resume_writing: 10,
-        served.rest: 2,
+        served.throttle: 2,
         served.rested: 4,
         lambda: served.look(monotonic() + 6): 2,
         node.consensus.release: 4,
@@ -695,12 +695,12 @@ async def test_what_follows_a_broken_body_is_no_request(node: Node, monkeypatch:
         await broken.wait()
         yield b"two"
 
-    async def answer(call: Call, *, ops: bool) -> Streamed:
+    async def serve(call: Call, method: bytes, *, ops: bool) -> Streamed:
         return Streamed(Answer(200), chunks())
 
     async with node.http.connect() as connection:
         with monkeypatch.context() as patched:
-            patched.setattr(node.api, "answer", answer)
+            patched.setattr(node.api.pipeline, "serve", serve)
             connection.send(request("GET", "/v1/export", [("Transfer-Encoding", "chunked")]))
             await until(lambda: node.api.bytes_sent)
         connection.send(b"no chunk\r\n")
@@ -727,11 +727,11 @@ async def test_another_protocol_gets_the_connection_when_the_client_takes_answer
         follows.append(chunked)
         return asyncio.Protocol()
 
-    async def answer(call: Call, *, ops: bool) -> Streamed:
+    async def serve(call: Call, method: bytes, *, ops: bool) -> Streamed:
         served.pause_writing()
         return Streamed(Answer(200), nothing(), follower)
 
-    monkeypatch.setattr(node.api, "answer", answer)
+    monkeypatch.setattr(node.api.pipeline, "serve", serve)
     async with node.http.connect() as connection:
         await until(lambda: node.api.connections)
         (served,) = node.api.connections

@@ -207,10 +207,12 @@ async def test_what_was_on_its_way_before_an_absence_goes_no_further(follower: N
             connection.send(request("PUT", "/v1/kv/a", [], b"v"))
             await until(lambda: len(paused.requests) == 1)
             follower.api.presence.seen_at -= 30
-            follower.api._look()
+            follower.api.check_timeouts()
             follower.consensus.follow("n3", leader.url)
             assert await connection.closed()
-        await until(lambda: not follower.api.forwarder._connections._shared)  # the paused leader is left
+        await until(
+            lambda: not follower.api.pipeline.forwarder._connections._shared
+        )  # the paused leader is left
         await until(lambda: not follower.api._tasks)
         assert leader.requests == []
 
@@ -218,7 +220,7 @@ async def test_what_was_on_its_way_before_an_absence_goes_no_further(follower: N
 async def test_what_was_to_be_sent_before_an_absence_is_not_sent(follower: Node) -> None:
     async with FakeNode(written()) as leader:
         await warm_up(follower, leader)
-        (connection,) = follower.api.forwarder._connections._shared
+        (connection,) = follower.api.pipeline.forwarder._connections._shared
         answer = connection.ask(request("PUT", "/v1/kv/a", [], b"v"), deadline=float("inf"))
         connection._unsent_since -= 30
         with pytest.raises(NotAnswered):
@@ -231,7 +233,7 @@ async def test_what_is_passed_on_takes_few_connections(
 ) -> None:
     """The process needs its files for its journal as well."""
     monkeypatch.setattr(pool, "SINGLE_MAX", 2)
-    follower.api.forwarder = Forwarder(follower.service, Limits(), follower.api.start)
+    follower.api.pipeline.forwarder = Forwarder(follower.service, Limits())
     async with FakeNode(written()) as leader:
         follower.consensus.follow("n1", leader.url)
         appends = [follower.http("POST", "/v1/kv/a?op=append", b"v") for _ in range(20)]
@@ -241,7 +243,7 @@ async def test_what_is_passed_on_takes_few_connections(
 
 async def test_who_waits_for_a_lock_keeps_no_other_request_waiting(follower: Node) -> None:
     """Such as the one that keeps the lock for its holder."""
-    follower.api.forwarder._connections._places.most = 1
+    follower.api.pipeline.forwarder._connections._places.most = 1
 
     def answer(request: Request) -> Silence | Reply:
         return Silence() if "/locks/" in request.target else written()
@@ -272,7 +274,7 @@ async def test_a_long_head_shares_no_connection(follower: Node, known: bool) -> 
 
 
 async def test_few_batches_are_passed_on_at_once(follower: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    follower.api.forwarder._connections._stream_places.most = 1
+    follower.api.pipeline.forwarder._connections._stream_places.most = 1
     monkeypatch.setattr(connections, "PATIENCE_S", math.inf)  # or an idle batch gives way to the next
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
@@ -332,11 +334,11 @@ async def test_a_batch_whose_client_has_gone_is_over(
                 reset(connection.writer.transport)
             else:
                 follower.api.presence.seen_at -= 30
-                follower.api._look()
+                follower.api.check_timeouts()
         await until(lambda: follower.api.connections_open == 0)
         if answers:
             gone.set()
-        await until(lambda: not follower.api.forwarder._connections._streams)
+        await until(lambda: not follower.api.pipeline.forwarder._connections._streams)
         gone.set()
 
 

@@ -269,8 +269,8 @@ async def test_writes_for_which_all_nodes_look_at_many_keys_take_turns(
     monkeypatch.setattr(calls, "RANGE_KEYS_LONG", 2)
     monkeypatch.setattr(calls, "SECONDS_A_KEY", 1)
     kept: list[float] = []
-    monkeypatch.setattr(node.api.turns, "keep", kept.append)
-    monkeypatch.setattr(node.api.turns, "spent", lambda caller, seconds: None)
+    monkeypatch.setattr(node.api.pipeline.turns, "keep", kept.append)
+    monkeypatch.setattr(node.api.pipeline.turns, "spent", lambda caller, seconds: None)
     for name in ("a/1", "b/1", "b/2", "b/3"):
         assert (await http("PUT", f"/v1/kv/{name}", b"")).status == 201
     put, write = {"put": {"key": "c", "value": ""}}, "/v1/txn"

@@ -22,7 +22,8 @@ from raftkv.api.routes import BY_TEMPLATE
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotReady, Overloaded
 from raftkv.http import http1_connection as connections
-from raftkv.http.app import OPS_CONNECTIONS_MAX, connections_within
+from raftkv.http.app import OPS_CONNECTIONS_MAX
+from raftkv.http.listeners import connections_within
 from raftkv.kv.image import Image
 from raftkv.kv.operations import Put
 from raftkv.rest.batch import Batch
@@ -770,6 +771,7 @@ async def test_a_batch_that_is_closed_between_answers_ends_without_a_word(node: 
         timeout_s=5.0,
         admission=Admission(None, Sites()),
         caller=ANYONE,
+        may_forward=False,
         body=SimpleNamespace(pieces=one_line_and_no_end, keep=lambda size: None),
     )
     answers = cast(AsyncGenerator[bytes, None], Batch(cast(Any, call)).answers())

@@ -125,7 +125,7 @@ async def test_who_never_ends_tls_keeps_nobody_out(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, begun: bytes
 ) -> None:
     """Connections that give way have to be gone, not only told."""
-    monkeypatch.setattr("raftkv.http.app.TLS_CONNECTIONS_SPARE", 2)
+    monkeypatch.setattr("raftkv.http.listeners.TLS_CONNECTIONS_SPARE", 2)
     certificates = Certificates(tmp_path)
     tls = client_context(certificates.ca)
     node = await start_node(Limits(connections_max=10), tls=tls, security=Security(certificates.api()))
@@ -138,7 +138,7 @@ async def test_who_never_ends_tls_keeps_nobody_out(
         return secured
 
     held = [await asyncio.to_thread(hold) for _ in range(10)]
-    (port,) = node.api._listeners
+    (port,) = node.api.listeners._open
     assert isinstance(port, SecurePort)
     async with AsyncExitStack() as stack:
         for _ in range(5):
@@ -256,7 +256,7 @@ async def test_a_client_that_takes_its_answer_slowly_gets_all_of_it(node: Node, 
         for _ in range(4):
             for connection in node.api.connections:
                 connection._active_at = -math.inf  # its time is over
-            node.api._look()
+            node.api.check_timeouts()
             left -= len(await asyncio.to_thread(take, 500_000))
         await asyncio.to_thread(take, left)
 

@@ -84,11 +84,12 @@ def test_a_block_means_the_same_only_as_long_as_the_table_does() -> None:
     assert blocks.request(shifted, 13).authority == b"n1:8400"
 
 
-def test_a_timeout_is_a_header_like_the_others() -> None:
+def test_a_timeout_is_kept_apart_from_the_headers_that_repeat() -> None:
     encoder, blocks = Encoder(), HeaderBlocks(LIST_BYTES_MAX)
     for timeout in ("5S", "4999u", "4999u"):
         request = blocks.request(encoder.encode([*GRPC, ("grpc-timeout", timeout), ("token", "t")]), 1)
-        assert request.headers == {**dict(GRPC[4:]), "grpc-timeout": timeout, "token": "t"}
+        assert request.headers == {**dict(GRPC[4:]), "token": "t"}
+        assert request.timeout == timeout
         assert request.grpc
 
 

@@ -18,7 +18,6 @@ from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.operations import Condition, Put
 from raftkv.rest.batch import TooLongLine, cut, lines_of
 from raftkv.rest.bodies import Line, parse_line, parse_lines, parse_transaction
-from raftkv.rest.keys import Query
 from raftkv.wire.parsing import (
     Parameter,
     collect_headers,
@@ -252,9 +251,3 @@ def test_the_limits_table_and_the_defaults_agree() -> None:
 def test_every_route_has_a_name_and_a_place_of_its_own() -> None:
     assert len({(route.method, route.template) for route in ROUTES}) == len(ROUTES)
     assert len({route.name for route in ROUTES}) == len(ROUTES)
-
-
-def test_a_parameter_that_is_new_to_writes_of_one_key_gets_a_task() -> None:
-    """What answers plain requests builds the operation itself, and would pass the parameter over."""
-    assert Query({"prev": True, "if_revision": 7}, Limits()).plain
-    assert not Query({"prev": True, "new": 1}, Limits()).plain

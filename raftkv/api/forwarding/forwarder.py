@@ -1,4 +1,7 @@
-"""Forwards writes to the leader, so that clients can use any node.
+"""Relays whole HTTP requests to the leader.
+
+Writes are normally forwarded as operations (`raft/forwarding.py`). This is for requests that need the leader
+itself, such as a change of membership, and for all writes while a member may run a release below level 5.
 
 - A forwarded write always has an idempotency key, the client's or a new one. So it can be repeated after a
   lost answer, also at a new leader, and still happens once.
@@ -16,9 +19,8 @@ import asyncio
 import secrets
 import ssl
 from collections import Counter
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Coroutine, Mapping
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from functools import partial
 from random import Random
 from time import monotonic
@@ -32,7 +34,7 @@ from raftkv.client.answers import Answer as Received
 from raftkv.client.answers import Problem, problem_of
 from raftkv.client.retry import Again, Attempts, Fail, KeyNumbers
 from raftkv.config.limits import Limits
-from raftkv.errors import CommitTimeout, Draining, NoLeader, NotLeader, Overloaded, RaftkvError
+from raftkv.errors import CommitTimeout, Draining, NoLeader, NotLeader, RaftkvError
 from raftkv.net.tls.credentials import Credentials
 from raftkv.service.kv_service import KVService
 from raftkv.wire.body import TooLarge
@@ -92,28 +94,6 @@ class KeyMaker:
         return MadeKey(client, numbers)
 
 
-@dataclass(frozen=True, slots=True)
-class Begun:
-    """A write that is being passed on. `key`: None if the client sent its own, or the route takes none.
-    `answer`: of the first attempt, if that was sent already."""
-
-    deadline: float
-    key: MadeKey | None
-    answer: asyncio.Future[Answer] | None = None
-
-    def success(self) -> Answer | None:
-        """The answer to the first attempt, if it succeeded. None: `Forwarder.relay` has to go on."""
-        assert self.answer is not None
-        if self.answer.exception() is not None or self.answer.result().status >= 400:
-            return None
-        self.end()
-        return self.answer.result()
-
-    def end(self) -> None:
-        if self.key is not None:
-            self.key.done()
-
-
 class Forwarder:
     """Passes requests on to the leader. Call `close` at the end."""
 
@@ -121,12 +101,9 @@ class Forwarder:
         self,
         service: KVService,
         limits: Limits,
-        start: Callable[[Coroutine[Any, Any, None]], object],
         credentials: Credentials | None = None,
     ) -> None:
-        """`start` runs a coroutine in a task. `credentials` verify leaders with https URLs; by default the
-        system's CAs do."""
-        self._start = start
+        """`credentials` verify leaders with https URLs. By default the system's CAs do."""
         self._service = service
         self._limits = limits
         self._credentials = credentials
@@ -138,83 +115,25 @@ class Forwarder:
     async def close(self) -> None:
         await self._connections.close()
 
-    def pass_on(self, call: Call) -> None:
-        """Passes on a small write of one key, which gets its answer later. The first attempt has no task:
-        that would cost half as much again. Its wait for its turn counts against its timeout."""
-        call.timeout_s -= monotonic() - call.began
-        if call.timeout_s <= 0:
-            call.refuse(
-                Overloaded(
-                    "the requests before it on its connection took all of its time; nothing was written, "
-                    "try again shortly"
-                )
-            )
-            return
-        begun = self._begin(call)
-        if begun is None or begun.answer is None:
-            self._start(self._finish(call, None))
-        else:
-            begun.answer.add_done_callback(lambda _: self._attempted(call, begun))
+    async def relay(self, call: Call, *, shared: bool = False) -> Answer | Streamed:
+        """Returns the leader's response, or this node's own if it leads by then. `shared`: the request is a
+        small write of one key, which may share its connection with others.
 
-    def _begin(self, call: Call) -> Begun | None:
-        """Sends the first attempt. None: nothing was sent, since `relay` must open a connection first."""
-        url = self._service.leadership.leader_url
-        connection = None if url is None else self._connections.shared(url)
-        if url is None or connection is None:
-            return None
-        headers, key = call.headers, None
-        if "Idempotency-Key" not in headers:
-            key = self._keys.make()
-            headers = {**headers, "Idempotency-Key": key.text}
-        begun = Begun(asyncio.get_running_loop().time() + call.timeout_s, key)
-        head = self._head(call, headers, url, f"Content-Length: {len(call.value)}")
-        if len(head) > SHARED_HEAD_BYTES_MAX:
-            begun.end()
-            return None
-        self.sent[call.method] += 1
-        return replace(begun, answer=connection.ask(head + call.value, begun.deadline))
-
-    def _attempted(self, call: Call, begun: Begun) -> None:
-        answer = begun.success()
-        if answer is not None:
-            call.reply(answer)
-        elif call.connection.gone:
-            begun.end()  # the client is gone
-        else:
-            self._start(self._finish(call, begun))
-
-    async def _finish(self, call: Call, begun: Begun | None) -> None:
-        try:
-            answer = await self.relay(call, plain=True, begun=begun)
-            assert isinstance(answer, Answer)
-        except Exception as error:  # noqa: BLE001  # the edge: whatever it is, the client is told
-            answer = call.connection.server.refusal(call, error)
-        call.reply(answer)
-
-    async def relay(
-        self, call: Call, *, plain: bool = False, begun: Begun | None = None
-    ) -> Answer | Streamed:
-        """The leader's answer, or this node's own if it leads by then.
-
-        `plain`: it is a small write of one key, and may have `begun`.
-
-        Raises refusals (not applied), CommitTimeout (unknown), and errors of reading the body.
+        Raises rejections (not applied), CommitTimeout (unknown), and errors of reading the body.
         """
         if call.route.name == "batch":
             return await self._stream(call)
         body = await call.body.read(*self._body_bound(call))
-        if begun is None:
-            keyless = _takes_key(call) and "Idempotency-Key" not in call.headers
-            deadline = asyncio.get_running_loop().time() + call.timeout_s
-            begun = Begun(deadline, self._keys.make() if keyless else None)
-        if begun.key is not None:
-            call.head = call.head.under_key(begun.key.text)
-        work = self._see_through(call, body, plain, begun)
+        key = self._keys.make() if _takes_key(call) and "Idempotency-Key" not in call.headers else None
+        if key is not None:
+            call.head = call.head.under_key(key.text)
+        work = self._see_through(call, body, shared, asyncio.get_running_loop().time() + call.timeout_s)
         began = monotonic()
         try:
             return await (self._while_awaited(call, work) if _waits(call) else work)
         finally:
-            begun.end()
+            if key is not None:
+                key.done()
             if _waits(call):
                 call.waited(monotonic() - began)
 
@@ -261,15 +180,15 @@ class Forwarder:
             return limits.value_bytes_max, partial(value_too_large, limits)
         return limits.body_bytes_max, partial(body_too_large, limits)
 
-    async def _see_through(self, call: Call, body: bytes, plain: bool, begun: Begun) -> Answer | Streamed:
+    async def _see_through(self, call: Call, body: bytes, shared: bool, deadline: float) -> Answer | Streamed:
         """Repeats the request until a final answer or the deadline."""
         loop = asyncio.get_running_loop()
         write = call.route.effect != "read"
         attempts = Attempts(write=write, keyed=_takes_key(call), random=self._random)
-        attempt: Awaitable[Answer | Streamed] | None = begun.answer
+        cause = ""
         while True:
             try:
-                answer = await (attempt or self._attempt(call, body, plain, begun.deadline))
+                answer = await self._attempt(call, body, shared, deadline)
                 if isinstance(answer, Streamed) or answer.status < 400:
                     return answer
                 problem = problem_of(_received(answer), write=write)
@@ -277,17 +196,21 @@ class Forwarder:
                 if isinstance(step, Fail) or not (attempts.in_doubt or problem.code in LEADERSHIP_MOVES):
                     return answer
             except NotAnswered as lost:
+                cause = str(lost)
                 step = attempts.lost(str(lost)) if lost.sent else attempts.not_sent(str(lost))
             except RaftkvError as error:  # from this node itself
                 step = attempts.refused(_problem(error), {})
                 if isinstance(step, Fail) or not attempts.in_doubt:
                     raise
-            attempt = None
-            if not isinstance(step, Again) or loop.time() + step.delay_s >= begun.deadline:
-                raise _unknown(attempts.out_of_time().problem.detail) if attempts.in_doubt else _unreachable()
+            if not isinstance(step, Again) or loop.time() + step.delay_s >= deadline:
+                raise (
+                    _unknown(attempts.out_of_time().problem.detail)
+                    if attempts.in_doubt
+                    else _unreachable(cause)
+                )
             await asyncio.sleep(step.delay_s)
 
-    async def _attempt(self, call: Call, body: bytes, plain: bool, deadline: float) -> Answer | Streamed:
+    async def _attempt(self, call: Call, body: bytes, shared: bool, deadline: float) -> Answer | Streamed:
         """The answer of the leader, which may be this node by now. Raises NotAnswered, RaftkvError."""
         try:
             call.service.check_leads()
@@ -296,7 +219,7 @@ class Forwarder:
         except NotLeader as error:
             url = error.leader_url
         head = self._head(call, call.headers, url, f"Content-Length: {len(body)}", call.trace)
-        shared = plain and len(head) <= SHARED_HEAD_BYTES_MAX
+        shared = shared and len(head) <= SHARED_HEAD_BYTES_MAX
         fresh = not _takes_key(call) and call.route.effect != "read"
         self.sent[call.method] += 1
         return await self._connections.ask(
@@ -325,7 +248,7 @@ class Forwarder:
                 url, head, call.body.pieces(), call.timeout_s, caller=client.who, client=client
             )
         except NotAnswered as error:
-            raise _unreachable() from error
+            raise _unreachable(str(error)) from error
 
     def _head(
         self,
@@ -389,8 +312,9 @@ def _problem(error: RaftkvError) -> Problem:
     return Problem(0, error.code, str(error), error.outcome, error.retryable, error.settled)
 
 
-def _unreachable() -> NoLeader:
-    return NoLeader("the leader could not be reached; nothing was written, try again shortly")
+def _unreachable(cause: str) -> NoLeader:
+    reason = f" ({cause})" if cause else ""
+    return NoLeader(f"the leader could not be reached{reason}; nothing was written, try again shortly")
 
 
 def _unknown(detail: str) -> CommitTimeout:

@@ -364,10 +364,6 @@ class LeaderConnections:
         self._opening: asyncio.Task[None] | None = None  # of a shared connection
         self._timer: asyncio.TimerHandle | None = None
 
-    def shared(self, url: str) -> LeaderConnection | None:
-        """A connection for a plain write of one key. None: another one must be opened first."""
-        return self._room(self._to(url))
-
     async def ask(
         self,
         url: str,

@@ -158,7 +158,7 @@ def _broken(reason: str) -> Broken:
 
 class Request(msgspec.Struct, frozen=True, gc=False):
     """`fields`: all headers as they came, without those that begin with a colon. `headers`: the same as text;
-    repeated ones are joined."""
+    repeated ones are joined. gRPC's `timeout` is in neither, since it differs from call to call."""
 
     method: bytes
     path: bytes
@@ -166,6 +166,7 @@ class Request(msgspec.Struct, frozen=True, gc=False):
     fields: tuple[tuple[bytes, bytes], ...]
     headers: Mapping[str, str]
     grpc: bool
+    timeout: str | None = None
 
 
 class Malformed(Exception):
@@ -209,13 +210,11 @@ class HeaderBlocks:
 def read_request(fields: list[Field], read: Callable[[tuple[Field, ...]], Request]) -> Request:
     """Raises Malformed."""
     for at, field in enumerate(fields):
-        if field[0] == b"grpc-timeout":  # it differs from call to call, while all else is the same
+        if field[0] == b"grpc-timeout":
             check_fields((field,))
-            name, value, _ = fields.pop(at)
+            timeout = fields.pop(at)[1].decode("latin-1")
             known = read(tuple(fields))
-            headers = {**known.headers, "grpc-timeout": value.decode("latin-1")}
-            others = (*known.fields, (name, value))
-            return Request(known.method, known.path, known.authority, others, headers, known.grpc)
+            return msgspec.structs.replace(known, timeout=timeout)
     return read(tuple(fields))
 
 

@@ -247,7 +247,7 @@ class Stream:
         self._unsent = self._unsent[self._sent :] + data if self._unsent else data
         self._sent = 0
         self.push()
-        if self._unsent and not self._hold(len(self._unsent) + self.holds):
+        if self._unsent and not self.hold(len(self._unsent) + self.holds):
             self.cut(ENHANCE_YOUR_CALM)
 
     async def drain(self) -> None:
@@ -291,7 +291,7 @@ class Stream:
 
     # --- the share of its caller -------------------------------------------------------------------
 
-    def _hold(self, size: int) -> bool:
+    def hold(self, size: int) -> bool:
         """Counts the memory that it takes up. False: there is no room."""
         if self._memory is None:
             self._memory = Part(self.link.memory, self.who, self)
@@ -413,7 +413,7 @@ class UnaryStream(Stream):
         try:
             if self._size + len(data) > limits.body_bytes_max:
                 raise body_too_large(limits, None)
-            if not self._hold(self._size + len(data)):
+            if not self.hold(self._size + len(data)):
                 raise no_room(self._server)
         except RaftkvError as error:
             self.respond(b"", (("grpc-status", "8"), ("grpc-message", str(error))))

@@ -1,0 +1,112 @@
+"""The listening sockets, and the limit of open files that bounds their connections."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import os
+import resource
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+
+from raftkv.config.limits import Limits
+from raftkv.errors import ConfigError
+from raftkv.net.addresses import both_families
+from raftkv.net.tls.credentials import Credentials
+from raftkv.net.tls.port import SecurePort, listening_socket
+
+log = logging.getLogger("raftkv.http")
+
+BACKLOG = 4096  # connections that the kernel holds while the loop is busy; it cuts this to somaxconn
+FILES_RESERVED = 320  # for the journal, snapshots, peers, connections to a leader, probes and the TLS spare
+TLS_CONNECTIONS_SPARE = 64  # beyond --connections-max, so that a new connection can evict an idle one
+OPEN_FILES_MAX = 1 << 20  # if there is no hard limit
+# How much of a response the kernel buffers unsent. By default that is megabytes, even for a client that never
+# reads. They cost a copy, and no budget counts them.
+UNSENT_BYTES_MAX = 256 << 10
+
+Connect = Callable[[], asyncio.Protocol]
+
+
+class Listeners:
+    def __init__(self, limits: Limits) -> None:
+        self._limits = limits
+        self._open: list[asyncio.Server | SecurePort] = []
+
+    async def listen(self, host: str, port: int, connect: Connect, credentials: Credentials | None) -> int:
+        """Opens a listener, with TLS if there are credentials, and returns its port. Port 0 is any."""
+        if credentials is not None:
+            return await self.listen_on(listening_socket(host, port, BACKLOG), connect, credentials)
+        server = await asyncio.get_running_loop().create_server(
+            connect, both_families(host), port, backlog=BACKLOG, reuse_address=True
+        )
+        for each in server.sockets:
+            limit_unsent(each)
+        self.add(server)
+        return int(server.sockets[0].getsockname()[1])
+
+    async def listen_on(
+        self, listening: socket.socket, connect: Connect, credentials: Credentials | None
+    ) -> int:
+        """As `listen`, on a socket that is already listening."""
+        limit_unsent(listening)
+        port, limits = int(listening.getsockname()[1]), self._limits
+        if credentials is None:
+            self.add(await asyncio.get_running_loop().create_server(connect, sock=listening, backlog=BACKLOG))
+            return port
+        self.add(
+            SecurePort(
+                listening,
+                credentials,
+                connect,
+                handshake_seconds_max=limits.tls_handshake_seconds_max,
+                shutdown_seconds_max=limits.write_stall_seconds_max,
+                shaking_max=limits.connections_max,
+                connections_max=limits.connections_max + TLS_CONNECTIONS_SPARE,
+            )
+        )
+        return port
+
+    def add(self, listener: asyncio.Server | SecurePort) -> None:
+        self._open.append(listener)
+
+    def close(self) -> None:
+        for listener in self._open:
+            listener.close()
+        self._open.clear()
+
+
+def limit_unsent(listening: socket.socket) -> None:
+    """For all connections that come to this socket."""
+    if hasattr(socket, "TCP_NOTSENT_LOWAT"):
+        listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
+
+
+def raise_open_files_limit() -> int:
+    """Raises the limit as far as possible. Returns how many files this process may have open."""
+    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else hard
+    with suppress(ValueError, OSError):  # a container may forbid it; then the soft limit stands
+        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+    return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
+
+
+def connections_within(limits: Limits, open_files: int) -> Limits:
+    """Lowers the cap on connections to what so many open files leave room for. Beyond it, accepting would
+    fail, and so would the journal."""
+    cap = max(open_files - FILES_RESERVED, open_files // 2)
+    if limits.connections_max <= cap:
+        return limits
+    log.warning("connections_capped max=%d open_files=%d", cap, open_files)
+    return replace(limits, connections_max=cap)
+
+
+@contextmanager
+def address_named(flag: str, host: str, port: int) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        reason = os.strerror(error.errno) if error.errno else str(error)
+        raise ConfigError(f"{flag} {host}:{port}: can't listen there: {reason}") from error

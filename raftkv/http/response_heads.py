@@ -1,0 +1,48 @@
+"""The header lines that every HTTP response has."""
+
+from __future__ import annotations
+
+import time
+from email.utils import formatdate
+
+from raftkv.api.request import Call
+from raftkv.service.kv_service import KVService
+from raftkv.wire.responses import STATUS_LINES, Answer
+
+REVISION = "Raftkv-Revision"
+
+
+class ResponseHeads:
+    def __init__(self, service: KVService) -> None:
+        self._service = service
+        self._leadership: object = None
+        self._valid_until = 0.0
+        self._common = ""
+
+    def common(self, now: float) -> str:
+        """Returns the lines that change only with the leadership or the second. `now` is monotonic."""
+        leadership = self._service.consensus.leadership
+        if leadership is not self._leadership or now >= self._valid_until:
+            second, past = divmod(time.time(), 1.0)
+            self._leadership, self._valid_until = leadership, now + 1.0 - past
+            leader = f"Raftkv-Leader: {leadership.leader_url}\r\n" if leadership.leader_url else ""
+            self._common = (
+                f"Date: {formatdate(second, usegmt=True)}\r\n"
+                "Cache-Control: no-cache\r\n"  # or a proxy may serve a read from an earlier response
+                f"Raftkv-Served-By: {self._service.name}\r\n"
+                f"{leader}Raftkv-Term: {leadership.term}\r\n"
+            )
+        return self._common
+
+    def own(self, call: Call, response: Answer) -> str:
+        """Returns the lines that are this call's alone. A revision among the response's headers replaces the
+        store's: it is that of a list, or that of a leader which is ahead of this node."""
+        if response.headers and any(name == REVISION for name, _ in response.headers):
+            return f"Request-Id: {call.request_id}\r\n"
+        revision = self._service.consensus.machine.revision if call.revision is None else call.revision
+        return f"{REVISION}: {revision}\r\nRequest-Id: {call.request_id}\r\n"
+
+    def http1(self, call: Call, response: Answer, fields: str, ending: str, now: float) -> bytes:
+        """Returns the whole head for HTTP/1.1."""
+        status = STATUS_LINES[response.status]
+        return f"{status}{self.common(now)}{self.own(call, response)}{call.extra}{fields}{ending}".encode()

@@ -1,0 +1,81 @@
+"""The handler of each route of our API."""
+
+from __future__ import annotations
+
+from raftkv.access.guard import Hasher
+from raftkv.api.request import Handler, not_implemented
+from raftkv.api.routes import ROUTES
+from raftkv.rest import (
+    batch,
+    console,
+    history,
+    keys,
+    leases,
+    members,
+    node,
+    ranges,
+    roles,
+    tokens,
+    transactions,
+)
+from raftkv.rest.watch import Watching
+
+
+def handlers(own: node.NodeHandlers, watching: Watching, hasher: Hasher) -> dict[str, Handler]:
+    """Returns the handlers by the names of their routes."""
+    found: dict[str, Handler] = {
+        "get_key": keys.get_key,
+        "put_key": keys.write_key,
+        "delete_key": keys.write_key,
+        "change_key": keys.write_key,
+        "list_keys": ranges.list_keys,
+        "delete_prefix": ranges.delete_prefix,
+        "transact": transactions.transact,
+        "export": ranges.export,
+        "grant_lease": leases.grant_lease,
+        "list_leases": leases.list_leases,
+        "get_lease": leases.get_lease,
+        "end_lease": leases.end_lease,
+        "keep_lease": leases.keep_lease,
+        "take_lock": leases.take_lock,
+        "get_lock": leases.get_lock,
+        "release_lock": leases.release_lock,
+        "campaign": leases.take_lock,
+        "get_election": leases.get_lock,
+        "resign": leases.release_lock,
+        "watch": watching.watch,
+        "get_history": history.get_history,
+        "compact_history": history.compact_history,
+        "batch": batch.batch,
+        "status": own.status,
+        "limits": node.limits,
+        "cluster": node.cluster,
+        "add_member": members.add_member,
+        "remove_member": members.remove_member,
+        "promote_member": members.promote_member,
+        "transfer_leadership": members.transfer_leadership,
+        "list_tokens": tokens.list_tokens,
+        "get_own_token": tokens.get_own_token,
+        "create_token": tokens.Creator(hasher).create_token,
+        "revoke_token": tokens.revoke_token,
+        "list_roles": roles.list_roles,
+        "set_role": roles.set_role,
+        "delete_role": roles.delete_role,
+        "livez": node.livez,
+        "readyz": node.readyz,
+        "startupz": node.startupz,
+        "list_snapshots": own.list_snapshots,
+        "create_snapshot": own.create_snapshot,
+        "get_snapshot": own.get_snapshot,
+        "get_snapshot_manifest": own.get_snapshot_manifest,
+        "get_snapshot_chunk": own.get_snapshot_chunk,
+        "delete_snapshot": own.delete_snapshot,
+        "verify_snapshot": own.verify_snapshot,
+        "get_operation": own.get_operation,
+        "metrics": own.metrics,
+        "openapi": own.openapi,
+        "docs": own.docs,
+        "console": console.console,
+        "console_file": console.console_file,
+    }
+    return {route.name: found.get(route.name, not_implemented) for route in ROUTES}
