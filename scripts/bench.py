@@ -5,6 +5,7 @@
     scripts/bench.py --bars          only what the bars in docs/benchmarks.md need
     scripts/bench.py --quick         the same with two seconds a case and three rounds
     scripts/bench.py --redraw FILE…  tables and chart of earlier runs: rounds of one campaign
+    scripts/bench.py --matrix        etcd's API beside etcd, followers, transactions: about 4 minutes
     scripts/bench.py --watch         watches beside etcd's: about 15 minutes
     scripts/bench.py --outage        without a leader, beside others: about 5 minutes
     scripts/bench.py --probe NAME    raftkv alone: knee, follower, hop, growth, instruments,
@@ -34,7 +35,7 @@ from typing import Any
 
 from installed import ROOT
 
-from loadtest.bench import chart, outage, results, watching
+from loadtest.bench import chart, matrix, outage, results, watching
 from loadtest.bench.campaign import play_round, sync_ms
 from loadtest.bench.probes import PROBES, probe
 from loadtest.bench.requests import Case
@@ -51,8 +52,8 @@ def arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--rounds", type=int, help="default 5, with --quick 3")
-    parser.add_argument("--seconds", type=int, help="of each case; default 5, with --quick 2")
+    parser.add_argument("--rounds", type=int, help="default 5, with --quick or --matrix 3")
+    parser.add_argument("--seconds", type=int, help="of each case; default 5, with --quick or --matrix 2")
     parser.add_argument("--quick", action="store_true", help="short, and the bars' cases only: for a trial")
     parser.add_argument("--bars", action="store_true", help="only the cases of the bars and the chart")
     parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS), metavar="NAME")
@@ -70,6 +71,13 @@ def arguments() -> argparse.Namespace:
         "--redraw", type=Path, nargs="+", metavar="FILE", help="measure nothing, show these results together"
     )
     parser.add_argument("--probe", choices=PROBES, help="instead: how raftkv alone behaves; probe-NAME.json")
+    parser.add_argument(
+        "--matrix",
+        nargs="?",
+        const="",
+        metavar="TEXT",
+        help="instead: the cases of matrix.py, or those with TEXT in their name",
+    )
     parser.add_argument("--watch", action="store_true", help="instead: watches, beside etcd's; watch.json")
     parser.add_argument(
         "--outage",
@@ -79,8 +87,9 @@ def arguments() -> argparse.Namespace:
     parser.add_argument("--install", action="store_true", help=f"first: apt-get install {' '.join(PACKAGES)}")
     chosen = parser.parse_args()
     chosen.bars = chosen.bars or chosen.quick
-    chosen.rounds = chosen.rounds or (3 if chosen.quick else 5)
-    chosen.seconds = chosen.seconds or (2 if chosen.quick else 5)
+    short = chosen.quick or chosen.matrix is not None
+    chosen.rounds = chosen.rounds or (3 if short else 5)
+    chosen.seconds = chosen.seconds or (2 if short else 5)
     chosen.output = chosen.output or chosen.directory / "results.json"
     chosen.chart = chosen.chart or chosen.output.with_suffix("")
     return chosen
@@ -99,6 +108,8 @@ def main() -> int:
     chosen.directory.mkdir(parents=True, exist_ok=True)
     if chosen.probe:
         return probe(chosen.probe, chosen.rounds, chosen.seconds, chosen.directory)
+    if chosen.matrix is not None:
+        return matrix.run(chosen.rounds, chosen.seconds, chosen.directory, chosen.matrix)
     if chosen.watch:
         return watching.run(chosen.rounds, chosen.seconds, chosen.directory)
     if chosen.outage:

@@ -10,6 +10,7 @@ chart.py       the picture
 ceiling.py     the same answers from a constant: as fast as one Python process gets
 probes.py      raftkv alone: beyond its knee, beside a slow follower, with many keys, with its instruments
 uncounted.py   a node without instruments, and unrecorded.py one without a history, for the last of these
+matrix.py      etcd's API beside etcd, and followers and transactions beside a plain PUT
 watching.py    watches beside etcd's
 loadtest.py    k6 scripts against a cluster that dies and comes back meanwhile
 """

@@ -107,6 +107,15 @@ def die_with_parent(parent: int) -> Callable[[], None]:
     return prepare
 
 
+def with_children(pids: Sequence[int]) -> list[int]:
+    """Adds the processes that these have started, such as a node's workers."""
+    found = list(pids)
+    for pid in pids:
+        with contextlib.suppress(OSError):
+            found += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+    return found
+
+
 def cpu_seconds(pids: Iterable[int]) -> float:
     """User and system time of all threads of these processes, so far."""
     total = 0

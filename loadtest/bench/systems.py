@@ -26,7 +26,7 @@ from cluster.certificate_authority import LOCAL_HOSTS, make_all
 from cluster.local import LocalCluster, find_base_port
 from loadtest.bench import load
 from loadtest.bench.load import Load
-from loadtest.bench.processes import Children, cpu_seconds, listens
+from loadtest.bench.processes import Children, cpu_seconds, listens, with_children
 from loadtest.bench.requests import Case, Operation, encoded, key, requests, with_header
 from raftkv.net.tls.contexts import client_context
 
@@ -100,7 +100,7 @@ class System(ABC):
         return ""
 
     def cpu_seconds(self) -> float:
-        return cpu_seconds(self.pids)
+        return cpu_seconds(with_children(self.pids))
 
 
 def ask(
@@ -180,6 +180,10 @@ class Raftkv(System):
 
     def aim(self) -> None:
         self.address = self._cluster.api_url(self._cluster.wait_leader()).partition("://")[2]
+
+    @property
+    def addresses(self) -> list[str]:
+        return [self._cluster.api_url(name).partition("://")[2] for name in self._cluster.names]
 
     def kill_leader(self) -> None:
         self._cluster.kill(self._cluster.wait_leader())
@@ -288,6 +292,10 @@ class WithChildren(System):
 
     def aim(self) -> None:
         self._children.wait_until(self._find_leader, "led by anyone")
+
+    @property
+    def addresses(self) -> list[str]:
+        return [f"127.0.0.1:{port}" for port in self._ports]
 
     def _find_leader(self) -> bool:
         """Sets `address`, if there is a leader."""

@@ -1,0 +1,171 @@
+"""`scripts/bench.py --matrix`: the requests that users really send, at the leader and at a follower.
+
+Ten cases go through etcd's Go client to raftkv and to etcd, three nodes each. Three more compare our own
+API's routes with a plain PUT at the leader. Both clusters run all the time and take turns, so that a ratio is
+from the same few seconds.
+"""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import asdict, dataclass
+from functools import partial
+from pathlib import Path
+from statistics import median
+from typing import Final, Literal
+
+from loadtest.bench import load
+from loadtest.bench.load import Load
+from loadtest.bench.requests import Case, key, put, request, value
+from loadtest.bench.systems import EtcdGateway, Raftkv, go_missing
+
+Node = Literal["leader", "follower"]
+Cluster = Raftkv | EtcdGateway
+
+PROGRAM: Final = "etcd-matrix"
+TIMES_ETCD: Final = 1.2  # the target in each of etcd's cases
+TIMES_PUT: Final = 0.7  # the target for a follower and for a transaction, on our own API
+OWN_CASE: Final = Case("put", 128, 64)
+OWN_KEYS: Final = 1000
+
+# The operation, the bytes of a value, the number of clients, and the node that they are connected to.
+ETCD_CASES: Final[Sequence[tuple[str, int, int, Node]]] = (
+    ("put", 128, 1, "leader"),
+    ("put", 128, 64, "leader"),
+    ("put", 128, 64, "follower"),
+    ("get", 128, 64, "leader"),
+    ("get", 128, 64, "follower"),
+    ("update", 2000, 64, "leader"),
+    ("update", 2000, 64, "follower"),
+    ("put", 20_000, 64, "leader"),
+    ("get", 20_000, 64, "leader"),
+    ("list", 2000, 8, "leader"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Sample:
+    """CPU times are in microseconds per operation. The servers' is that of all their processes."""
+
+    per_second: float
+    p99_ms: float
+    server_cpu_us: float
+    client_cpu_us: float
+    errors: int
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """`measure` should reach `target` times `baseline`, if there is a target."""
+
+    name: str
+    target: float | None
+    measure: Callable[[], Sample]
+    baseline: Callable[[], Sample]
+
+
+def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
+    """Runs the cases whose name contains `only`. Returns 1 if a request failed or a target was missed."""
+    programs = directory / "programs"
+    raftkv, etcd = Raftkv(programs), EtcdGateway(programs)
+    lacking = raftkv.missing() or etcd.missing() or go_missing(PROGRAM, programs)
+    if lacking is not None:
+        print(lacking, file=sys.stderr)
+        return 2
+    print(f"raftkv {raftkv.version()}, {etcd.version()}; medians of {rounds} rounds of {seconds} s")
+    print("baseline: etcd, or for our own API a PUT at the leader. CPU: µs per operation, servers + client\n")
+    print(f"{'':42}{'raftkv/s':>9}{'p99 ms':>8}{'CPU':>12}{'baseline/s':>12}{'p99 ms':>8}{'CPU':>12}  ratio")
+    missed, document = 0, {}
+    with ExitStack() as stack:
+        for cluster in (raftkv, etcd):
+            cluster.start(
+                Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=directory)))
+            )
+            stack.callback(cluster.stop)
+        for comparison in comparisons(raftkv, etcd, seconds):
+            if only in comparison.name:
+                pairs = [(comparison.measure(), comparison.baseline()) for _ in range(rounds)]
+                document[comparison.name] = [[asdict(each) for each in pair] for pair in pairs]
+                missed += not report(comparison, pairs)
+    (directory / "matrix.json").write_text(json.dumps(document, indent=1) + "\n")
+    print(f"\n{missed} of {len(document)} cases missed their target or had errors")
+    return int(missed > 0)
+
+
+def comparisons(raftkv: Raftkv, etcd: EtcdGateway, seconds: int) -> Iterator[Comparison]:
+    for operation, size, clients, node in ETCD_CASES:
+        arguments = ("-operation", operation, "-value-bytes", str(size), "-clients", str(clients))
+        ours, theirs = (
+            partial(_through_etcd_client, each, node, arguments, seconds) for each in (raftkv, etcd)
+        )
+        yield Comparison(f"etcd API: {operation} {size} B x{clients}, {node}", TIMES_ETCD, ours, theirs)
+    puts = [put("raftkv", number, "m", OWN_CASE.value_bytes) for number in range(OWN_KEYS)]
+    transactions = list(map(_transaction, range(OWN_KEYS)))
+    own = partial(_through_wrk, raftkv, seconds)
+    plain = partial(own, "leader", puts)
+    yield Comparison("own API: PUT, follower", TIMES_PUT, partial(own, "follower", puts), plain)
+    yield Comparison("own API: transaction, leader", TIMES_PUT, partial(own, "leader", transactions), plain)
+    yield Comparison("own API: transaction, follower", None, partial(own, "follower", transactions), plain)
+
+
+def _transaction(number: int) -> bytes:
+    """Compares one key and writes it. The comparison always holds, since wrk can't follow revisions."""
+    compare = {"key": key(number), "target": "mod_revision", "op": "<", "value": 1 << 62}
+    write = {"put": {"key": key(number), "value": value(number, "m", OWN_CASE.value_bytes)}}
+    return request(
+        "POST", "/v1/txn", json.dumps({"compare": [compare], "success": [write]}), "application/json"
+    )
+
+
+def _through_etcd_client(cluster: Cluster, node: Node, arguments: Sequence[str], seconds: int) -> Sample:
+    command = [str(cluster.programs / PROGRAM), "-endpoint", _address(cluster, node), *arguments]
+    load.output([*command, "-fill"], seconds)
+    return _sample(cluster, partial(load.measured, [*command, "-seconds", str(seconds)], seconds))
+
+
+def _through_wrk(cluster: Cluster, seconds: int, node: Node, requests: Sequence[bytes]) -> Sample:
+    return _sample(
+        cluster, partial(load.wrk, f"http://{_address(cluster, node)}", requests, OWN_CASE, seconds)
+    )
+
+
+def _address(cluster: Cluster, node: Node) -> str:
+    cluster.aim()
+    return (
+        cluster.address
+        if node == "leader"
+        else next(each for each in cluster.addresses if each != cluster.address)
+    )
+
+
+def _sample(cluster: Cluster, generate: Callable[[], Load]) -> Sample:
+    before = cluster.cpu_seconds()
+    result = generate()
+    microseconds = 1e6 / max(result.requests, 1)
+    server_us, client_us = (
+        (cluster.cpu_seconds() - before) * microseconds,
+        result.client_cpu_seconds * microseconds,
+    )
+    return Sample(result.requests / result.seconds, result.p99_ms, server_us, client_us, result.errors)
+
+
+def report(comparison: Comparison, pairs: Sequence[tuple[Sample, Sample]]) -> bool:
+    """Prints one row, and returns whether the case has met its target without errors."""
+    ratio = median(ours.per_second / max(baseline.per_second, 1) for ours, baseline in pairs)
+    errors = sum(each.errors for pair in pairs for each in pair)
+    below = comparison.target is not None and ratio < comparison.target
+    remarks = f"  below {comparison.target}" * below + f"  {errors} errors" * (errors > 0)
+    ours, baselines = zip(*pairs, strict=True)
+    print(f"{comparison.name:39}{_columns(ours)}{_columns(baselines)}{ratio:7.2f}{remarks}", flush=True)
+    return not remarks
+
+
+def _columns(samples: Sequence[Sample]) -> str:
+    rate, p99_ms = median(each.per_second for each in samples), median(each.p99_ms for each in samples)
+    server_us = median(each.server_cpu_us for each in samples)
+    cpu = f"{server_us:.0f}+{median(each.client_cpu_us for each in samples):.0f}"
+    return f"{rate:12,.0f}{p99_ms:8.1f}{cpu:>12}"
