@@ -64,7 +64,7 @@ def test_random_bytes_change_nothing(loop: str) -> None:
                     await stranger.closed_by_the_port()
                 else:
                     stranger.close()
-            await until(lambda: not n1.transport._strangers)
+            await until(lambda: not n1.transport._listener.unauthenticated)
             assert n1.messages == []
             assert n1.controls == []
             await still_serving(n1, n2)
@@ -147,7 +147,7 @@ def test_a_slow_handshake_ends_at_its_deadline(loop: str, caplog: pytest.LogCapt
                 await asyncio.sleep(0.01)
             assert ended.done(), "it took a thousand bytes, 10 s, and not its deadline"
             await silent.closed_by_the_port()
-            assert not n1.transport._strangers
+            assert not n1.transport._listener.unauthenticated
 
     run(loop, main())
     assert "no handshake within its deadline" in caplog.text
@@ -181,7 +181,7 @@ def test_the_oldest_of_too_many_strangers_goes_and_members_still_get_in(loop: st
             strangers = []
             for count in range(1, 9):
                 strangers.append(await BarePeer.call(n1))
-                await until(lambda count=count: len(n1.transport._strangers) == min(count, 5))  # type: ignore[misc]
+                await until(lambda count=count: len(n1.transport._listener.unauthenticated) == min(count, 5))  # type: ignore[misc]
             for oldest in strangers[:3]:
                 await oldest.closed_by_the_port()
             await members(n1, n2)
@@ -202,7 +202,7 @@ def test_a_flood_from_one_address_pushes_out_nobody_else(loop: str) -> None:
                 return BarePeer(*await asyncio.open_connection(*address, local_addr=("127.0.0.2", 0)))
 
             slow = await another()
-            await until(lambda: len(n1.transport._strangers) == 1)
+            await until(lambda: len(n1.transport._listener.unauthenticated) == 1)
             flood = [await BarePeer.call(n1) for _ in range(8)]
             newcomer = await another()
             for oldest in flood[:5]:

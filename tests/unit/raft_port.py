@@ -195,7 +195,7 @@ class FormingNode(Node):
             on_disconnected=self.forming.peer_disconnected,
             on_refused=lambda peer, refused: self.refusals.append((peer, refused.refusal)),
         )
-        self.transport._callbacks = callbacks
+        self.transport._context.callbacks = callbacks
         self.standing = Standing(self.forming.identity, self.forming.membership, members)
         self.transport.set_members(members)
         self.act(self.forming.start())

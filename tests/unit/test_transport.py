@@ -14,7 +14,7 @@ import pytest
 from cluster.local import find_base_port
 from raftkv.errors import ConfigError
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers import transport
+from raftkv.peers import outbound
 from raftkv.peers.frames import FORM
 from raftkv.peers.handshake import Standing
 from raftkv.peers.transport import Limits, split_address
@@ -181,7 +181,7 @@ def test_a_new_secret_takes_the_place_of_the_old_one_without_a_gap(
     loop: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Each link is replaced by another one, which stands before the old one ends."""
-    monkeypatch.setattr(transport, "RENEW_SECONDS", 0.01)
+    monkeypatch.setattr(outbound, "RENEW_SECONDS", 0.01)
     new = b"the next secret of this cluster!"
 
     def old(*nodes: Node) -> list[bool]:
@@ -241,8 +241,8 @@ def test_a_refused_node_hears_the_reason_and_goes_on_trying(loop: str) -> None:
             peer, refusal = n2.refusals[0]
             assert (peer, refusal.code) == ("n1", "empty_disk")
             assert refusal.reason in n2.transport.problem("n1")
-            before = n2.transport._callers["n1"]._failures
-            await until(lambda: n2.transport._callers["n1"]._failures >= before + 3)
+            before = n2.transport._connectors["n1"]._failures
+            await until(lambda: n2.transport._connectors["n1"]._failures >= before + 3)
             assert set(n2.refusals) == {("n1", refusal)}
 
             n1.standing = Standing(Identity("n1", instance_of("n1"), ""), None, members)
@@ -306,7 +306,7 @@ def test_a_connection_closed_by_a_callback_delivers_nothing_more(loop: str) -> N
     async def main() -> None:
         async with Node("n1") as n1, Node("n2") as n2:
             introduce(n1, n2, dial=False)
-            n1.on_message = lambda peer, message: n1.transport._accepted[peer].abort()
+            n1.on_message = lambda peer, message: n1.transport._listener.admitted[peer].abort()
             peer = await (await BarePeer.call(n1)).shake_hands("n2", n1)
             peer.writer.write(b"".join(peer.frame(b"\x01" + _echo(i)) for i in range(5)))
             await peer.closed_by_the_port()
@@ -339,7 +339,7 @@ def test_a_peer_that_does_not_read_is_cut_at_its_backlog(loop: str) -> None:
             introduce(n1, n2)
             await connected(n1, n2)
             part = SnapshotPart("s", 1, 0, b"x" * 500_000)
-            accepted = n2.transport._accepted["n1"]._transport
+            accepted = n2.transport._listener.admitted["n1"]._transport
             assert accepted is not None
             accepted.pause_reading()
             backlog = 0
@@ -358,7 +358,7 @@ def test_bytes_on_the_way_back_end_a_connection(loop: str) -> None:
         async with Node("n1", limits=QUICK) as n1, Node("n2", limits=QUICK) as n2:
             introduce(n1, n2)
             await connected(n1, n2)
-            accepted = n2.transport._accepted["n1"]._transport
+            accepted = n2.transport._listener.admitted["n1"]._transport
             assert accepted is not None
             accepted.write(b"x")
             await until(lambda: n1.links[:2] == ["+n2", "-n2"])
@@ -375,7 +375,7 @@ def test_a_silent_death_is_left_to_the_kernel_with_a_bound(loop: str) -> None:
         async with Node("n1", limits=Limits(peer_timeout_ms=1700)) as n1, Node("n2") as n2:
             introduce(n1, n2)
             await connected(n1, n2)
-            link = n1.transport._callers["n2"].link
+            link = n1.transport._connectors["n2"].link
             assert link is not None
             assert link.transport is not None
             connection = link.transport.get_extra_info("socket")

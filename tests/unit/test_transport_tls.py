@@ -14,8 +14,9 @@ from pathlib import Path
 import pytest
 
 from raftkv.model import Member
-from raftkv.peers import transport
-from raftkv.peers.transport import Limits, _Caller
+from raftkv.peers import inbound
+from raftkv.peers.outbound import Connector
+from raftkv.peers.transport import Limits
 from raftkv.raft.messages import Echo, SnapshotPart
 from tests.certificates import Certificates, old_tls
 from tests.unit.raft_port import LOOPS, BarePeer, Node, connected, introduce, run, until
@@ -52,9 +53,9 @@ def test_a_peer_that_hangs_up_at_once_is_called_again_at_once(
     loop: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As the system does for one that has just died."""
-    connect = _Caller._connect
+    connect = Connector._connect
 
-    async def cut(caller: _Caller, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
+    async def cut(caller: Connector, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
         transport = await connect(caller, protocol)
         dead, _ = listening.accept()
         dead.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
@@ -62,7 +63,7 @@ def test_a_peer_that_hangs_up_at_once_is_called_again_at_once(
         await until(transport.is_closing)
         return transport
 
-    monkeypatch.setattr(_Caller, "_connect", cut)
+    monkeypatch.setattr(Connector, "_connect", cut)
 
     async def main() -> None:
         async with Node("n1", credentials=certificates.peer("n1")) as n1:
@@ -83,7 +84,7 @@ def test_what_waits_for_a_slow_peer_is_counted_over_tls_too(loop: str, certifica
         ):
             introduce(n1, n2)
             await connected(n1, n2)
-            (heard,) = n2.transport._accepted.values()
+            (heard,) = n2.transport._listener.admitted.values()
             assert heard._transport is not None
             heard._transport.pause_reading()
             part = SnapshotPart("s", 1, 0, b"x" * (1 << 20))
@@ -242,8 +243,8 @@ def test_who_never_ends_its_connections_keeps_no_member_out(
     loop: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any certificate of the members' CA gets through TLS, such as a client's."""
-    patient = partial(transport.open_port, shutdown_seconds_max=60)
-    monkeypatch.setattr(transport, "open_port", patient)
+    patient = partial(inbound.open_port, shutdown_seconds_max=60)
+    monkeypatch.setattr(inbound, "open_port", patient)
     client = certificates.caller("client", certificates.authority.client())
     held: list[socket.socket] = []
 

@@ -1,0 +1,92 @@
+"""What all of a node's peer connections share: limits, secrets, callbacks and the admission check."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from dataclasses import dataclass
+from importlib import metadata
+
+from raftkv.net.tls.credentials import PEER_SUFFIX, Credentials, names_member, peer_names
+from raftkv.peers.forming import Control
+from raftkv.peers.handshake import HandshakeFailed, Hello, Refusal, Refused, Standing, judge
+from raftkv.raft.messages import Message
+
+logger = logging.getLogger("raftkv.peers.transport")
+
+RELEASE = metadata.version("raftkv")
+SECRET_REVOKED = "the secret that it was made with is no longer accepted"
+
+# The first bytes of a TLS handshake, and of an alert in response to one.
+_TLS_PREFIXES = (b"\x16\x03", b"\x15\x03")
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    """Limits and timeouts of the raft port. The defaults suit members within one region."""
+
+    frame_bytes_max: int = 64 * 1024 * 1024  # the largest batch of entries or snapshot part, with headroom
+    backlog_bytes_max: int = 256 * 1024 * 1024  # a few of the largest frames; flow control stops far earlier
+    handshake_seconds_max: float = 5.0
+    connect_seconds_max: float = 1.0  # dialing again is faster than the kernel's exponential backoff
+    unauthenticated_connections_max: int = 128  # beyond this, an old one is evicted; a member needs only one
+    reconnect_seconds_min: float = 0.05
+    reconnect_seconds_max: float = 1.0
+    peer_timeout_ms: int = 2000  # a few election timeouts
+
+
+@dataclass(frozen=True, slots=True)
+class Callbacks:
+    """The transport's events. Each callback runs on the event loop and must not block.
+
+    A Hello argument identifies the peer at the other end of the connection.
+    """
+
+    on_message: Callable[[Hello, Message], None]
+    on_control: Callable[[Hello, Control], None]
+    on_connected: Callable[[Hello], None]  # the outbound connection is up
+    on_disconnected: Callable[[str], None]
+    on_refused: Callable[[str, Refused], None]  # the named member rejects this node; called at each attempt
+    on_called: Callable[[Hello], None] = lambda _: None  # an inbound connection is up
+    on_part: Callable[[Hello], None] = lambda _: None  # part of an incomplete message has arrived
+
+
+@dataclass(slots=True)
+class PeerContext:
+    """`secrets` are the accepted ones, newest first. `credentials` is None without TLS."""
+
+    secrets: tuple[bytes, ...]
+    standing: Callable[[], Standing]
+    callbacks: Callbacks
+    limits: Limits
+    credentials: Credentials | None
+
+    def hello(self, peer: str) -> Hello:
+        return self.standing().hello(target=peer, release=RELEASE)
+
+    def check_peer(self, hello: Hello) -> Refusal | None:
+        return judge(hello, self.standing())
+
+    def check_certificate(self, transport: asyncio.Transport | None, name: str) -> Refusal | None:
+        """Returns None if TLS is off, or if the peer's certificate belongs to the member `name`."""
+        if self.credentials is None:
+            return None
+        names = peer_names(transport.get_extra_info("ssl_object")) if transport is not None else ()
+        if names_member(names, name):
+            return None
+        return Refusal(
+            "wrong_certificate",
+            f"the certificate shown is not that of {name}: it names {', '.join(names) or 'nobody'}, but must "
+            f"name {name} or {name}{PEER_SUFFIX}; give {name} a certificate of its own as --peer-tls-cert",
+        )
+
+
+def describe_failure(error: HandshakeFailed, received: bytes) -> str:
+    """Explains a failed handshake, recognizing the common mistake of enabling TLS on one end only."""
+    if received.startswith(_TLS_PREFIXES):
+        return (
+            "the other end speaks TLS and this node's raft port does not: give --peer-tls-cert, "
+            "--peer-tls-key and --peer-tls-ca to both, or to neither"
+        )
+    return str(error)

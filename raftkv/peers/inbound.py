@@ -1,0 +1,278 @@
+"""Inbound peer connections, over which this node receives messages.
+
+Invariants:
+- Nothing reaches the node before the handshake is complete, and afterwards only the peer's own frames, in
+  order. A violation closes the connection, logs a warning and changes nothing else.
+- At most one connection per peer delivers messages. A newer one replaces it, and whatever the older one still
+  held is discarded.
+- Unauthenticated connections are limited in number and in time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+from collections import Counter
+from collections.abc import Callable
+from typing import cast
+
+from raftkv.errors import ConfigError
+from raftkv.net.addresses import both_families
+from raftkv.net.throttled_log import ThrottledLog
+from raftkv.net.tls.port import SecurePort, open_port
+from raftkv.peers.context import SECRET_REVOKED, PeerContext, describe_failure, logger
+from raftkv.peers.forming import decode_control
+from raftkv.peers.frames import KIND_CONTROL, KIND_RAFT, FrameError, Opener
+from raftkv.peers.handshake import (
+    NONCE_BYTES,
+    Acceptor,
+    Established,
+    HandshakeFailed,
+    Hello,
+    Refusal,
+    Refused,
+    Send,
+)
+from raftkv.peers.sockets import set_socket_options
+from raftkv.raft import messages
+
+_LISTEN_BACKLOG = 1024
+
+
+class Listener:
+    """The raft port and its connections. `on_admitted` is called for each peer that passes the handshake."""
+
+    def __init__(self, context: PeerContext, on_admitted: Callable[[Hello], None]) -> None:
+        self.context = context
+        self.throttled_log = ThrottledLog(logger)
+        self.admitted: dict[str, InboundConnection] = {}
+        self.unauthenticated: dict[InboundConnection, None] = {}  # oldest first
+        self._closing: dict[InboundConnection, None] = {}  # still sending a refusal or shutting down TLS
+        self._on_admitted = on_admitted
+        self._server: asyncio.Server | SecurePort | None = None
+
+    async def open(self, host: str, port: int) -> None:
+        """Raises ConfigError if the address cannot be bound."""
+        try:
+            self._server = await self._listen(host, port)
+        except OSError as error:
+            reason = os.strerror(error.errno) if error.errno else str(error)
+            raise ConfigError(f"--raft {host}:{port}: can't listen there: {reason}") from error
+
+    async def _listen(self, host: str, port: int) -> asyncio.Server | SecurePort:
+        credentials, limits = self.context.credentials, self.context.limits
+        if credentials is None:
+            return await asyncio.get_running_loop().create_server(
+                lambda: InboundConnection(self), both_families(host), port, backlog=_LISTEN_BACKLOG
+            )
+        return open_port(
+            host,
+            port,
+            credentials,
+            lambda: InboundConnection(self),
+            backlog=_LISTEN_BACKLOG,
+            handshake_seconds_max=limits.handshake_seconds_max,
+            shaking_max=limits.unauthenticated_connections_max,
+            connections_max=4 * limits.unauthenticated_connections_max,
+        )
+
+    @property
+    def address(self) -> tuple[str, int]:
+        assert self._server is not None
+        if isinstance(self._server, SecurePort):
+            return self._server.address
+        host, port = self._server.sockets[0].getsockname()[:2]
+        return host, port
+
+    def close(self) -> None:
+        assert self._server is not None
+        self._server.close()
+        for connection in [*self.admitted.values(), *self.unauthenticated, *self._closing]:
+            connection.abort()
+
+    async def wait_closed(self) -> None:
+        assert self._server is not None
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(1.0):
+                await self._server.wait_closed()
+
+    def recheck_peers(self) -> None:
+        """Closes the connections of peers that would no longer be admitted."""
+        for connection in list(self.admitted.values()):
+            if connection.peer is not None and self.context.check_peer(connection.peer) is not None:
+                connection.abort()
+
+    def secrets_changed(self) -> None:
+        for connection in list(self.admitted.values()):
+            if connection.secret not in self.context.secrets:
+                connection.reject(SECRET_REVOKED)
+
+    # --- called by the connections ------------------------------------------------------------------------
+
+    def add(self, connection: InboundConnection) -> None:
+        if len(self.unauthenticated) >= self.context.limits.unauthenticated_connections_max:
+            # Evict from the host with the most connections, so that a flood cannot push out a member.
+            ((host, _),) = Counter(each.host for each in self.unauthenticated).most_common(1)
+            oldest = next(each for each in self.unauthenticated if each.host == host)
+            oldest.reject("too many connections wait for their handshake; this is the oldest")
+        self.unauthenticated[connection] = None
+
+    def admit(self, connection: InboundConnection, peer: Hello) -> None:
+        self.unauthenticated.pop(connection, None)
+        older = self.admitted.get(peer.name)
+        self.admitted[peer.name] = connection
+        if older is not None:
+            older.abort()
+        self._on_admitted(peer)
+
+    def mark_closing(self, connection: InboundConnection) -> None:
+        """Limits the closing connections, because one that ignores the TLS shutdown keeps its slot."""
+        self.remove(connection)
+        self._closing[connection] = None
+        if len(self._closing) > self.context.limits.unauthenticated_connections_max:
+            next(iter(self._closing)).abort()
+
+    def remove(self, connection: InboundConnection) -> None:
+        self.unauthenticated.pop(connection, None)
+        self._closing.pop(connection, None)
+        if connection.peer is not None and self.admitted.get(connection.peer.name) is connection:
+            del self.admitted[connection.peer.name]
+
+
+class InboundConnection(asyncio.Protocol):
+    """One inbound connection: first the handshake, then the peer's frames."""
+
+    def __init__(self, listener: Listener) -> None:
+        self._listener = listener
+        self._context = context = listener.context
+        self._transport: asyncio.Transport | None = None
+        self._deadline: asyncio.TimerHandle | None = None
+        self._address = "?"
+        self._closed = False
+        self._opener: Opener | None = None
+        self._accepted_at = asyncio.get_running_loop().time()  # before the TLS handshake, if there is one
+        self.peer: Hello | None = None
+        self.secret = b""
+        self._handshake = Acceptor(
+            secrets=context.secrets,
+            nonce=os.urandom(NONCE_BYTES),
+            introduce=context.hello,
+            judge=self._check_peer,
+        )
+
+    def _check_peer(self, hello: Hello) -> Refusal | None:
+        return self._context.check_certificate(self._transport, hello.name) or self._context.check_peer(hello)
+
+    @property
+    def host(self) -> str:
+        """The remote address without the port."""
+        return self._address.rpartition(":")[0]
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)  # uvloop's transports don't subclass it
+        peername = transport.get_extra_info("peername")
+        self._address = f"{peername[0]}:{peername[1]}" if isinstance(peername, tuple) else str(peername)
+        set_socket_options(self._transport, self._context.limits.peer_timeout_ms)
+        self._deadline = asyncio.get_running_loop().call_at(
+            self._accepted_at + self._context.limits.handshake_seconds_max,
+            self.reject,
+            "no handshake within its deadline",
+        )
+        self._listener.add(self)
+
+    def data_received(self, data: bytes) -> None:
+        if self._closed:
+            return
+        if self._opener is None:
+            self._continue_handshake(data)
+            return
+        try:
+            self._deliver(self._opener, data)
+        except FrameError as error:
+            self.reject(str(error))
+
+    def _continue_handshake(self, data: bytes) -> None:
+        assert self._transport is not None
+        try:
+            events = self._handshake.feed(data)
+        except HandshakeFailed as error:
+            self._transport.write(error.reply)
+            self.reject(describe_failure(error, data))
+            return
+        for event in events:
+            match event:
+                case Send():
+                    self._transport.write(event.data)
+                case Established():
+                    self._established(event)
+                case Refused():
+                    self.reject(event.refusal.reason, name=event.peer.name)
+
+    def _established(self, event: Established) -> None:
+        if event.secret not in self._context.secrets:  # revoked during the handshake
+            self.reject(SECRET_REVOKED, name=event.peer.name)
+            return
+        self.peer, self.secret = event.peer, event.secret
+        frame_bytes_max = self._context.limits.frame_bytes_max
+        self._opener = Opener(event.frame_key, event.frame_form, frame_bytes_max=frame_bytes_max)
+        if self._deadline is not None:
+            self._deadline.cancel()
+        self._listener.admit(self, event.peer)
+
+    def _deliver(self, opener: Opener, data: bytes) -> None:
+        """Passes each message to its callback. If a callback closes the connection, the rest is discarded."""
+        assert self.peer is not None
+        callbacks = self._context.callbacks
+        for payload in opener.feed(data):
+            if self._closed:
+                return
+            kind = payload[0]
+            try:
+                if kind == KIND_RAFT:
+                    message = messages.decode(payload[1:])
+                elif kind == KIND_CONTROL:
+                    control = decode_control(payload[1:])
+                else:
+                    raise ValueError(f"a frame of unknown kind {kind}")
+            except ValueError as error:
+                raise FrameError(str(error)) from error
+            if kind == KIND_RAFT:
+                callbacks.on_message(self.peer, message)
+            else:
+                callbacks.on_control(self.peer, control)
+        if opener.buffered_bytes and not self._closed:
+            callbacks.on_part(self.peer)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self._closed = True
+        if self._deadline is not None:
+            self._deadline.cancel()
+        self._listener.remove(self)
+
+    def reject(self, reason: str, *, name: str = "") -> None:
+        """Closes the connection and logs why. Data that is already written, such as a refusal, is still sent.
+
+        `name` is the peer's name, if it has proven the secret.
+        """
+        if self._closed:
+            return
+        if self.peer is not None:
+            name = self.peer.name
+        self._listener.throttled_log.note(
+            name or self.host,
+            'connection_rejected address=%s peer=%s reason="%s"',
+            self._address,
+            name or "?",
+            reason,
+        )
+        self._closed = True
+        self._listener.mark_closing(self)
+        assert self._transport is not None
+        self._transport.close()
+
+    def abort(self) -> None:
+        self._closed = True
+        self._listener.remove(self)
+        assert self._transport is not None
+        self._transport.abort()

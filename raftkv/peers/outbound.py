@@ -1,0 +1,335 @@
+"""Outbound peer connections, over which this node sends messages.
+
+A `Connector` keeps one connection to one peer, and reconnects with backoff. If a slow peer's backlog exceeds
+`backlog_bytes_max`, the connection is closed instead of dropping single messages, so that a connection never
+has gaps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import random
+import ssl
+from typing import cast
+
+from raftkv.net.resolver import Resolver
+from raftkv.net.tls.credentials import Credentials
+from raftkv.net.tls.port import SHUTDOWN_S, reason_of
+from raftkv.peers.context import SECRET_REVOKED, PeerContext, describe_failure, logger
+from raftkv.peers.frames import Sealer
+from raftkv.peers.handshake import NONCE_BYTES, Dialer, Established, HandshakeFailed, Hello, Refused, Send
+from raftkv.peers.sockets import set_socket_options, split_address
+
+# The delay between attempts to move a connection to the newest secret. Until the peer knows that secret, each
+# attempt adds a line to its log.
+RENEW_SECONDS = 2.0
+
+# A larger payload is written separately from its header, which is cheaper than copying it.
+_JOIN_BYTES_MAX = 64 * 1024
+
+
+class Connector:
+    """Keeps one connection to one peer until `stop`. `problem` says why it is down, or is empty."""
+
+    def __init__(
+        self,
+        context: PeerContext,
+        name: str,
+        address: str,
+        *,
+        tasks: asyncio.TaskGroup,
+        resolver: Resolver,
+        rng: random.Random,
+    ) -> None:
+        self._context = context
+        self._tasks = tasks
+        self._resolver = resolver
+        self._rng = rng
+        self._name = name
+        self.address = address
+        self._endpoint = split_address(address)
+        self.link: OutboundConnection | None = None  # None unless authenticated
+        self._peer: Hello | None = None
+        self.problem = "not connected yet"
+        self._woken = asyncio.Event()
+        self._failures = 0
+        self._secret_index = 0  # of the secret to dial with
+        self._renewal: asyncio.Task[None] | None = None
+        self._renewed: OutboundConnection | None = None  # authenticated, and about to replace `link`
+        self._task = tasks.create_task(self._run(), name=f"raft dialer of {name}")
+
+    async def _run(self) -> None:
+        while True:
+            reason = await self._run_connection()
+            if self._renewed is None:
+                self._record_problem(reason)
+                await self._back_off()
+
+    async def _run_connection(self) -> str:
+        """Runs one connection from dialing to its end, and returns why it ended."""
+        loop = asyncio.get_running_loop()
+        secrets = self._context.secrets
+        link = self._renewed or OutboundConnection(
+            self._context, self._name, secrets[self._secret_index % len(secrets)]
+        )
+        self._renewed = None
+        try:
+            outcome = link.ready.result() if link.ready.done() else await self._dial(link)
+            if isinstance(outcome, Refused):
+                return self._refused(outcome)
+            if isinstance(outcome, str):
+                self._secret_index += 1  # perhaps the peer knows only the next one
+                return outcome
+            connected_at = loop.time()
+            self._connected(link, outcome.peer)
+            reason = await link.lost
+            if loop.time() - connected_at > self._context.limits.reconnect_seconds_max:
+                self._failures = 0  # only after a stable connection, or two nodes with one name would thrash
+            return reason
+        finally:
+            link.end("closed")
+            self._disconnected()
+
+    async def _dial(self, link: OutboundConnection) -> Established | Refused | str:
+        """Returns the result of the handshake, or a description of the failure."""
+        limits = self._context.limits
+        credentials = self._context.credentials
+        try:
+            transport = await self._connect(link if credentials is None else asyncio.Protocol())
+            async with asyncio.timeout(limits.handshake_seconds_max):
+                if credentials is not None:
+                    await self._start_tls(transport, link, credentials)
+                await asyncio.wait((link.ready, link.lost), return_when=asyncio.FIRST_COMPLETED)
+        except TimeoutError:
+            return f"no response from {self.address} in time"
+        except ConnectionRefusedError:
+            return f"can't connect to {self.address}: connection refused"
+        except (ssl.SSLError, ConnectionError) as error:
+            return f"can't connect to {self.address}: {reason_of(error)}"
+        except OSError as error:  # after ssl.SSLError, which is one
+            return f"can't connect to {self.address}: {error.strerror or error}"
+        return link.ready.result() if link.ready.done() else link.lost.result()
+
+    async def _connect(self, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
+        """Connects to the first of the host's addresses that responds. Raises OSError."""
+        loop = asyncio.get_running_loop()
+        host, port = self._endpoint
+        problem = OSError(f"{host} has no address")
+        for address in await self._resolver.resolve(host):
+            try:
+                async with asyncio.timeout(self._context.limits.connect_seconds_max):
+                    transport, _ = await loop.create_connection(lambda: protocol, address["host"], port)
+                return transport
+            except OSError as error:
+                problem = error
+        raise problem
+
+    async def _start_tls(
+        self, transport: asyncio.Transport, link: OutboundConnection, credentials: Credentials
+    ) -> None:
+        """Starts TLS on an open connection. This is safe because the other end never speaks first."""
+        if transport.is_closing():  # the loop would not notice before the deadline
+            raise ConnectionResetError("the other end hung up")
+        secured = await asyncio.get_running_loop().start_tls(
+            transport,
+            link,
+            credentials.client,
+            server_hostname=self._name,
+            ssl_handshake_timeout=self._context.limits.handshake_seconds_max,
+            ssl_shutdown_timeout=SHUTDOWN_S,
+        )
+        assert secured is not None
+        link.tcp_transport = transport
+        link.connection_made(secured)
+
+    def secrets_changed(self) -> None:
+        self._secret_index = 0
+        if self.link is not None and self.link.secret not in self._context.secrets:
+            self.link.end(SECRET_REVOKED)
+        self._renew()
+
+    def _renew(self) -> None:
+        if self._uses_old_secret() and (self._renewal is None or self._renewal.done()):
+            name = f"raft dialer of {self._name} with the newest secret"
+            self._renewal = self._tasks.create_task(self._renew_link(), name=name)
+
+    async def _renew_link(self) -> None:
+        """Replaces a connection under an older secret as soon as the peer knows the newest.
+
+        Until then, the old connection carries the messages, because two attempts may outlast an election
+        timeout.
+        """
+        while self._uses_old_secret():
+            link = OutboundConnection(self._context, self._name, self._context.secrets[0])
+            try:
+                outcome = await self._dial(link)
+                if isinstance(outcome, Established):
+                    self._secret_index, self._renewed = 0, link
+                    if self.link is not None:
+                        self.link.end("replaced by a connection under the newest secret")
+                    self.wake()
+                    return
+            finally:
+                if self._renewed is not link:
+                    link.end("closed")
+            await asyncio.sleep(RENEW_SECONDS)
+
+    def _uses_old_secret(self) -> bool:
+        return self.link is not None and self.link.secret != self._context.secrets[0]
+
+    def _connected(self, link: OutboundConnection, peer: Hello) -> None:
+        if link.lost.done():
+            return
+        if link.secret not in self._context.secrets:  # revoked during the handshake
+            link.end(SECRET_REVOKED)
+            return
+        self.link, self._peer = link, peer
+        self._renew()
+        self.problem = ""
+        logger.info("peer_connected peer=%s address=%s release=%s", self._name, self.address, peer.release)
+        self._context.callbacks.on_connected(peer)
+
+    def _disconnected(self) -> None:
+        if self.link is not None:
+            self.link = self._peer = None
+            self._context.callbacks.on_disconnected(self._name)
+
+    def _refused(self, outcome: Refused) -> str:
+        reason = outcome.refusal.reason
+        if outcome.by_peer:
+            self._context.callbacks.on_refused(self._name, outcome)
+            return f"{self._name} refuses this node: {reason}"
+        return f"this node refuses {self._name}: {reason}"
+
+    def _record_problem(self, problem: str) -> None:
+        """Logs a problem when it changes, not at each attempt."""
+        if problem != self.problem:
+            self.problem = problem
+            logger.warning(
+                'peer_unreachable peer=%s address=%s reason="%s"', self._name, self.address, problem
+            )
+
+    async def _back_off(self) -> None:
+        """Waits with exponential backoff and jitter, or until `wake` is called."""
+        limits = self._context.limits
+        delay_s = min(limits.reconnect_seconds_max, limits.reconnect_seconds_min * 2.0**self._failures)
+        self._failures = min(self._failures + 1, 16)
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(delay_s * self._rng.uniform(0.5, 1.0)):
+                await self._woken.wait()
+        self._woken.clear()
+
+    def send(self, payload: bytes | bytearray) -> bool:
+        link = self.link
+        if link is None or link.sealer is None or link.transport is None or link.lost.done():
+            return False
+        if link.backlog_bytes() > self._context.limits.backlog_bytes_max:
+            link.end("the peer takes its messages too slowly: cut for its backlog")
+            return False
+        header = link.sealer.seal(payload)
+        if len(payload) <= _JOIN_BYTES_MAX:
+            link.transport.write(header + payload)
+        else:
+            link.transport.writelines((header, payload))
+        return True
+
+    def backlog_bytes(self) -> int:
+        return self.link.backlog_bytes() if self.link is not None else 0
+
+    def recheck_peer(self) -> None:
+        if self.link is not None and self._peer is not None:
+            refusal = self._context.check_peer(self._peer)
+            if refusal is not None:
+                self.link.end(f"this node refuses {self._name}: {refusal.reason}")
+
+    def wake(self) -> None:
+        self._woken.set()
+
+    def stop(self) -> None:
+        for task in (self._task, self._renewal):
+            if task is not None:
+                task.cancel()
+        if self._renewed is not None:
+            self._renewed.end("closed")
+
+
+class OutboundConnection(asyncio.Protocol):
+    """One outbound connection. `ready` is done after the handshake, and `lost` once it has ended."""
+
+    def __init__(self, context: PeerContext, name: str, secret: bytes) -> None:
+        self._context = context
+        self.secret = secret
+        self.transport: asyncio.Transport | None = None
+        self.tcp_transport: asyncio.Transport | None = None  # the TCP transport under TLS, if there is TLS
+        self.sealer: Sealer | None = None
+        loop = asyncio.get_running_loop()
+        self.ready: asyncio.Future[Established | Refused] = loop.create_future()
+        self.lost: asyncio.Future[str] = loop.create_future()
+        self._handshake = Dialer(
+            secret=secret,
+            nonce=os.urandom(NONCE_BYTES),
+            hello=context.hello(name),
+            judge=context.check_peer,
+        )
+        self._name = name
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self.transport = cast(asyncio.Transport, transport)
+        if self.lost.done():  # abandoned while connecting
+            self.transport.abort()
+            return
+        set_socket_options(self.transport, self._context.limits.peer_timeout_ms)
+        refusal = self._context.check_certificate(self.transport, self._name)
+        if refusal is not None:  # before this node sends anything
+            self.end(f"this node refuses {self._name}: {refusal.reason}")
+            return
+        self.transport.set_write_buffer_limits(high=self._context.limits.backlog_bytes_max)
+        self.transport.write(self._handshake.greeting)
+
+    def backlog_bytes(self) -> int:
+        """Returns the number of bytes that the kernel has not accepted yet."""
+        sizes = [
+            each.get_write_buffer_size() for each in (self.transport, self.tcp_transport) if each is not None
+        ]
+        return sum(sizes)
+
+    def data_received(self, data: bytes) -> None:
+        assert self.transport is not None
+        if self.lost.done():
+            return
+        if self.ready.done():
+            self.end("the peer sent bytes on a connection that is not its own to speak on")
+            return
+        try:
+            events = self._handshake.feed(data)
+        except HandshakeFailed as error:
+            self.end(describe_failure(error, data))
+            return
+        for event in events:
+            match event:
+                case Send():
+                    self.transport.write(event.data)
+                case Established():
+                    self.sealer = Sealer(event.frame_key, event.frame_form)
+                    self.ready.set_result(event)
+                case Refused():
+                    self.ready.set_result(event)
+
+    def connection_lost(self, error: Exception | None) -> None:
+        if self.ready.done():
+            self.end(f"connection lost ({error or 'closed by the peer'})")
+        elif isinstance(error, ssl.SSLError):
+            self.end(reason_of(error))
+        else:
+            self.end(
+                "the peer closed the connection during the handshake: is its secret this node's, is it a "
+                "raftkv raft port, and do both speak TLS or neither? Its log says more"
+            )
+
+    def end(self, reason: str) -> None:
+        if not self.lost.done():
+            self.lost.set_result(reason)
+        if self.transport is not None:
+            self.transport.abort()
