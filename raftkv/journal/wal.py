@@ -324,6 +324,10 @@ class Wal:
             return 0
         return self.entries[0][1] - 1 + bisect_right(self._positions, self.durable_position)
 
+    def allow_spaced_frames(self, allowed: bool) -> None:
+        """The first release cannot read spaced frames (`record.py`), so a node forbids them at level 1."""
+        self._writer.spaces_frames = allowed
+
     def bytes_behind(self, index: int) -> int:
         """Bytes of the payloads after an entry of the current log."""
         return self._total_bytes - self._ends[index - self.entries[0][1]]

@@ -74,6 +74,7 @@ class Writer:
         draw_salt: Callable[[int], bytes],
     ) -> None:
         self.segments: list[Segment] = []  # oldest first; the last one is written to
+        self.spaces_frames = True
         self.sync_count = 0
         self.sync_seconds_last = 0.0
         self._disk = disk
@@ -206,9 +207,8 @@ class Writer:
 
     def _next_frame(self, group: Group) -> bytes | None:
         """None where the segment has no room for it."""
-        frame = encode_frame_at(
-            self._offset, self._seed, self._sequence, group.record_count, self._body(group)
-        )
+        content = self._seed, self._sequence, group.record_count, self._body(group)
+        frame = encode_frame_at(self._offset, *content) if self.spaces_frames else encode_frame(*content)
         return frame if self._offset + len(frame) <= self._limit else None
 
     def _frame_is_on_disk(self, frame: bytes) -> None:

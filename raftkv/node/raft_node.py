@@ -145,6 +145,7 @@ class RaftNode:
         )
         self.snapshots.local = disk.snapshots
         disk.opened.wal.on_sync = self._measures.synced
+        disk.opened.wal.allow_spaced_frames(False)  # until a tick knows the protocol level
         self._links = Links(
             disk,
             self._workers,
@@ -224,6 +225,7 @@ class RaftNode:
             self._links.log_waiting()
             return
         self._check_wall_clock(engine)
+        engine.wal.allow_spaced_frames(engine.core.committed_membership.level > 1)
         engine.tick()
         if engine.core.is_leader:
             self._led_until = now_s() - engine.core.timing.election_timeout_s_max
