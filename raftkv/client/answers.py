@@ -136,7 +136,12 @@ class ClientError(Exception):
 
 
 class NotFound(ClientError):
-    """The key, lease, token, role, snapshot or member doesn't exist."""
+    """The key, lease, token, role, snapshot or member doesn't exist. `revision` is that of the store at the
+    time, or 0 if the response didn't say."""
+
+    def __init__(self, problem: Problem, revision: int = 0) -> None:
+        super().__init__(problem)
+        self.revision = revision
 
 
 class PreconditionFailed(ClientError):
@@ -259,7 +264,7 @@ def error_of(problem: Problem, headers: Mapping[str, str]) -> ClientError:
     if problem.code in _BY_CODE:
         return _BY_CODE[problem.code](problem)
     if problem.code in _NOT_FOUND:
-        return NotFound(problem)
+        return NotFound(problem, store_revision_of(headers))
     if problem.code == "precondition_failed":
         return PreconditionFailed(problem, problem.fields.get("current", revision_of(headers)))
     if problem.retryable or problem.status >= 500 or problem.status == 429:
@@ -271,6 +276,12 @@ def revision_of(headers: Mapping[str, str]) -> int | None:
     """The number in an ETag, if there is one."""
     tag = headers.get("etag", "").strip('"')
     return int(tag) if tag.isascii() and tag.isdigit() else None
+
+
+def store_revision_of(headers: Mapping[str, str]) -> int:
+    """The revision of the store when the node responded, or 0 if the header is missing."""
+    text = headers.get("raftkv-revision", "")
+    return int(text) if text.isascii() and text.isdigit() else 0
 
 
 def not_a_raftkv(detail: str) -> NotARaftkv:

@@ -27,6 +27,7 @@ from raftkv.client.answers import (
     json_bytes,
     not_a_raftkv,
     revision_of,
+    store_revision_of,
 )
 from raftkv.client.coordination import HeldLock, Lock, fence
 from raftkv.client.requests import Query, Request, Requests
@@ -99,13 +100,13 @@ class Keys:
             headers = {} if read.known is None else {"If-None-Match": f'"{read.known.revision}"'}
             try:
                 answer = await self._read_key(key, query, headers=headers, timeout_s=timeout_s)
-            except NotFound:
-                cache.absent(read)
+            except NotFound as error:
+                cache.absent(read, error.revision)
                 raise
             confirmed = answer.status == 304 and read.known is not None
             value = read.known if confirmed else _value_of(answer)
             assert value is not None
-            cache.keep(read, value)
+            cache.keep(read, value, store_revision_of(answer.headers))
             return value
 
     async def get_json(

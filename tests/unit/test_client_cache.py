@@ -10,9 +10,11 @@ from hypothesis import strategies as st
 
 from raftkv.client import (
     Client,
+    Delete,
     NotARaftkv,
     NotFound,
     OutcomeUnknown,
+    Put,
     SyncClient,
     Value,
     asynchronous,
@@ -234,12 +236,43 @@ async def test_a_write_of_one_key_leaves_the_others(node: Node) -> None:
         assert answered(node) == before
 
 
+# --- transactions of other clients -------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("first", [Put("host", "new"), Put("added", "new"), Delete("host")], ids=str)
+async def test_no_cached_value_is_older_than_a_transaction_that_was_seen(
+    node: Node, first: Put | Delete
+) -> None:
+    async with client_of(node) as client, client_of(node) as other:
+        await other.txn([], [Put("host", "old"), Put("port", "old")])
+        for key in ("host", "port"):
+            await client.get(key)
+        await other.txn([], [first, Put("port", "new")])
+        await client.get(first.key, None)
+        assert (await client.get("port", max_staleness_ms=60_000)).value == b"new"
+
+
+async def test_writes_to_other_keys_do_not_empty_the_cache(node: Node) -> None:
+    async with client_of(node) as client, client_of(node) as other:
+        for key in "abc":
+            await other.put(key, "1")
+        for key in ("missing", "also missing", *"abc"):
+            await client.get(key, None)
+        await other.put("unrelated", "1")
+        for key in ("missing", "also missing"):
+            assert await client.get(key, None) is None
+        before = answered(node)
+        for key in "abc":
+            await client.get(key, max_staleness_ms=60_000)
+        assert answered(node) == before
+
+
 # --- the cache by itself -----------------------------------------------------------------------------------
 
 
 def read_through(cache: Cache, key: str, found: Value) -> None:
     with cache.reading(key) as read:
-        cache.keep(read, found)
+        cache.keep(read, found, store_revision=10)
 
 
 def young(cache: Cache, key: str) -> bytes | None:
