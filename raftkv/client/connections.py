@@ -7,6 +7,7 @@ aiohttp's own retry is off. aiohttp silently repeats a PUT or a DELETE when a ke
 from __future__ import annotations
 
 import asyncio
+import io
 import os
 import ssl
 from collections.abc import AsyncIterator, Callable, Iterator, Mapping
@@ -18,6 +19,7 @@ from weakref import WeakKeyDictionary
 import aiohttp
 from aiohttp.abc import AbstractResolver
 from aiohttp.client_proto import ResponseHandler
+from aiohttp.payload import TOO_LARGE_BYTES_BODY  # aiohttp warns of larger bodies that are bytes
 from aiohttp.tracing import Trace
 from yarl import URL
 
@@ -64,7 +66,7 @@ class Connections:
             async with self.session(fresh=fresh).request(
                 method,
                 url,
-                data=body or None,
+                data=io.BytesIO(body) if len(body) > TOO_LARGE_BYTES_BODY else body or None,
                 headers=self._shown(headers),
                 allow_redirects=False,
                 timeout=timeout,
