@@ -25,6 +25,7 @@ _COMMANDS = {
     "lock": "cluster.commands.coordination:lock",
     "elect": "cluster.commands.coordination:elect",
     "lease": "cluster.commands.coordination:lease",
+    "queue": "cluster.commands.queue:queue",
     "restore": "cluster.commands.restore:restore",
     "top": "cluster.commands.top:top",
     "context": "cluster.commands.context:context",

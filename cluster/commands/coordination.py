@@ -36,7 +36,7 @@ LOOK_S = 0.1
 KILL_AFTER_S = 5.0
 ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
-_ttl = click.option(
+ttl_option = click.option(
     "--ttl",
     "ttl_s",
     type=Duration(0.5, 86_400),
@@ -97,7 +97,7 @@ def watch(
             sys.stdout.flush()
 
 
-class _Running(click.Command):
+class Running(click.Command):
     """All words after `--` are the COMMAND, also if an argument before them was left out. Otherwise the first
     of them would be taken for that argument."""
 
@@ -109,7 +109,7 @@ class _Running(click.Command):
 
 
 @click.command(
-    cls=_Running,
+    cls=Running,
     context_settings={"ignore_unknown_options": True},
     epilog=f"""\b
 Examples:
@@ -120,7 +120,7 @@ Examples:
 )
 @click.argument("name")
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
-@_ttl
+@ttl_option
 @_wait
 @with_client
 def lock(
@@ -138,7 +138,7 @@ def lock(
 
 
 @click.command(
-    cls=_Running,
+    cls=Running,
     context_settings={"ignore_unknown_options": True},
     epilog="""\b
 Examples:
@@ -149,7 +149,7 @@ Examples:
 @click.argument("value", required=False)
 @click.argument("command", nargs=-1, type=click.UNPROCESSED)
 @click.option("--show", is_flag=True, help="Only print the value of the current leader.")
-@_ttl
+@ttl_option
 @_wait
 @with_client
 def elect(
@@ -178,7 +178,7 @@ def _hold(block: AbstractContextManager[Lock], command: tuple[str, ...]) -> int:
     """Returns the exit code of the command that ran meanwhile. If it lost the lock, nobody knows how far it
     came."""
     try:
-        with _handled(_exit, signal.SIGTERM, signal.SIGHUP), block as held:
+        with handled(exit_on_signal, signal.SIGTERM, signal.SIGHUP), block as held:
             if command:
                 return _run(held, command)
             click.echo(f"{held.name} is held with token {held.token}; Ctrl-C releases it")
@@ -212,7 +212,7 @@ def _run(held: Lock, command: tuple[str, ...]) -> int:
         if number != signal.SIGINT or own_group or not _has_terminal():
             tell(number)
 
-    with _handled(pass_on, *ENDING):  # the child's end is awaited
+    with handled(pass_on, *ENDING):  # the child's end is awaited
         while held.held:
             with suppress(subprocess.TimeoutExpired):
                 code = child.wait(LOOK_S)
@@ -254,7 +254,7 @@ def _end_job(child: subprocess.Popen[bytes]) -> None:
 
 
 @contextmanager
-def _handled(handler: Callable[[int, FrameType | None], None], *numbers: signal.Signals) -> Iterator[None]:
+def handled(handler: Callable[[int, FrameType | None], None], *numbers: signal.Signals) -> Iterator[None]:
     """Except for signals that are ignored, as with nohup."""
     before = {each: signal.getsignal(each) for each in numbers}
     taken = [each for each in numbers if before[each] != signal.SIG_IGN]
@@ -267,7 +267,7 @@ def _handled(handler: Callable[[int, FrameType | None], None], *numbers: signal.
             signal.signal(each, before[each])
 
 
-def _exit(number: int, _: FrameType | None) -> None:
+def exit_on_signal(number: int, _: FrameType | None) -> None:
     """Ends all blocks first, so others don't wait for the lock until its lease ends."""
     sys.exit(128 + number)
 

@@ -17,6 +17,7 @@ could lose it. So every write has an idempotency key, and the client repeats onl
       transactions.py    several operations in one atomic step
       bulk.py            batches and exports
       watching.py        watches
+      mirror.py          a local copy of a prefix
       coordination.py    leases, locks and elections
       queues.py          jobs for workers
       administration.py  nodes, members, tokens and snapshots
@@ -65,7 +66,8 @@ if TYPE_CHECKING:
     from raftkv.client.asynchronous import Client
     from raftkv.client.batch import LineResult
     from raftkv.client.coordination import HeldLock, Lock
-    from raftkv.client.queues import Queue
+    from raftkv.client.mirror import Mirror, Snapshot
+    from raftkv.client.queues import Job, JobStatus, Queue
     from raftkv.client.synchronous import SyncClient
     from raftkv.client.transactions import Append, Compare, Delete, Get, Increment, Put
     from raftkv.client.watching import Change
@@ -87,10 +89,13 @@ __all__ = [
     "Increment",
     "Incremented",
     "Item",
+    "Job",
+    "JobStatus",
     "LineResult",
     "Lock",
     "LockHeld",
     "LockLost",
+    "Mirror",
     "NotARaftkv",
     "NotFound",
     "OutcomeUnknown",
@@ -98,6 +103,7 @@ __all__ = [
     "Problem",
     "Put",
     "Queue",
+    "Snapshot",
     "StreamCut",
     "SyncClient",
     "TransactionResult",
@@ -114,7 +120,8 @@ _LATER = {
     "Client": "asynchronous",
     "LineResult": "batch",
     **dict.fromkeys(("HeldLock", "Lock"), "coordination"),
-    "Queue": "queues",
+    **dict.fromkeys(("Mirror", "Snapshot"), "mirror"),
+    **dict.fromkeys(("Job", "JobStatus", "Queue"), "queues"),
     "SyncClient": "synchronous",
     **dict.fromkeys(("Append", "Compare", "Delete", "Get", "Increment", "Put"), "transactions"),
     "Change": "watching",

@@ -22,6 +22,7 @@ from raftkv.client.environment import (
     tls_of,
     token_of,
 )
+from raftkv.client.mirror import Mirrors
 from raftkv.client.nodes import Nodes
 from raftkv.client.queues import Queues
 from raftkv.client.requests import Requests
@@ -30,7 +31,7 @@ from raftkv.clock import now_s
 DEFAULT_TIMEOUT_SECONDS: Final = 15.0
 
 
-class Client(Queues, Bulk, Administration):
+class Client(Queues, Mirrors, Bulk, Administration):
     """A client for asyncio. Use it on one event loop. `SyncClient` has the same calls for other code.
 
         async with Client("http://127.0.0.1:8400,http://127.0.0.1:8410") as client:

@@ -21,6 +21,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
 from raftkv.client.asynchronous import Client
 from raftkv.client.connections import CLOSED
+from raftkv.client.mirror import Mirror, Snapshot
 from raftkv.client.queues import Queue
 
 # The garbage collector may end a client in a thread that holds a lock, such as that of a log. Without a
@@ -268,6 +269,43 @@ class SyncQueue(_Synchronous):
 
     put = _blocking(Queue.put)
     take = _entering(Queue.take)
+    jobs = _iterating(Queue.jobs, together_s=TOGETHER_S)
+    retry = _blocking(Queue.retry)
+    delete = _blocking(Queue.delete)
+
+
+class SyncMirror(_Synchronous):
+    """A `Mirror` for code without an event loop. The client's thread keeps it up to date."""
+
+    _asynchronous: Mirror
+
+    def __enter__(self) -> Self:
+        self.run(self._asynchronous.__aenter__())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.run(self._asynchronous.__aexit__(kind, error, trace))
+
+    @property
+    def ready(self) -> bool:
+        return self._asynchronous.ready
+
+    @property
+    def current(self) -> Snapshot:
+        return self._asynchronous.current
+
+    @property
+    def age_s(self) -> float:
+        return self._asynchronous.age_s
+
+    @property
+    def error(self) -> Exception | None:
+        return self._asynchronous.error
+
+    wait = _blocking(Mirror.wait)
+    updates = _iterating(Mirror.updates)
 
 
 class SyncClient(_Synchronous):
@@ -339,6 +377,7 @@ class SyncClient(_Synchronous):
     watch = _iterating(Client.watch)
     changed = _blocking(Client.changed)
     revision = _blocking(Client.revision)
+    mirror = _converting(Client.mirror, SyncMirror)
 
     grant_lease = _blocking(Client.grant_lease)
     keep_lease = _blocking(Client.keep_lease)

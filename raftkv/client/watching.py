@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, Self
@@ -33,6 +33,16 @@ class Change:
     @property
     def value(self) -> bytes | None:
         return None if self.item is None else self.item.value
+
+
+@dataclass(frozen=True, slots=True)
+class Update:
+    """Everything that happened to a prefix in one revision, which may be nothing. If `is_listing`, the
+    changes are puts of all keys that exist, and replace whatever came before."""
+
+    revision: int
+    changes: Sequence[Change]
+    is_listing: bool = False
 
 
 class Watching:
@@ -168,6 +178,32 @@ async def _watch(
                     yield Change(message["revision"], "delete", key, None, "deleted")
                 cut.clear()
                 listed.clear()
+        requests.nodes.pass_over(origin)
+
+
+async def follow(requests: Requests, prefix: str, after: int | None) -> AsyncGenerator[Update, None]:
+    """Yields whole revisions after `after`, and fails over between nodes. Starts with a listing if `after` is
+    None, and yields another one whenever the history no longer reaches back far enough.
+
+    Raises ClientError if the watch is rejected, or no node accepts it within the client's timeout.
+    """
+    while True:
+        query: dict[str, str | int] = {**fields_of_key(prefix, "prefix"), "initial": "true"}
+        if after is not None:
+            query["after"] = after
+        response, origin = await requests.open(
+            "/v1/watch", query, accept="application/x-ndjson", deadline=requests.deadline(None)
+        )
+        changes: list[Change] = []
+        async with response:
+            async for message in _messages(response):
+                if "code" in message:  # the next request gets a listing, or the error
+                    break
+                changes += _changes(message)
+                if "items" not in message:  # a listing may have more pages, and ends with `ready`
+                    after = message["revision"]
+                    yield Update(message["revision"], changes, is_listing="ready" in message)
+                    changes = []
         requests.nodes.pass_over(origin)
 
 

@@ -197,7 +197,8 @@ async def test_each_job_of_a_queue_is_done_once_though_a_worker_dies(ready: Loca
                     dies = dies_after is not None and len(done) >= dies_after
                     async with (last if dies else own).take() as job:
                         if dies:
-                            mine.__dict__["end_lease"] = mine.__dict__["keep_lease"] = _nothing
+                            vars(mine).update(end_lease=_nothing, keep_lease=_nothing)
+                            vars(last).update(_fail=_nothing)
                             raise ConnectionError("killed")
                         done.append(job.value)
                     races.append(own.races_lost)

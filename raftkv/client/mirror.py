@@ -1,0 +1,205 @@
+"""Live configuration: a local copy of a prefix, which a watch keeps up to date.
+
+Each revision replaces one immutable `Snapshot` with the next. So a reader on any thread needs no lock, and
+never sees part of a transaction.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import logging
+import math
+from collections.abc import AsyncIterator, Iterator, Mapping
+from contextlib import aclosing
+from types import TracebackType
+from typing import Any, Final, Self
+
+from raftkv.client.answers import ClientError, Problem, Unavailable
+from raftkv.client.requests import Requests
+from raftkv.client.watching import Update, follow
+from raftkv.clock import now_s
+
+log = logging.getLogger("raftkv.client")
+
+RETRY_S: Final = 1.0  # after a rejection, such as of a token that may be replaced soon
+
+_REQUIRED: Final[Any] = object()
+
+
+class Mirrors:
+    """The method of `Client` that mirrors a prefix."""
+
+    _requests: Requests
+
+    def mirror(self, prefix: str, *, wait: bool = True) -> Mirror:
+        """Keeps a local copy of the keys with the prefix for the duration of the block.
+
+        >>> written = await client.put("app/colour", "red")
+        >>> async with client.mirror("app/") as mirror:
+        ...     print(mirror.current.text("colour"))
+        red
+
+        Entering the block waits until the copy is loaded, and raises a ClientError if that fails within the
+        client's timeout. With `wait=False` it returns at once, and `ready` says when the copy is loaded.
+        """
+        return Mirror(self._requests, prefix, wait=wait)
+
+
+class Snapshot(Mapping[str, bytes]):
+    """The values under a prefix at one `revision`, by key without the prefix. It never changes."""
+
+    __slots__ = ("_values", "revision")
+
+    def __init__(self, revision: int, values: dict[str, bytes]) -> None:
+        self.revision = revision
+        self._values = values
+
+    def __getitem__(self, key: str) -> bytes:
+        return self._values[key]
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._values)
+
+    def __len__(self) -> int:
+        return len(self._values)
+
+    def __repr__(self) -> str:
+        return f"<Snapshot of {len(self)} keys at revision {self.revision}>"  # values may be secrets
+
+    def text(self, key: str, default: str = _REQUIRED) -> str:
+        """Returns the value decoded as UTF-8. Raises KeyError if the key is missing and has no default."""
+        return self[key].decode() if key in self or default is _REQUIRED else default
+
+    def json(self, key: str, default: Any = _REQUIRED) -> Any:
+        """Returns the value parsed as JSON. Raises KeyError like `text`, and ValueError."""
+        return json.loads(self[key]) if key in self or default is _REQUIRED else default
+
+
+class Mirror:
+    """A local copy of a prefix. `Client.mirror` returns it.
+
+    While the cluster is unreachable or rejects the watch, the mirror keeps its last snapshot and keeps
+    retrying. `error` is then the reason, and otherwise None.
+    """
+
+    def __init__(self, requests: Requests, prefix: str, *, wait: bool) -> None:
+        self.prefix = prefix
+        self.error: Exception | None = None
+        self._requests = requests
+        self._wait = wait
+        self._current: Snapshot | None = None
+        self._heard_at = -math.inf
+        self._task: asyncio.Task[None] | None = None
+        self._news = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
+
+    @property
+    def ready(self) -> bool:
+        """Whether the copy has been loaded."""
+        return self._current is not None
+
+    @property
+    def current(self) -> Snapshot:
+        """The newest snapshot. Read related keys from the same one. Raises Unavailable until `ready`."""
+        if self._current is None:
+            raise self._unavailable("has not been loaded yet")
+        return self._current
+
+    @property
+    def age_s(self) -> float:
+        """Seconds since a node last reported to the mirror. A healthy node does so at least every 10 s."""
+        return now_s() - self._heard_at
+
+    async def __aenter__(self) -> Self:
+        if self._task is not None:
+            raise RuntimeError("this Mirror has been used; call `client.mirror` for each block")
+        self._task = asyncio.create_task(self._follow())
+        self._task.add_done_callback(lambda _: self._notify())
+        try:
+            while self._wait and not self.ready:
+                if self.error is not None:
+                    raise self.error
+                await self._next_news()
+        except BaseException:
+            await self._stop()
+            raise
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        await self._stop()
+
+    async def wait(self, revision: int = 0, *, timeout_s: float | None = None) -> Snapshot:
+        """Returns the current snapshot, once the mirror is ready and has reached `revision`. Pass the
+        revision of a write under the prefix to see that write. Raises Unavailable after `timeout_s`, by
+        default the client's."""
+        try:
+            async with asyncio.timeout_at(self._requests.deadline(timeout_s)):
+                while self._current is None or self._current.revision < revision:
+                    await self._next_news()
+        except TimeoutError:
+            late = f"has not reached revision {revision}" if self.ready else "has not been loaded"
+            raise self._unavailable(f"{late} in time") from self.error
+        return self._current
+
+    async def updates(self) -> AsyncIterator[Snapshot]:
+        """Yields the current snapshot, and another one whenever the values have changed, until the mirror's
+        block ends. A slow reader skips to the newest snapshot."""
+        last: Snapshot | None = None
+        while self._task is not None and not self._task.done():
+            current = self._current
+            if current is None or (last is not None and current._values is last._values):
+                await self._news.wait()
+            else:
+                last = current
+                yield current
+
+    async def _follow(self) -> None:
+        while True:
+            after = None if self._current is None else self._current.revision
+            try:
+                async with aclosing(follow(self._requests, self.prefix, after)) as updates:
+                    async for update in updates:
+                        self._apply(update)
+            except ClientError as error:
+                if self.error is None:
+                    log.warning("mirror_interrupted prefix=%r reason=%s", self.prefix, error)
+                self.error = error
+                self._notify()
+                await asyncio.sleep(RETRY_S)
+            except Exception as error:  # noqa: BLE001 (such as a closed client; readers find it in `error`)
+                self.error = error
+                return
+
+    def _apply(self, update: Update) -> None:
+        before = {} if self._current is None else self._current._values
+        values = {} if update.is_listing else dict(before) if update.changes else before
+        for change in update.changes:
+            key = change.key[len(self.prefix) :]
+            if change.type == "delete":
+                values.pop(key, None)
+            else:
+                values[key] = change.value or b""
+        unchanged = values is before or values == before
+        self._current = Snapshot(update.revision, before if unchanged else values)
+        self._heard_at, self.error = now_s(), None
+        self._notify()
+
+    def _notify(self) -> None:
+        self._news.set()
+        self._news = asyncio.Event()
+
+    async def _next_news(self) -> None:
+        if self._task is None or self._task.done():
+            raise RuntimeError("this Mirror is not running; use it inside its block") from self.error
+        await self._news.wait()
+
+    async def _stop(self) -> None:
+        assert self._task is not None
+        self._task.cancel()
+        await asyncio.wait([self._task])
+
+    def _unavailable(self, what: str) -> Unavailable:
+        detail = f"the mirror of {self.prefix!r} {what}" + (f": {self.error}" if self.error else "")
+        return Unavailable(Problem(0, "not_ready", detail, "not_applied", retryable=True))
