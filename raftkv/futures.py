@@ -1,10 +1,14 @@
-"""For callers that await what others get by a callback."""
+"""Bridges between callbacks, threads and coroutines."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
-from typing import Any
+import concurrent.futures
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 def callback_for(future: asyncio.Future[Any]) -> Callable[[Any], None]:
@@ -20,3 +24,64 @@ def callback_for(future: asyncio.Future[Any]) -> Callable[[Any], None]:
             future.set_result(result)
 
     return done
+
+
+class Completion(concurrent.futures.Future[T]):
+    """A future that threads wait for with `result` and coroutines with `await`, on any event loop.
+
+    It can't be cancelled: a waiter that gives up affects neither the work nor the other waiters.
+    """
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.set_running_or_notify_cancel()
+
+    def __await__(self) -> Generator[Any, None, T]:
+        if not self.done():
+            loop = asyncio.get_running_loop()
+            waiter: asyncio.Future[None] = loop.create_future()
+            self.add_done_callback(lambda _: _call_on(loop, lambda: callback_for(waiter)(None)))
+            yield from waiter
+        return self.result()
+
+    def complete(self, result: T) -> None:
+        """Sets the result, unless the future is already done."""
+        with suppress(concurrent.futures.InvalidStateError):
+            self.set_result(result)
+
+    def fail(self, error: BaseException) -> None:
+        """Sets the exception, unless the future is already done."""
+        with suppress(concurrent.futures.InvalidStateError):
+            self.set_exception(error)
+
+
+@contextmanager
+def raising_in_block(background: Completion[None]) -> Iterator[None]:
+    """If the background work fails during the block, cancels the current task and raises the failure from the
+    block instead, as a TaskGroup does. Unlike a TaskGroup, another task may leave the block."""
+    task = asyncio.current_task()
+    assert task is not None
+    loop, earlier_cancellations = task.get_loop(), task.cancelling()
+    inside, cancelled = True, False
+
+    def cancel_if_failed() -> None:
+        nonlocal cancelled
+        cancelled = inside and background.exception() is not None and task.cancel()
+
+    background.add_done_callback(lambda _: _call_on(loop, cancel_if_failed))
+    try:
+        yield
+    except asyncio.CancelledError:
+        if not cancelled or task.cancelling() > earlier_cancellations + 1:
+            raise  # somebody else has cancelled the task too
+    finally:
+        inside = False
+        if cancelled:
+            task.uncancel()
+    if cancelled:
+        background.result()
+
+
+def _call_on(loop: asyncio.AbstractEventLoop, callback: Callable[[], None]) -> None:
+    with suppress(RuntimeError):  # the loop is closed, so nobody is waiting
+        loop.call_soon_threadsafe(callback)

@@ -129,13 +129,17 @@ class Config:
 
 
 def load(
-    flags: Mapping[str, object], environment: Mapping[str, str], *, config_file: Path | None = None
+    flags: Mapping[str, object],
+    environment: Mapping[str, str],
+    *,
+    config_file: Path | None = None,
+    own_defaults: Mapping[str, object] | None = None,
 ) -> Config:
     """The configuration from flags (absent or None: not given), environment and the TOML file, checked.
 
     The file is `config_file`, else the one that RAFTKV_CONFIG names, else none. Raises ConfigError.
     Environment names that are no setting are left alone: Kubernetes sets RAFTKV_SERVICE_HOST and its like
-    for a service called raftkv.
+    for a service called raftkv. `own_defaults` replace the defaults of some settings.
     """
     if config_file is None and environment.get(ENVIRONMENT_PREFIX + "CONFIG"):
         config_file = Path(environment[ENVIRONMENT_PREFIX + "CONFIG"])
@@ -143,6 +147,7 @@ def load(
     memory = _value_of(SETTING_BY_NAME["memory_bytes_max"], flags, environment, document, config_file)
     defaults = {setting.name: setting.default for setting in SETTINGS}
     defaults["workers"] = workers_for(cores(), memory or cgroups.memory_limit(Path("/")) or 0)
+    defaults |= own_defaults or {}
     workers = _value_of(
         replace(SETTING_BY_NAME["workers"], default=defaults["workers"]),
         flags,

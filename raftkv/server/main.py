@@ -83,6 +83,7 @@ async def serve(config: Config) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, _stop_on_signal, server, number)
     loop.add_signal_handler(signal.SIGHUP, server.reload)
+    server.warn_if_insecure()
     await server.run()
     if server.raft.threads_left:
         # A thread is still waiting for the backup store. Nothing depends on its result, and finalizing the

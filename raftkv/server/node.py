@@ -19,8 +19,9 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
 from functools import partial
+from pathlib import Path
 from urllib.parse import urlsplit
 
 from raftkv.access.audit import Audit
@@ -87,7 +88,7 @@ class NodeServer:
         self.security = security_of(config)
         self.raft = RaftNode(
             node_settings(config),
-            open_store=lambda data_dir: DirectoryStore.open(data_dir / "snapshots", disk_keys(config)),
+            open_store=self._open_snapshots,
             on_fatal=self._fail,
             remote=open_store(config),
             credentials=self.security.peer,
@@ -102,6 +103,7 @@ class NodeServer:
         self._ending = asyncio.Event()
         self._failure: Fatal | None = None
         self._on_reload: list[Callable[[], None]] = []
+        self._files = ExitStack()
 
     @property
     def port(self) -> int:
@@ -121,10 +123,9 @@ class NodeServer:
     async def run(self) -> None:
         """Runs the node until `stop`. Raises Fatal, ConfigError among them, and SnapshotDamaged."""
         config, raft = self.config, self.raft
-        if self.security.off:
-            log.warning("security_off what=%s see=docs/security.md", ",".join(self.security.off))
         async with AsyncExitStack() as stack:
             self._watch_files(self.security, stack)
+            stack.enter_context(self._files)
             stack.push_async_callback(raft.stop)
             await raft.start()
             for keys in self.security.keys:
@@ -150,6 +151,15 @@ class NodeServer:
                 await self._leave(service, api)
         if self._failure is not None:
             raise self._failure
+
+    def warn_if_insecure(self) -> None:
+        if self.security.off:
+            log.warning("security_off what=%s see=docs/security.md", ",".join(self.security.off))
+
+    def _open_snapshots(self, data_dir: Path) -> DirectoryStore:
+        store = DirectoryStore.open(data_dir / "snapshots", disk_keys(self.config))
+        self._files.callback(store.close)
+        return store
 
     def _watch_files(self, security: Security, stack: AsyncExitStack) -> None:
         for keys in security.keys:

@@ -75,13 +75,16 @@ PARTS = {
     "http": SERVING | {"api", "rest"},
     "workers": SERVING | {"api", "futures", "http", "rest"},
     "client": WORDS | {"clock", "net.resolver", "net.tls"},
+    "embedded": {"client", "config", "errors", "futures", "peers.identity", "server.node"},
+    "objects": {"client", "errors", "futures"},
+    "testing": {"client", "embedded"},
     "__main__": set(),
 }
 COMPOSITION_ROOTS = {"server"}
 
 # Where a library may be imported. Everything that starts with one of the prefixes is such a place.
 LIBRARIES = {
-    "pysyncobj": ("raftkv.raft.pysyncobj_adapter",),
+    "pysyncobj": ("raftkv.raft.pysyncobj_adapter", "raftkv.objects.consumers"),
     "aiohttp": ("raftkv.client", "cluster"),
     "rados": ("raftkv.backup.rados",),
     "boto3": ("raftkv.backup.s3",),

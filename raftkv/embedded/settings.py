@@ -1,0 +1,108 @@
+"""Turns the keyword arguments of `Node` into a `Config`, through the parsers of `raftkv serve`."""
+
+from __future__ import annotations
+
+import difflib
+import os
+import resource
+import secrets
+import socket
+import sys
+from collections.abc import Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Final
+from urllib.parse import urlsplit
+
+from raftkv.config.load import Config, load
+from raftkv.config.settings import ENVIRONMENT_PREFIX, SETTING_BY_NAME
+from raftkv.errors import ConfigError, Fatal
+from raftkv.peers import identity
+
+# `raftkv serve` has no flags for these, because other users can read its command line.
+SECRETS: Final = ("secret", "bootstrap_token", "backup_key")
+
+
+def load_settings(
+    settings: Mapping[str, object], environment: Mapping[str, str], file: Path | None, reservations: ExitStack
+) -> Config:
+    """Raises ConfigError. Ports that were chosen here stay reserved until `reservations` is closed."""
+    flags: dict[str, object] = {}
+    variables = dict(environment)
+    for name, value in settings.items():
+        if name not in SETTING_BY_NAME and name not in SECRETS:
+            near = difflib.get_close_matches(name, [*SETTING_BY_NAME, *SECRETS], n=1)
+            raise ConfigError(f"there is no setting {name}" + (f"; did you mean {near[0]}?" if near else ""))
+        if value is None:
+            continue
+        if name not in SECRETS:
+            flags[name] = _as_flag(name, value)
+        elif isinstance(value, str):
+            variables[ENVIRONMENT_PREFIX + name.upper()] = value
+        else:
+            raise ConfigError(f"{name} must be a str, not {type(value).__name__}")
+
+    def given(name: str) -> object:
+        return flags.get(name, variables.get(ENVIRONMENT_PREFIX + name.upper()) or None)
+
+    if file is None and not any(map(given, ("config", "member", "join"))):
+        name = flags["name"] = str(given("name") or "n1")
+        api_port, raft_port = _founding_ports(Path(str(given("data_dir"))), name)
+        api = flags["api"] = given("api") or _reserve_port(api_port, reservations)
+        raft = flags["raft"] = given("raft") or _reserve_port(raft_port, reservations)
+        scheme = "https" if given("tls_cert") else "http"
+        flags["member"] = [f"{name}={dialable(str(raft))},{scheme}://{dialable(str(api))}"]
+        variables.setdefault(ENVIRONMENT_PREFIX + "SECRET", secrets.token_hex(32))
+    connections_max = min(SETTING_BY_NAME["connections_max"].default, open_files() // 2)
+    defaults = {"workers": 0, "connections_max": connections_max}
+    return load(flags, variables, config_file=file, own_defaults=defaults)
+
+
+def open_files() -> int:
+    """Returns how many file descriptors a node may use: half of the process's limit."""
+    soft, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if soft == resource.RLIM_INFINITY else soft // 2
+
+
+def dialable(address: str) -> str:
+    """Returns the HOST:PORT at which this machine reaches a listener, which may listen on all addresses."""
+    host, colon, port = address.rpartition(":")
+    return {"": "127.0.0.1", "0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host) + colon + port
+
+
+def _as_flag(name: str, value: object) -> object:
+    if isinstance(value, os.PathLike):
+        value = os.fspath(value)
+    if SETTING_BY_NAME[name].repeated and isinstance(value, str):
+        return [value]
+    if SETTING_BY_NAME[name].parse is Path and isinstance(value, str) and value:
+        return os.path.abspath(value)  # the application may change its directory later
+    return value
+
+
+def _founding_ports(data_dir: Path, name: str) -> tuple[int, int]:
+    """Returns the API and Raft ports that the stored member list advertises, or zeros."""
+    with suppress(Fatal, OSError):  # the node reports an unusable directory when it starts
+        if (data_dir / identity.FILE).exists():
+            founding = identity.load_or_create(data_dir, name).founding
+            if founding is not None and (member := founding.member(name)) is not None:
+                return urlsplit(member.client_url).port or 0, urlsplit(f"//{member.peer}").port or 0
+    return 0, 0
+
+
+def _reserve_port(preferred: int, reservations: ExitStack) -> str:
+    """Returns a free address on loopback. The member list needs the port before the node binds it.
+
+    On Linux the socket stays bound, so the kernel gives the port to nobody else, while SO_REUSEADDR lets the
+    node bind it too. Other systems refuse the second bind, so there the port is released.
+    """
+    reserving = reservations.enter_context(socket.socket())
+    reserving.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+    try:
+        reserving.bind(("127.0.0.1", preferred))
+    except OSError:
+        reserving.bind(("127.0.0.1", 0))
+    port = reserving.getsockname()[1]
+    if sys.platform != "linux":
+        reserving.close()
+    return f"127.0.0.1:{port}"

@@ -1,0 +1,166 @@
+"""Attempts, backoff and dead letters, in the client and on the command line."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import sys
+from contextlib import suppress
+
+import pytest
+from click.testing import CliRunner
+
+from cluster.cli import cli
+from raftkv.client import Client, Compare, JobStatus, LockLost, NotFound, Put, Queue
+
+HOUR_S = 3600
+CLAIM = "mail/taken/000000000001"
+
+
+async def fail(queue: Queue, message: str = "no route") -> int:
+    with suppress(ValueError):
+        async with queue.take() as job:
+            raise ValueError(message)
+    return job.attempt
+
+
+async def listed(queue: Queue, state=None) -> list[JobStatus]:
+    return [job async for job in queue.jobs(state)]
+
+
+async def keys(client: Client) -> list[str]:
+    return [item.key async for item in client.list()]
+
+
+async def test_a_failed_job_is_delayed_while_others_go_ahead(client: Client) -> None:
+    queue = client.queue("mail", backoff_s=HOUR_S, backoff_s_max=HOUR_S)
+    await queue.put("bad")
+    await fail(queue)
+    for number in range(20):
+        await queue.put(str(number))
+        async with queue.take() as job:
+            assert job.value == b"%d" % number
+    assert await listed(queue) == [JobStatus(1, "delayed", 1, "ValueError: no route", b"bad")]
+
+
+async def test_the_delay_doubles_up_to_its_limit(client: Client) -> None:
+    queue = client.queue("mail", backoff_s=1000, backoff_s_max=5000, attempts_max=None)
+    await queue.put("bad")
+    for attempt, delay_s in enumerate((1000, 2000, 4000, 5000, 5000), 1):
+        assert await fail(queue) == attempt
+        lease = (await client.get_item(CLAIM)).lease
+        assert 0.8 * delay_s <= (await client.lease(lease))["ttl_ms"] / 1000 <= delay_s
+        await client.end_lease(lease)
+
+
+async def test_a_job_that_succeeds_after_its_delay_leaves_nothing_behind(client: Client) -> None:
+    queue = client.queue("mail", backoff_s=0.01)
+    await queue.put("flaky")
+    await fail(queue)
+    async with queue.take() as job:
+        assert (job.id, job.attempt) == (1, 2)
+        assert [each.state for each in await listed(queue)] == ["running"]
+    assert await keys(client) == ["mail/last"]
+
+
+@pytest.mark.parametrize("value", [b"bad", b"", bytes(1 << 20)], ids=["text", "empty", "largest"])
+async def test_a_dead_letter_keeps_its_value_and_error_and_can_be_retried(
+    client: Client, value: bytes
+) -> None:
+    queue = client.queue("mail", attempts_max=3, backoff_s=0)
+    await queue.put(value)
+    assert [await fail(queue, f"error {n}") for n in (1, 2, 3)] == [1, 2, 3]
+    assert await listed(queue) == [JobStatus(1, "dead", 3, "ValueError: error 3", value)]
+    assert await listed(queue, "ready") == []
+    await queue.retry(1)
+    with pytest.raises(NotFound, match="no dead letter 1"):
+        await queue.retry(1)
+    async with queue.take() as job:
+        assert (job.value, job.attempt) == (value, 1)
+    assert await keys(client) == ["mail/last"]
+
+
+async def test_a_job_that_kills_its_workers_becomes_a_dead_letter(client: Client) -> None:
+    queue = client.queue("mail", attempts_max=2)
+    await queue.put("poison")
+    for _ in range(2):
+        with pytest.raises(LockLost):
+            async with queue.take():
+                await client.end_lease((await client.get_item(CLAIM)).lease)
+    worker = asyncio.create_task(fail(queue))
+    await anext(client.watch(prefix="mail/dead/", initial=True))
+    worker.cancel()
+    await asyncio.wait([worker])
+    (dead,) = await listed(queue)
+    assert (dead.state, dead.attempts) == ("dead", 2)
+    assert "worker stopped" in dead.error
+
+
+async def test_a_cancelled_worker_releases_its_job_without_a_delay(client: Client) -> None:
+    queue = client.queue("mail", backoff_s=HOUR_S, ttl_s=HOUR_S)
+    await queue.put("slow")
+    with suppress(asyncio.CancelledError):
+        async with queue.take():
+            raise asyncio.CancelledError
+    assert await listed(queue) == [JobStatus(1, "ready", 1, "", b"slow")]
+
+
+async def test_a_worker_that_lost_its_claim_does_not_disturb_the_next_one(client: Client) -> None:
+    queue = client.queue("mail", attempts_max=1)
+    await queue.put("slow")
+    with suppress(ValueError):
+        async with queue.take():
+            await client.put(CLAIM, "", ttl_s=HOUR_S)
+            raise ValueError
+    assert [each.state for each in await listed(queue)] == ["running"]
+
+
+async def test_queues_of_released_versions_keep_working(client: Client) -> None:
+    """They have only these keys. A claim without a lease comes from an import."""
+    await client.txn([], [Put("mail/last", "1"), Put("mail/jobs/000000000001", "old"), Put(CLAIM, "")])
+    queue = client.queue("mail", backoff_s=HOUR_S)
+    assert await fail(queue) == 1
+    claimed_by_old_worker = await client.txn([Compare(CLAIM, "exists", "==", False)], [Put(CLAIM, "")])
+    assert not claimed_by_old_worker.succeeded
+
+
+async def test_any_error_text_is_stored_and_truncated(client: Client) -> None:
+    queue = client.queue("mail", attempts_max=1)
+    await queue.put("bad")
+    await fail(queue, "\udcff" + "x" * (2 << 20))
+    (dead,) = await listed(queue, "dead")
+    assert dead.error.startswith("ValueError: \\udcffxx")
+    assert len(dead.error) < 1100
+
+
+@pytest.mark.parametrize("option", [{"attempts_max": 0}, {"backoff_s": -1}, {"backoff_s_max": float("nan")}])
+def test_a_bad_option_is_named(option: dict) -> None:
+    with pytest.raises(ValueError, match=f"{next(iter(option))} must be"):
+        Client("http://127.0.0.1:1").queue("mail", **option)
+
+
+def test_the_command_line_runs_lists_retries_and_deletes_jobs(raftkv_node, tmp_path) -> None:
+    def run(*words: str, code: int = 0) -> str:
+        result = CliRunner().invoke(cli, ["--endpoints", raftkv_node.url, "queue", *words])
+        assert result.exit_code == code, result.output
+        return result.output
+
+    seen = tmp_path / "seen"
+    script = f'echo "$RAFTKV_JOB_ID $RAFTKV_JOB_ATTEMPT $(cat)" >> {seen}; exit 7'
+    run("put", "mail", "a letter")
+    assert "no such command" in run("work", "mail", "--", "./missing", code=2)
+    run("work", "mail", "--attempts", "2", "--backoff", "0", "--count", "2", "--", "sh", "-c", script)
+    assert seen.read_text() == "1 1 a letter\n1 2 a letter\n"
+    assert json.loads(run("list", "mail", "--state", "dead", "-o", "json")) == {
+        "id": 1,
+        "state": "dead",
+        "attempts": 2,
+        "value": "a letter",
+        "error": "CommandFailed: exit code 7",
+    }
+    assert run("retry", "mail", "--all") == "retried 1\n"
+    run("work", "mail", "--count", "1", "--", sys.executable, "-c", "")
+    run("put", "mail", "another")
+    run("delete", "mail", "2")
+    assert "has no job 2" in run("delete", "mail", "2", code=3)
+    assert run("list", "mail") == "id\tstate\tattempts\tvalue\terror\n"
