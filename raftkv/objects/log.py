@@ -1,0 +1,163 @@
+"""The log of calls and its checkpoints, as keys under a prefix.
+
+    PREFIX/segment                      the number of the segment that is open for appends
+    PREFIX/log/000000000007             the ids of that segment's entries, in order
+    PREFIX/log/000000000007/ID          an entry: calls of one process, one per line after a header
+    PREFIX/checkpoints/000000000007/2-of-3      a chunk of the state as it was before segment 7
+
+The order is stored rather than derived from revisions, so the log survives an export and an import. Writers
+don't compete for positions: the cluster orders their appends.
+
+**Exactly once.** An append requires that its entry doesn't exist and that the open segment is still the one
+that the writer saw. Entries are deleted only from closed segments. So an append can be repeated for any
+length of time, and a writer that sees the segment close without its entry knows that it will never appear.
+
+**Checkpoints.** The writer that opens a segment saves the state before it. A checkpoint counts once all of
+its chunks exist, and only then is anything older deleted. A crash at any point leaves a complete log.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from raftkv.client import Append, Change, Client, Compare, Put
+from raftkv.client.answers import fields_of_key
+
+_ENTRY: Final = re.compile(r"log/(\d{12})/(.+)")
+_CHUNK: Final = re.compile(r"checkpoints/(\d{12})/(\d+)-of-(\d+)")
+
+# The first line of an entry. The second form announces that its writer is taking a checkpoint.
+_HEADER: Final = b"calls/1"
+_CHECKPOINT_HEADER: Final = b"calls/1 checkpoint"
+
+
+class ReplicaError(Exception):
+    """A replica can't follow the log, and has stopped. Skipping the cause would make it diverge from the
+    other replicas. The stored data is unchanged."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    segment: int
+    id: str
+    calls: Sequence[bytes]
+    starts_checkpoint: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Contents:
+    """The newest complete checkpoint, and all entries since. Without a checkpoint, `first_segment` is 1."""
+
+    checkpoint: bytes | None
+    first_segment: int
+    entries: Sequence[Entry]
+
+
+class Log:
+    def __init__(self, client: Client, prefix: str) -> None:
+        self.prefix = prefix.removesuffix("/") + "/"
+        self._client = client
+        self._segment_key = self.prefix + "segment"
+
+    async def append(self, entry: Entry, open_segment: int) -> None:
+        """Appends the entry if `open_segment` is still open; 0 means that there is none yet. An entry for the
+        following segment opens that one. Only the watch tells whether the entry was appended."""
+        order = self._key("log", entry.segment)
+        key = f"{order}/{entry.id}"
+        header = _CHECKPOINT_HEADER if entry.starts_checkpoint else _HEADER
+        still_open = (
+            Compare(self._segment_key, "value", "==", str(open_segment))
+            if open_segment
+            else Compare(self._segment_key, "exists", "==", False)
+        )
+        writes: list[Put | Append] = [
+            Put(key, b"\n".join((header, *entry.calls)), "text/plain"),
+            Append(order, entry.id + " "),
+        ]
+        if entry.segment != open_segment:
+            writes.append(Put(self._segment_key, str(entry.segment), "text/plain"))
+        await self._client.txn([still_open, Compare(key, "exists", "==", False)], writes)
+
+    async def newest_revision(self) -> int:
+        """Returns a revision that includes every entry that was appended before the call."""
+        while (segment := await self._client.get(self._segment_key, None)) is not None:
+            order = await self._client.get(self._key("log", int(segment.value)), None)
+            if order is not None:
+                return order.revision
+            if await self._client.get(self._segment_key, None) == segment:  # otherwise it was just compacted
+                raise self._damaged(f"segment {int(segment.value)} is missing")
+        return 0
+
+    async def save_checkpoint(self, segment: int, state: bytes, chunk_bytes: int) -> None:
+        """Stores the state before `segment`, then deletes the entries and checkpoints that it replaces."""
+        starts = range(0, len(state), chunk_bytes)
+        for number, start in enumerate(starts, 1):
+            key = f"{self._key('checkpoints', segment)}/{number}-of-{len(starts)}"
+            await self._client.put(key, state[start : start + chunk_bytes], content_type="text/plain")
+        for folder in ("log", "checkpoints"):
+            first, end = self._key(folder, 0), self._key(folder, segment)
+            older = {"delete": fields_of_key(first, "start") | fields_of_key(end, "end")}
+            while (await self._client.txn([], [older])).responses[0]["more"]:
+                pass
+
+    def entries_in(self, changes: Iterable[Change]) -> Iterator[Entry]:
+        """Yields the entry that one revision has appended, if any. Raises ReplicaError."""
+        for change in changes:
+            if change.key == self._segment_key and change.type == "delete":
+                raise ReplicaError(f"the objects under {self.prefix!r} were deleted")
+            if change.value is not None and (found := _ENTRY.fullmatch(change.key, len(self.prefix))):
+                yield self._entry(int(found[1]), found[2], change.value)
+
+    def checkpoint_bytes_in(self, changes: Iterable[Change]) -> int | None:
+        """Returns the approximate size of the checkpoint that one revision has started to store, if any."""
+        for change in changes:
+            if change.value and (found := _CHUNK.fullmatch(change.key, len(self.prefix))) and found[2] == "1":
+                return len(change.value) * int(found[3])
+        return None
+
+    def contents_of(self, listing: Iterable[Change]) -> Contents:
+        """Parses all keys of the prefix at one revision. Raises ReplicaError if any are missing."""
+        values = {change.key[len(self.prefix) :]: change.value or b"" for change in listing}
+        last = values.get("segment", b"0")
+        if not last.isdigit():
+            raise self._damaged(f"{self._segment_key} is not a number")
+        first, checkpoint = _newest_checkpoint(values)
+        if int(last) < first and any(_ENTRY.fullmatch(key) for key in values):
+            raise self._damaged(f"{self._segment_key} is missing or wrong")
+        entries = []
+        for segment in range(first, int(last) + 1):
+            order = f"log/{segment:012}"
+            if order not in values:
+                raise self._damaged(f"segment {segment} is missing")
+            for id in values[order].decode(errors="replace").split():
+                if f"{order}/{id}" not in values:
+                    raise self._damaged(f"entry {id} of segment {segment} is missing")
+                entries.append(self._entry(segment, id, values[f"{order}/{id}"]))
+        return Contents(checkpoint, first, entries)
+
+    def _entry(self, segment: int, id: str, value: bytes) -> Entry:
+        header, *calls = value.split(b"\n")
+        if header not in (_HEADER, _CHECKPOINT_HEADER):
+            raise self._damaged(f"entry {id} of segment {segment} has an unknown format")
+        return Entry(segment, id, calls, header == _CHECKPOINT_HEADER)
+
+    def _key(self, folder: str, segment: int) -> str:
+        return f"{self.prefix}{folder}/{segment:012}"
+
+    def _damaged(self, reason: str) -> ReplicaError:
+        return ReplicaError(f"the log under {self.prefix!r} is damaged: {reason}")
+
+
+def _newest_checkpoint(values: dict[str, bytes]) -> tuple[int, bytes | None]:
+    chunks: defaultdict[tuple[int, int], dict[int, bytes]] = defaultdict(dict)
+    for key, value in values.items():
+        if found := _CHUNK.fullmatch(key):
+            chunks[int(found[1]), int(found[3])][int(found[2])] = value
+    for (segment, count), present in sorted(chunks.items(), reverse=True):
+        if len(present) == count:
+            return segment, b"".join(chunk for _, chunk in sorted(present.items()))
+    return 1, None

@@ -1,0 +1,374 @@
+"""One process's copy of a set of replicated objects.
+
+Two tasks run on the client's event loop. The follower applies the log, whoever wrote it. The sender appends
+this process's calls, one entry at a time, which keeps them in order; calls that arrive meanwhile share the
+next entry. A call completes when the follower has applied it.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import secrets
+import threading
+from collections import deque
+from collections.abc import Callable, Iterable, Mapping
+from contextlib import ExitStack, aclosing, suppress
+from dataclasses import dataclass, field
+from types import TracebackType
+from typing import Any, Final, Self
+
+from raftkv.client import BadRequest, Client, ClientError, SyncClient
+from raftkv.client.watching import Update, follow
+from raftkv.futures import Completion, raising_in_block
+from raftkv.objects.codec import Codec
+from raftkv.objects.consumers import (
+    DISCARDED,
+    QUEUE_FULL,
+    REQUEST_DENIED,
+    UNKNOWN_OUTCOME,
+    Call,
+    CallFailed,
+    Consumers,
+)
+from raftkv.objects.log import Entry, Log
+
+log = logging.getLogger("raftkv.objects")
+
+# Each append sends the ids of the whole segment to every watcher, so segments are short.
+SEGMENT_ENTRIES_MAX: Final = 128
+SEGMENT_BYTES_MAX: Final = 1 << 20
+VALUE_BYTES: Final = 256 << 10  # of a checkpoint's chunk, and of an entry with several calls
+ENTRY_OVERHEAD_BYTES: Final = 200  # the key and the record around an entry
+QUEUED_CALLS_MAX: Final = 100_000  # as in PySyncObj
+RETRY_S: Final = 0.5
+
+
+@dataclass(slots=True)
+class _Batch:
+    """The calls that the sender is appending. `segment` is where it last tried to append them."""
+
+    encoded: list[bytes] = field(default_factory=list)
+    calls: list[Call] = field(default_factory=list)
+    id: str = field(default_factory=lambda: secrets.token_urlsafe(9))
+    segment: int = 0
+
+    @property
+    def done(self) -> bool:
+        return self.calls[-1].done()
+
+    def fail(self, code: int, detail: str) -> None:
+        for call in self.calls:
+            call.fail(CallFailed(code, detail))
+
+
+class Replica:
+    """Replicates PySyncObj consumers for the duration of a block: `async with` for a `Client`, `with` for a
+    `SyncClient`. Entering the block loads the objects. Leaving it waits for outstanding calls, at most for
+    the client's timeout.
+
+    A replicated method returns a future that can be awaited, and also takes PySyncObj's `callback`, `sync`
+    and `timeout`. Calls are applied in the order in which they were made, and wait while the cluster is
+    unavailable. Methods and callbacks run on the client's event loop.
+
+    If the log can't be applied, `async with` cancels its block and raises ReplicaError. `with` raises it at
+    the end of the block, and from every call until then.
+    """
+
+    def __init__(
+        self,
+        client: Client | SyncClient,
+        prefix: str,
+        objects: Mapping[str, Any],
+        *,
+        types: Iterable[type] = (),
+        version: int = 0,
+    ) -> None:
+        """Every process must pass the same `objects` by name, in the same initial state. `types` are the
+        classes that arguments and state may contain besides plain data. `version` selects among methods with
+        `@replicated(ver=N)` for this process's calls, like PySyncObj's `setCodeVersion`."""
+        if not prefix.strip("/"):
+            raise ValueError("prefix must not be empty")
+        self.connected = False  # whether the objects are loaded, and the watch is working
+        self.stopped: Completion[None] = Completion()  # has the error if the replica fails
+        self._sync_client = client if isinstance(client, SyncClient) else None
+        self._client = client._client if isinstance(client, SyncClient) else client
+        self._log = Log(self._client, prefix)
+        self._consumers = Consumers(objects, Codec(types), version)
+        self._value_bytes = VALUE_BYTES
+
+        self._revision: int | None = None  # up to which the log has been applied
+        self._last_entry = ""
+        self._segment = self._segment_entries = self._segment_bytes = 0
+        self._log_bytes = 0  # since the last checkpoint
+        self._checkpoint_bytes = 0
+        self._checkpoints: set[asyncio.Task[None]] = set()
+
+        self._queue: deque[tuple[bytes, Call]] = deque()
+        self._queue_lock = threading.Lock()  # no call may be queued after the queue has been failed
+        self._accepting = True
+        self._batch: _Batch | None = None
+        self._news = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
+        self._task: asyncio.Task[None] | None = None
+
+    def __enter__(self) -> Self:
+        if self._sync_client is None:
+            raise TypeError("use `async with` for a Replica with a Client, or pass a SyncClient")
+        self._sync_client.run(self._start())
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        assert self._sync_client is not None
+        if not self.stopped.done():
+            self._sync_client.run(self._stop())
+        if isinstance(error, Exception | None) and error is not self.stopped.exception():
+            self.stopped.result()
+
+    async def __aenter__(self) -> Self:
+        if self._sync_client is not None:
+            raise TypeError("use `with` for a Replica with a SyncClient, or pass a Client")
+        await self._start()
+        self._block = ExitStack()
+        self._block.enter_context(raising_in_block(self.stopped))
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        try:
+            self._block.__exit__(kind, error, trace)
+        finally:
+            await self._stop()
+        if isinstance(error, Exception | None) and error is not self.stopped.exception():
+            self.stopped.result()
+
+    def refresh(self) -> Completion[None]:
+        """Completes when the objects reflect every call that had completed in any process before this one.
+        Reads are otherwise local, and may lag. Use `await replica.refresh()`, or `.result()` on a thread."""
+        if self._task is None:
+            raise RuntimeError("this Replica has not been started; use it in a `with` or `async with` block")
+        refreshed: Completion[None] = Completion()
+
+        async def refresh() -> None:
+            try:
+                revision = await self._log.newest_revision()
+                await self._until(lambda: (self._revision or 0) >= revision)
+                refreshed.complete(None)
+            except Exception as error:  # noqa: BLE001 (the caller gets it)
+                refreshed.fail(error)
+            finally:
+                refreshed.fail(CallFailed(DISCARDED, "the replica has stopped"))
+
+        asyncio.run_coroutine_threadsafe(refresh(), self._loop)
+        return refreshed
+
+    # --- for the objects, on any thread ---------------------------------------------------------------------
+
+    def submit(self, encoded: bytes, call: Call) -> None:
+        with self._queue_lock:
+            queued = len(self._queue)
+            if self._accepting and queued < QUEUED_CALLS_MAX:
+                self._queue.append((encoded, call))
+                if len(self._queue) <= 1:  # otherwise the sender has been woken already
+                    self._loop.call_soon_threadsafe(self._notify)
+                return
+        if self._accepting:
+            call.fail(CallFailed(QUEUE_FULL, f"{queued} calls are already waiting for the cluster"))
+        else:
+            call.fail(CallFailed(DISCARDED, self._why_stopped()))
+
+    def check_may_block(self) -> None:
+        if threading.get_ident() == self._loop_thread:
+            raise RuntimeError("sync=True would block the replica's own event loop; use await or a callback")
+
+    # --- starting and stopping ------------------------------------------------------------------------------
+
+    async def _start(self) -> None:
+        if self._task is not None:
+            raise RuntimeError("this Replica has been used; create a new one, with new objects")
+        limits = {each["name"]: each["value"] for each in (await self._client.limits())["limits"]}
+        # Escapes in a transaction's JSON can double the size of an entry.
+        self._value_bytes = min(VALUE_BYTES, limits["value_bytes_max"] // 2, limits["body_bytes_max"] // 4)
+        self._loop, self._loop_thread = asyncio.get_running_loop(), threading.get_ident()
+        self._consumers.attach(self)
+        self._task = asyncio.create_task(self._run())
+        try:
+            await self._until(lambda: self._revision is not None)
+        except BaseException:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+            raise
+
+    async def _stop(self) -> None:
+        assert self._task is not None
+        try:
+            with suppress(Exception):  # the calls that are left fail, and say why
+                async with asyncio.timeout_at(self._client._requests.deadline(None)):
+                    await self._until(lambda: not (self._queue or self._batch or self._checkpoints))
+        finally:
+            self._task.cancel()
+            await asyncio.wait([self._task])
+
+    async def _run(self) -> None:
+        try:
+            async with asyncio.TaskGroup() as self._tasks:
+                self._tasks.create_task(self._follow())
+                self._tasks.create_task(self._send())
+        except* Exception as errors:  # noqa: BLE001 (the edge: the application gets the error)
+            self.stopped.fail(errors.exceptions[0])
+        finally:
+            self.connected = False
+            self.stopped.complete(None)
+            with self._queue_lock:
+                self._accepting = False
+            if self._batch is not None:
+                self._batch.fail(UNKNOWN_OUTCOME, self._why_stopped())
+            while self._queue:
+                self._queue.popleft()[1].fail(CallFailed(DISCARDED, self._why_stopped()))
+            self._notify()
+
+    def _why_stopped(self) -> str:
+        error = self.stopped.exception()
+        return "the replica has stopped" + (f": {error}" if error else "")
+
+    def _notify(self) -> None:
+        self._news.set()
+        self._news = asyncio.Event()
+
+    async def _until(self, condition: Callable[[], object]) -> None:
+        """Raises if the replica stops first."""
+        while not condition():
+            if self.stopped.done():
+                raise self.stopped.exception() or CallFailed(DISCARDED, self._why_stopped())
+            await self._news.wait()
+
+    # --- the follower ---------------------------------------------------------------------------------------
+
+    async def _follow(self) -> None:
+        while True:
+            try:
+                async with aclosing(
+                    follow(self._client._requests, self._log.prefix, self._revision)
+                ) as updates:
+                    async for update in updates:
+                        self._update(update)
+            except ClientError as error:
+                if self._revision is None:
+                    raise
+                if self.connected:
+                    log.warning("replica_interrupted prefix=%r reason=%s", self._log.prefix, error)
+                self.connected = False
+                await asyncio.sleep(RETRY_S)
+
+    def _update(self, update: Update) -> None:
+        if update.is_listing:
+            self._load(update)
+        else:
+            self._checkpoint_bytes = self._log.checkpoint_bytes_in(update.changes) or self._checkpoint_bytes
+            for entry in self._log.entries_in(update.changes):
+                if entry.starts_checkpoint:
+                    self._log_bytes = 0
+                self._apply(entry)
+        self._revision, self.connected = update.revision, True
+        self._notify()
+
+    def _load(self, listing: Update) -> None:
+        """Catches up from the stored log: at the start, and when the watch has missed revisions."""
+        contents = self._log.contents_of(listing.changes)
+        ids = [entry.id for entry in contents.entries]
+        if self._last_entry in ids:  # continue from there, so that readers never see the objects go back
+            entries = contents.entries[ids.index(self._last_entry) + 1 :]
+        else:
+            entries = contents.entries
+            self._consumers.restore(contents.checkpoint)
+            self._segment, self._last_entry, self._log_bytes = 0, "", 0
+            if self._batch is not None and 0 < self._batch.segment < contents.first_segment:
+                detail = "this process fell behind a checkpoint, which may include the call"
+                self._batch.fail(UNKNOWN_OUTCOME, detail)
+        self._checkpoint_bytes = len(contents.checkpoint or b"")
+        for entry in entries:
+            self._apply(entry)
+
+    def _apply(self, entry: Entry) -> None:
+        batch = self._batch if self._batch is not None and self._batch.id == entry.id else None
+        if batch is not None and entry.starts_checkpoint:
+            self._begin_checkpoint(entry.segment)
+        if entry.segment != self._segment:
+            self._segment, self._segment_entries, self._segment_bytes = entry.segment, 0, 0
+        size = sum(map(len, entry.calls)) + ENTRY_OVERHEAD_BYTES
+        self._segment_entries += 1
+        self._segment_bytes += size
+        self._log_bytes += size
+        self._last_entry = entry.id
+        for number, encoded in enumerate(entry.calls):
+            result, error = self._consumers.apply(encoded)
+            if batch is not None and error is not None:
+                batch.calls[number].fail(error)
+            elif batch is not None:
+                batch.calls[number].complete(result)
+
+    def _begin_checkpoint(self, segment: int) -> None:
+        """A checkpoint that fails loses nothing. The log grows until a later one succeeds."""
+        try:
+            state = self._consumers.checkpoint()
+        except (TypeError, ValueError) as error:
+            log.error("checkpoint_failed prefix=%r reason=%s", self._log.prefix, error)
+            return
+
+        async def save() -> None:
+            try:
+                await self._log.save_checkpoint(segment, state, self._value_bytes)
+            except ClientError as error:
+                log.warning("checkpoint_failed prefix=%r reason=%s", self._log.prefix, error)
+            finally:
+                self._checkpoints.discard(task)
+                self._notify()
+
+        self._checkpoints.add(task := self._tasks.create_task(save()))
+
+    # --- the sender -----------------------------------------------------------------------------------------
+
+    async def _send(self) -> None:
+        while True:
+            await self._until(lambda: self._queue and self._revision is not None)
+            self._batch = batch = _Batch()
+            size = 0
+            while self._queue and (not size or size + len(self._queue[0][0]) < self._value_bytes):
+                encoded, call = self._queue.popleft()
+                batch.encoded.append(encoded)
+                batch.calls.append(call)
+                size += len(encoded) + 1
+            while not batch.done:
+                await self._append(batch)
+            self._batch = None
+            self._notify()
+
+    async def _append(self, batch: _Batch) -> None:
+        """Returns when the batch is done, or when the open segment has closed without it."""
+        open_segment = self._segment
+        is_full = self._segment_entries >= SEGMENT_ENTRIES_MAX or self._segment_bytes >= SEGMENT_BYTES_MAX
+        batch.segment = open_segment + 1 if is_full or not open_segment else open_segment
+        # Waiting until the log is as large as the state keeps the cost per call constant.
+        starts_checkpoint = is_full and self._log_bytes >= self._checkpoint_bytes
+        entry = Entry(batch.segment, batch.id, batch.encoded, starts_checkpoint)
+
+        def is_settled() -> bool:
+            return batch.done or self._segment != open_segment
+
+        in_doubt = False
+        while not is_settled():
+            try:
+                await self._log.append(entry, open_segment)
+                # Normally the watch settles it at once. After a restore of the cluster it may never do so.
+                with suppress(TimeoutError):
+                    async with asyncio.timeout_at(self._client._requests.deadline(None)):
+                        await self._until(is_settled)
+                in_doubt = True
+            except BadRequest as error:
+                batch.fail(UNKNOWN_OUTCOME if in_doubt else REQUEST_DENIED, str(error))
+            except ClientError as error:
+                in_doubt |= error.outcome == "unknown"
+                log.warning("append_retried prefix=%r reason=%s", self._log.prefix, error)
+                await asyncio.sleep(RETRY_S)

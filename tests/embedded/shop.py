@@ -1,0 +1,37 @@
+"""A program for test_crashes.py: an embedded member that counts and records numbered orders until it is
+killed. It prints `acknowledged KEY COUNT` for each one. With `report` it prints the state instead."""
+
+from __future__ import annotations
+
+import asyncio
+import itertools
+import json
+import sys
+
+from pysyncobj.batteries import ReplCounter, ReplDict, ReplSet
+
+from raftkv.embedded import Node
+from raftkv.objects import Replica, replica
+
+
+async def main(settings: dict, life: str) -> None:
+    replica.SEGMENT_ENTRIES_MAX = 8  # so that kills also hit checkpoints
+    counter, orders, pool = ReplCounter(), ReplDict(), ReplSet()
+    async with Node(**settings, client_options={"timeout_s": 100}) as node:
+        await node.ready
+        async with Replica(node.client, "shop", {"counter": counter, "orders": orders, "pool": pool}) as shop:
+            if life == "report":
+                await shop.refresh()
+                print(json.dumps([counter.get(), orders.rawData(), sorted(pool.rawData())]), flush=True)
+                await asyncio.Future()
+            for number in itertools.count():
+                key = f"{life}-{number}"
+                count = await counter.inc()
+                pool.update({key + "a", key + "b"})
+                pool.pop()
+                await orders.set(key, count)
+                print("acknowledged", key, count, flush=True)
+
+
+if __name__ == "__main__":
+    asyncio.run(main(json.loads(sys.argv[1]), sys.argv[2]))
