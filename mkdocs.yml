@@ -46,6 +46,8 @@ nav:
       - Watches, locks, leaders: coordination.md
       - HTTP reference: api.md
       - Python client: client.md
+      - Embed it in Python: embedded.md
+      - JavaScript: javascript.md
       - Command line: cli.md
       - etcd's API: etcd.md
       - PostgreSQL with Patroni: patroni.md

@@ -22,6 +22,8 @@ start. `tests/stories` teaches consensus by examples.
     kv/                   the state machine: the data, and the commands that change it. No I/O
     net/                  addresses, name resolution and TLS
     client/               the Python client
+    embedded/             a node inside an application; `testing.py` makes it a pytest fixture
+    objects/              PySyncObj's replicated objects, on top of the client
 
     model.py, errors.py   the values and errors that all layers share
     budget.py             connection slots and memory, with a share for each caller

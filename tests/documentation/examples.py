@@ -9,7 +9,7 @@ an example prints stands behind it, as a comment that the shell passes over, so 
 
 `…` stands for anything within a line, and alone in a line for any number of lines. A comment that does not
 directly follow a command is only a comment. Of a program, each comment behind a `print` is a line of its
-output.
+output. A block with `title="NAME"` is saved as a file of that name, for the commands that follow.
 Reading is pure; `Shell` runs.
 """
 
@@ -27,7 +27,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
-_BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+_BLOCK = re.compile(r'^```(\w*)(?: title="(?P<file>[^"]+)")?\n(?P<text>.*?)^```$', re.MULTILINE | re.DOTALL)
 _BEHIND = re.compile(r"^(.*?\S)(?: {2,}|\t+)# ?(.*)$")
 _PRINTED = re.compile(r"^\s*print\(.*?\)  # (.*)$", re.MULTILINE)
 
@@ -45,12 +45,14 @@ class Example:
 def examples(markdown: str) -> Iterator[Example]:
     """In the order of the page."""
     for block in _BLOCK.finditer(markdown):
-        line = markdown[: block.start(2)].count("\n") + 1
-        if block[1] == "sh":
-            yield from _commands(block[2], line)
+        line = markdown[: block.start("text")].count("\n") + 1
+        if block["file"]:
+            yield Example(line, f"printf %s {shlex.quote(block['text'])} > {block['file']}", None)
+        elif block[1] == "sh":
+            yield from _commands(block["text"], line)
         elif block[1] == "python":
-            lines = _PRINTED.findall(block[2])
-            yield Example(line, block[2], "\n".join(lines) if lines else None, program=True)
+            lines = _PRINTED.findall(block["text"])
+            yield Example(line, block["text"], "\n".join(lines) if lines else None, program=True)
 
 
 def _commands(block: str, first_line: int) -> Iterator[Example]:

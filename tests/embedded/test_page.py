@@ -1,0 +1,22 @@
+"""The examples of docs/embedded.md, which start their own nodes."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+
+from cluster.local import find_base_port
+from tests.documentation.walk import PATH, Walk
+
+PAGE = Path(__file__).parents[2] / "docs" / "embedded.md"
+
+
+@pytest.mark.slow
+def test_every_example_prints_what_the_page_says(tmp_path: Path) -> None:
+    base_port = find_base_port(3)
+    page = re.sub(r"\b84([0-2]\d)\b", lambda port: str(base_port + int(port[1])), PAGE.read_text())
+    environment = {"PATH": PATH, "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    with Walk(tmp_path, environment=environment, base_port=base_port) as walk:
+        assert walk.through(page) > 0
