@@ -66,10 +66,12 @@ async def probe(member: Member, cluster_id: str, tls: ssl.SSLContext | None, res
         raise ProbeFailed(f"a proxy or another program responded with {status!r}", transient=True)
     if served_by[1] != member.name:
         raise ProbeFailed(f"it leads to {served_by[1]}; each member needs a URL of its own")
+    cluster = re.search(r'"name":"cluster","ok":true,"detail":"(\w*)"', response)
+    if cluster is None:  # an earlier release, which may also lack the console at /
+        return
     if response.startswith("HTTP/1.1 404"):
         raise ProbeFailed("it leads to the --ops-listen port, not to the --api port")
-    cluster = re.search(r'"name":"cluster","ok":true,"detail":"(\w+)"', response)  # not in old releases
-    if cluster_id and cluster is not None and cluster[1] != cluster_id:
+    if cluster_id and cluster[1] not in ("", cluster_id):
         raise ProbeFailed(f"it leads to a node of another cluster, {cluster[1]}")
 
 
@@ -172,6 +174,8 @@ class ClientUrlMonitor:
         before, self._connected = self._connected, set()
         reloaded, self._context = self._tls() is not self._context, self._tls()
         for member in connected:
+            if not member.client_url:  # added through etcd's API; the leader has yet to record its URL
+                continue
             self._connected.add(member)
             target = self._targets.setdefault(member, _Target())
             if member not in before:
