@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from cluster.diagnosis.health import backup_problem, judge, store_of
+from cluster.diagnosis.health import access_problems, backup_problem, judge, store_of
 from cluster.diagnosis.survey import Between, Node, Readings, quantile
 from raftkv.journal.disk import sync_data
 from raftkv.service.resources import memory_limit
@@ -144,6 +144,7 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     yield secret_check(there)
     yield disk_key_check(there)
     yield backup_check(there)
+    yield from (Check("access", "fail", problem) for problem in access_problems(there))
     for node in there:
         yield from (Check(f"{node.name}: alarm", "fail", each["detail"]) for each in alarms_of(node))
         if node.readings is not None:

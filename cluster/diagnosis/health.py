@@ -72,6 +72,7 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
         yield f"the nodes belong to {len(clusters)} different clusters: {', '.join(sorted(clusters))}"
     if backup := backup_problem(nodes):
         yield backup
+    yield from access_problems(nodes)
     down = {node.name for node in nodes if not node.answers}
     for node in nodes:
         yield from _problems_of(node, down)
@@ -89,6 +90,22 @@ def backup_problem(nodes: Sequence[Node]) -> str:
     return (
         f"the members have different --snapshots: {told}. Only the leader sends backups, so all need the same"
     )
+
+
+def access_problems(nodes: Sequence[Node]) -> Iterator[str]:
+    """Reports members that admit clients by different rules: the most lenient one lets everybody in."""
+    security = {node.name: node.status["security"] for node in nodes if "security" in node.status}
+    settings = {
+        "--auth": {name: each["auth"] == "tokens" for name, each in security.items()},
+        "--tls-client-ca": {
+            name: any(certificate["use"] == "client_ca" for certificate in each["certificates"])
+            for name, each in security.items()
+        },
+    }
+    for flag, enabled in settings.items():
+        lenient = [name for name, is_on in enabled.items() if not is_on]
+        if 0 < len(lenient) < len(enabled):
+            yield f"the members have different {flag}: it is off on {', '.join(lenient)}. Set it on all"
 
 
 def store_of(node: Node) -> str:

@@ -162,7 +162,7 @@ def unasked(nodes: Iterable[Node]) -> dict[str, str]:
     found: dict[str, str] = {}
     for node in nodes:
         for peer in node.status.get("peers", ()):
-            if peer["name"] not in asked and peer["client_url"] not in urls:
+            if peer["name"] not in asked and peer["client_url"] not in (*urls, ""):  # "": not started yet
                 found[peer["name"]] = peer["client_url"]
     return found
 

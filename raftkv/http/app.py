@@ -24,6 +24,7 @@ from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.api.telemetry.samples import access_samples, http_samples, tls_samples
 from raftkv.budget import Budget
 from raftkv.config.limits import Limits
+from raftkv.errors import NotReady
 from raftkv.http.http1_connection import AnyConnection, Connection
 from raftkv.http.http2_connection import Http2Connection
 from raftkv.http.listeners import Listeners, address_named, connections_within, raise_open_files_limit
@@ -269,6 +270,8 @@ class ApiServer:
     async def _refresh(self) -> None:
         """Waits until this node has the newest tokens."""
         await self.service.reach(LINEARIZABLE, timeout_s=TOKEN_REFRESH_S)
+        if self.service.lacks_token:  # a new cluster creates its first token just after the first election
+            raise NotReady("the cluster has no token yet; its leader creates one from --bootstrap-token-file")
 
     def check_timeouts(self) -> None:
         """Ends what is overdue on every connection, and does so again each second until the server closes."""

@@ -194,6 +194,11 @@ MISTAKES = [
     ),
     Mistake("another key", lambda s: s.n2(tls_key=s.settings["n1"]["tls_key"]), "is not the key of", **EARLY),
     Mistake("peer TLS on one member only", lambda s: s.n2(**PEER_TLS), "do both speak TLS", **UNREADY),
+    Mistake(
+        "client certificates on one member only",
+        lambda s: s.n2(tls_client_ca=s.certificates.ca),
+        "different --tls-client-ca",
+    ),
     # URLs and ports
     Mistake("http:// with TLS", lambda s: s.url("http://127.0.0.1:{port}"), "begin with https", **EVERYWHERE),
     Mistake(
@@ -266,6 +271,7 @@ MISTAKES = [
         "there is no secret",
         **EARLY,
     ),
+    Mistake("tokens on one member only", lambda s: s.n2(auth="off"), "different --auth"),
     Mistake("no first token", lambda s: s.both(bootstrap_token_file=None), "no token yet", **UNREADY),
     Mistake(
         "an issuer whose keys are missing",
