@@ -295,7 +295,8 @@ def test_no_secret_is_anywhere_in_the_clear(cluster: LocalCluster, tmp_path: Pat
         for form in (text.encode(), base64.b64encode(text.encode()), bytes.fromhex(text))
     ]
     keys = list(cluster.tls_dir.rglob("*.key"))
-    needles += [line for key in keys for line in key.read_bytes().splitlines()[1:-1] if len(line) > 40]
+    # Later lines hold only the public key, which is in the certificate too.
+    needles += [line for key in keys for line in key.read_bytes().splitlines()[1:3]]
     assert len(needles) > 9 + len(keys)
     files = [path for path in cluster.data_dir.rglob("*") if path.is_file()]
     kept = {cluster.token_path, cluster.secret_path, *keys}  # where they belong
