@@ -13,6 +13,7 @@ refuses and names the moments that it can return.** Nothing here takes an absenc
     catalogue.py     which snapshots there are, and every decision about them
     snapshots.py     copies snapshots there and removes old ones
     stored_log.py    the committed log between the snapshots; `ranges.py` has its bytes
+    format_1.py      the first release's format, which clusters at level 1 still write; also `format_1_log.py`
     backup.py        what a node does for all this, while it leads
     recovery.py      from the store to the data of one moment
     changes.py       which revisions changed certain keys

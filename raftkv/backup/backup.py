@@ -3,6 +3,9 @@
 Nothing is sent until the cluster remembers the store. The leader finds or creates it, and its `identity`
 becomes part of the membership. Each job then checks that the place still shows this identity. So a file
 system that is not mounted gets nothing.
+
+Protocol level 1 is the exception. The first release knows no identities and only store format 1, so a cluster
+at that level keeps using format 1.
 """
 
 from __future__ import annotations
@@ -12,18 +15,22 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any, Final
 
+from raftkv.backup.format_1_log import CompatibleLog
 from raftkv.backup.log_shipper import LogArchive, Position
 from raftkv.backup.snapshot_shipper import ArchivePolicy, Archiver, Situation
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import OTHER_HISTORY, ArchivedLog
+from raftkv.backup.stored_log import OTHER_HISTORY
 from raftkv.errors import StoreUnavailable
 from raftkv.model import StoreIdentity
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import Store
 
 EVERYTHING: Final = 1 << 62
+# A new cluster is at level 1 until its leader has reached every member. It waits this long for a higher level
+# before it creates a store in format 1, which it would have to convert a moment later.
+LEVEL_WAIT_S: Final = 5.0
 
 Job = Callable[[], Any]
 Done = Callable[[Any], None]
@@ -52,9 +59,13 @@ class Backup:
         self._store = store
         self._cluster = cluster
         self._run = run
+        self._clock = clock
         self._remembered: StoreIdentity | None = None
+        self._level_1 = False
+        self._level_due_at = clock() + LEVEL_WAIT_S
+        self._uses_format_1 = False
         self.identity: StoreIdentity | None = None
-        archived = ArchivedLog(store, cluster)
+        archived = CompatibleLog(store, cluster)
         self._archiver = Archiver(
             PublishedSnapshots(store, cluster),
             archived,
@@ -90,13 +101,27 @@ class Backup:
         if self._log is not None:
             self._log.stop()
 
-    def advance(self, now: Position, newest: Manifest | None, remembered: StoreIdentity | None) -> bool:
-        """Call it every tick. True if a new local snapshot is needed. `remembered`: the store in the
-        committed membership."""
-        self._remembered = remembered
+    def advance(
+        self,
+        now: Position,
+        newest: Manifest | None,
+        remembered: StoreIdentity | None,
+        *,
+        level_1: bool = False,
+    ) -> bool:
+        """Call it every tick. Returns True if a new local snapshot is needed. `remembered` and `level_1`
+        describe the committed membership: its store, and whether its protocol level is 1."""
+        if self._uses_format_1 and not level_1:
+            self._uses_format_1 = False
+            self._archiver.look_again()
+        self._remembered, self._level_1 = remembered, level_1
         gap = 0
         if self._log is not None:
-            self._log.advance(now, may_send=remembered is not None and remembered.url == self._store.url)
+            if remembered is None:  # Followers only read, to learn what their journals may drop.
+                may_send = level_1 and (self._uses_format_1 or now.term is None)
+            else:
+                may_send = remembered.url == self._store.url
+            self._log.advance(now, may_send=may_send)
             gap = self._log.gap
         return self._archiver.advance(Situation(now.term, newest, now.revision, now.log_time_ms, gap))
 
@@ -107,12 +132,21 @@ class Backup:
         if isinstance(error, StoreUnavailable) and error.reason == OTHER_HISTORY:
             raise error
         remembered = self._remembered
+        if self._level_1 and remembered is None:
+            if self._store.is_new():
+                if self._clock() < self._level_due_at:
+                    return False
+                self._store.create_format_1(self._cluster)
+            self._uses_format_1 = self._store.has_format_1()
+            if self._uses_format_1:
+                return True
         self.identity = self._store.identify(self._cluster, remembered)
         return self.identity == remembered
 
     def _checked(self, job: Job) -> Job:
         remembered = self._remembered
-        assert remembered is not None
+        if remembered is None:
+            return job
 
         def checked() -> Any:
             self._store.check(self._cluster, remembered)

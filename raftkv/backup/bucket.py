@@ -65,8 +65,9 @@ class Bucket(Protocol):
         """The index that the first release kept instead of registers (`format_1.py`); empty if there is none.
         Raises SnapshotDamaged."""
 
-    def retire_format_1(self) -> None:
-        """Makes members with the first release refuse this store, with a message."""
+    def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
+        """Replaces that index, atomically and durably, if it still equals `expected`. Returns False if it
+        does not, and always for a kind of store that the first release cannot use."""
 
     def close(self) -> None: ...
 

@@ -2,7 +2,7 @@
 
     objects/<name>     one file for each object and register: written aside, synced, renamed or linked
     lock               flock: held while a name is taken or a register changes; released when its process ends
-    index              format 1, which had no registers
+    index, index.lock  format 1, which has no registers
 
 Only `prepare` creates the directory. A file system that is not mounted must not become a store.
 
@@ -65,7 +65,10 @@ class DirectoryBucket:
 
     def create(self, name: str, data: bytes) -> None:
         path = self._objects / name
-        with self._told(), self._locked():  # a deposed leader may write the same temporary file
+        # A deposed leader may write the same temporary file. The first release guards it with index.lock.
+        with self._told(), self._locked(), contextlib.ExitStack() as locks:
+            if (self._root / "index.lock").exists():
+                locks.enter_context(self._locked("index.lock"))
             aside = _write_aside(path, data)
             try:
                 os.link(aside, path)  # unlike a rename, refuses a name that is taken
@@ -117,10 +120,10 @@ class DirectoryBucket:
         return version_of(data)
 
     @contextlib.contextmanager
-    def _locked(self) -> Iterator[None]:
-        descriptor = os.open(self._root / "lock", os.O_RDWR | os.O_CREAT, 0o600)
+    def _locked(self, name: str = "lock") -> Iterator[None]:
+        descriptor = os.open(self._root / name, os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            _give_to_owner(self._root / "lock")
+            _give_to_owner(self._root / name)
             until = time.monotonic() + LOCK_WAIT_S
             while True:
                 try:
@@ -129,7 +132,7 @@ class DirectoryBucket:
                 except BlockingIOError as error:
                     if time.monotonic() > until:
                         raise StoreUnavailable(
-                            f"another process has held {self._root / 'lock'} for {LOCK_WAIT_S:g} s: find and "
+                            f"another process has held {self._root / name} for {LOCK_WAIT_S:g} s: find and "
                             "stop it",
                             reason="locked",
                         ) from error
@@ -141,22 +144,34 @@ class DirectoryBucket:
     # --- format 1 ----------------------------------------------------------------------------------
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
+        return self._read_format_1()[1]
+
+    def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
+        with self._told(), self._locked("index.lock"):
+            generation, found = self._read_format_1()
+            if found != expected:
+                return False
+            entries = {key: data.decode() for key, data in index.items()}
+            _replace(
+                self._root / "index", json.dumps({"generation": generation + 1, "entries": entries}).encode()
+            )
+            _sync_directory(self._root)
+        return True
+
+    def _read_format_1(self) -> tuple[int, Mapping[str, bytes]]:
         path = self._root / "index"
         with self._told():
             try:
                 data = path.read_bytes()
             except FileNotFoundError:
-                return {}
+                return 0, {}
         try:
-            return {key: text.encode() for key, text in json.loads(data)["entries"].items()}
+            document = json.loads(data)
+            return int(document["generation"]), {
+                key: text.encode() for key, text in document["entries"].items()
+            }
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError) as error:
             raise SnapshotDamaged(f"{path}: not an index of snapshots: {error}") from error
-
-    def retire_format_1(self) -> None:
-        with self._told():
-            text = json.dumps({"generation": 1 << 40, "entries": {"format": "2"}})
-            _replace(self._root / "index", text.encode())
-            _sync_directory(self._root)
 
     # --- inside ------------------------------------------------------------------------------------
 

@@ -75,8 +75,8 @@ class UnencryptedBucket:
     def index_of_format_1(self) -> Mapping[str, bytes]:
         return self._bucket.index_of_format_1()
 
-    def retire_format_1(self) -> None:
-        self._bucket.retire_format_1()
+    def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
+        return self._bucket.swap_format_1(index, expected)
 
     def close(self) -> None:
         self._bucket.close()
@@ -143,6 +143,9 @@ class EncryptedBucket(UnencryptedBucket):
         if self._bucket.index_of_format_1():
             self._refuse_unencrypted()
         return {}
+
+    def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
+        return False
 
     # --- changing the key --------------------------------------------------------------------------
 

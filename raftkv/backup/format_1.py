@@ -1,31 +1,54 @@
-"""What the first release kept in a store: one index for all clusters, as entries by key. PURE; only read.
+"""Store format 1, which the first release wrote: one index for all clusters instead of registers.
 
-h/<cluster>                 {"term", "publisher"}
-s/<snapshot>                a snapshot        each: JSON | "\\n" | first 32 hex digits of the sha256
-p/<attempt>  d/<attempt>    begun, removed                 of key | "\\n" | JSON
-a/<cluster>/<first index>   {"cluster", "first", "marks"}: a chain of log ranges
+    h/<cluster>                 {"term", "publisher"}
+    p/<upload>                  an upload in progress
+    s/<snapshot>                a complete upload
+    d/<upload>                  an upload whose objects are being removed
+    a/<cluster>/<first index>   a `Chain` of log ranges
+    format                      "2" once the store is converted; the first release then refuses it
+
+    entry = JSON | "\\n" | first 32 hex digits of sha256(key | "\\n" | JSON)
+
+A cluster at protocol level 1 keeps writing this format, because any member may go back to the first release.
+This module translates between the index and catalogues, without I/O. `format_1_log.py` writes the log.
 """
 
 from __future__ import annotations
 
 import hashlib
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 import msgspec
 
 from raftkv.backup.catalogue import Catalogue, Stretch, Upload
-from raftkv.errors import SnapshotDamaged
+from raftkv.errors import BadRequest, SnapshotDamaged
 
+Index = Mapping[str, bytes]
+
+CONVERTED: Final[Index] = {"format": b"2"}
 _STATES = {"s": "whole", "p": "uploading", "d": "gone"}
+_KINDS = {state: kind for kind, state in _STATES.items()}
 
 
-def catalogues(entries: Mapping[str, bytes]) -> dict[str, Catalogue]:
-    """By cluster. Raises SnapshotDamaged."""
+class Chain(msgspec.Struct, frozen=True):
+    """A part of the log without a gap. `marks` holds the first indexes of some of its ranges, ascending."""
+
+    cluster: str
+    first: int
+    marks: tuple[int, ...]
+
+
+def is_in_use(index: Index) -> bool:
+    return bool(index) and "format" not in index
+
+
+def catalogues(index: Index) -> dict[str, Catalogue]:
+    """Returns the catalogue of each cluster. Raises SnapshotDamaged."""
     heads: dict[str, dict[str, Any]] = {}
     uploads: dict[str, list[Upload]] = {}
     log: dict[str, list[Stretch]] = {}
-    for key, data in sorted(entries.items()):
+    for key, data in sorted(index.items()):
         kind, _, rest = key.partition("/")
         if kind == "h":
             heads[rest] = _decoded(key, data)
@@ -45,11 +68,52 @@ def catalogues(entries: Mapping[str, bytes]) -> dict[str, Catalogue]:
     }
 
 
+def with_catalogue(index: Index, catalogue: Catalogue) -> Index:
+    """Returns the index with this cluster's publisher and uploads replaced. Its chains stay as they are.
+
+    The first release ignores the fields of an upload that it does not know. Raises BadRequest for a pinned
+    snapshot, which that release would delete.
+    """
+    cluster = catalogue.cluster
+    documents: dict[str, Any] = {f"h/{cluster}": {"term": catalogue.term, "publisher": catalogue.publisher}}
+    for upload in catalogue.uploads:
+        if upload.pinned:
+            raise BadRequest("snapshots cannot be pinned before every member has been upgraded")
+        name = upload.snapshot if upload.state == "whole" else upload.name
+        documents[f"{_KINDS[upload.state]}/{name}"] = msgspec.to_builtins(upload) | {"cluster": cluster}
+    others = {
+        key: data
+        for key, data in index.items()
+        if key.partition("/")[0] not in _STATES or _decoded(key, data)["cluster"] != cluster
+    }
+    return others | {key: _encoded(key, document) for key, document in documents.items()}
+
+
+def chains(index: Index, cluster: str) -> list[Chain]:
+    """Returns the cluster's chains in log order. Raises SnapshotDamaged."""
+    keys = sorted(key for key in index if key.startswith(f"a/{cluster}/"))
+    return [msgspec.convert(_decoded(key, index[key]), type=Chain) for key in keys]
+
+
+def with_chain(index: Index, chain: Chain) -> Index:
+    key = f"a/{chain.cluster}/{chain.first:020d}"
+    return {**index, key: _encoded(key, chain)}
+
+
+def _encoded(key: str, document: object) -> bytes:
+    text = msgspec.json.encode(document)
+    return text + b"\n" + _digest(key, text)
+
+
 def _decoded(key: str, data: bytes) -> dict[str, Any]:
     text, _, digest = data.partition(b"\n")
-    if digest != hashlib.sha256(key.encode() + b"\n" + text).hexdigest()[:32].encode():
+    if digest != _digest(key, text):
         raise SnapshotDamaged(f"the store's index: entry {key!r} doesn't match the checksum at its end")
     try:
         return msgspec.json.decode(text, type=dict[str, Any])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise SnapshotDamaged(f"the store's index: entry {key!r} is no JSON object: {error}") from error
+
+
+def _digest(key: str, text: bytes) -> bytes:
+    return hashlib.sha256(key.encode() + b"\n" + text).hexdigest()[:32].encode()

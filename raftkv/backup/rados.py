@@ -267,10 +267,27 @@ class RadosBucket:
         entries.pop("generation", None)
         return entries
 
-    def retire_format_1(self) -> None:
+    def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
         with self._io() as io, self._write_op(io) as operation:
-            io.set_omap(operation, ("generation", "format"), (str(1 << 40).encode(), b"2"))
-            io.operate_write_op(operation, INDEX_OBJECT_OF_FORMAT_1)
+            found = self._omap(io, INDEX_OBJECT_OF_FORMAT_1)
+            generation = int(found.pop("generation", b"0"))
+            if found != expected:
+                return False
+            if generation:
+                operation.omap_cmp("generation", str(generation), self._rados.LIBRADOS_CMPXATTR_OP_EQ)
+            else:
+                operation.new(self._rados.LIBRADOS_CREATE_EXCLUSIVE)
+            entries = {**index, "generation": str(generation + 1).encode()}
+            io.set_omap(operation, tuple(entries), tuple(entries.values()))
+            if removed := tuple(found.keys() - index.keys()):
+                io.remove_omap_keys(operation, removed)
+            try:
+                io.operate_write_op(operation, INDEX_OBJECT_OF_FORMAT_1)
+            except self._rados.Error as error:
+                if error.errno in (errno.ECANCELED, errno.EEXIST):
+                    return False
+                raise
+        return True
 
     # --- the handle --------------------------------------------------------------------------------
 

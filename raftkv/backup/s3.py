@@ -214,7 +214,8 @@ class S3Bucket:
     def index_of_format_1(self) -> Mapping[str, bytes]:
         return {}  # that release had no stores in S3
 
-    def retire_format_1(self) -> None: ...
+    def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
+        return False
 
     # --- requests ----------------------------------------------------------------------------------
 

@@ -98,6 +98,7 @@ class Archiver:
         self._clock = clock
         self._waiting: list[tuple[Manifest, Done]] = []
         self._stopped = False
+        self._look_due = False
         self._term: int | None = None  # the term that we lead in
         self._looked_term: int | None = None  # the term in which we last read what the store has
         self._looked_at = float("-inf")
@@ -147,6 +148,10 @@ class Archiver:
         self._waiting.append((manifest, done))
         self._not_before = float("-inf")
 
+    def look_again(self) -> None:
+        """Reads the store as soon as the running job has ended, as a new leader does."""
+        self._look_due = True
+
     def stop(self) -> None:
         self._stopped = True
         self._answer(StoreFenced("the node is stopping"))
@@ -171,7 +176,7 @@ class Archiver:
     # --- what is due: decisions ------------------------------------------------------------------------
 
     def _is_due(self, now: Situation) -> bool:
-        if self._waiting or self._looked_term != now.term or self.failures_in_row:
+        if self._waiting or self._look_due or self._looked_term != now.term or self.failures_in_row:
             return True
         if self._clock() - self._looked_at >= HOUSEKEEPING_S:
             return True
@@ -201,7 +206,7 @@ class Archiver:
     def _start(self, term: int, newest: Manifest | None) -> None:
         asked = [manifest for manifest, _ in self._waiting]
         target = max([*asked, *([newest] if newest is not None else [])], key=_place, default=None)
-        self._progress_at = self._clock()
+        self._progress_at, self._look_due = self._clock(), False
         self._run(lambda: self._work(target, term, bool(asked)), lambda result: self._ended(term, result))
 
     def _work(self, target: Manifest | None, term: int, asked: bool) -> _Outcome | None:
@@ -251,6 +256,7 @@ class Archiver:
     def _ended(self, term: int, result: _Outcome | BaseException | None) -> None:
         self._progress_at = None
         if result is None:
+            self._look_due = True
             self._not_before = self._clock() + RETRY_S[0] / 4
             return
         if isinstance(result, _Outcome):

@@ -6,9 +6,8 @@
 Clusters can't disturb each other, because each has its own catalogue. A lost or damaged catalogue is rebuilt
 from the objects, and lacks nothing that was durable.
 
-Format 1 had one index for all clusters. This release reads it, and converts it when a leader writes. Members
-with the older release then refuse the store, so during such an upgrade only members with the new release
-publish.
+Format 1 has one index for all clusters instead (`format_1.py`). A store keeps that format until a cluster
+above protocol level 1 calls `identify`, which converts it. The first release then refuses the store.
 
 In format 3, snapshots share chunks. A release that doesn't know this would delete chunks that are still
 needed, so it refuses the store. A store has format 2 until every member of the cluster knows format 3
@@ -73,6 +72,7 @@ class BackupStore:
     def __init__(self, bucket: Bucket, clock: Callable[[], float] = time.time) -> None:
         self.bucket = bucket
         self._clock = clock
+        self._converted = False
 
     @property
     def url(self) -> str:
@@ -113,7 +113,12 @@ class BackupStore:
         found, version = self._record()
         if found is not None:
             return found
-        old = self._of_format_1()
+        # Lock out writers of format 1 before reading its index for the last time.
+        self.change_format_1(lambda index: {**index, **format_1.CONVERTED})
+        index = self.bucket.index_of_format_1()
+        old = self._of_format_1(index)
+        for each in old.values():
+            self.bucket.swap(f"{each.cluster}.catalogue", encode(each), None)
         # If there are clusters, only the record is lost. Their snapshots may share chunks.
         clusters = tuple(self.clusters())
         made = StoreRecord(store, clusters, FORMAT if clusters else FORMAT_WITHOUT_SHARING)
@@ -121,10 +126,8 @@ class BackupStore:
             self.bucket.load(f"{cluster}.catalogue")
         if self.bucket.swap(RECORD, encode(made), version) is None:
             return self.create(store)  # another process was quicker
-        for each in old.values():
-            self.bucket.swap(f"{each.cluster}.catalogue", encode(each), None)
         if old:
-            self.bucket.retire_format_1()
+            self.bucket.swap_format_1(format_1.CONVERTED, index)
         return made
 
     def allows_sharing(self, level: int) -> bool:
@@ -186,6 +189,15 @@ class BackupStore:
         for _ in range(CHANGES_MAX):
             before, version = self._catalogue(cluster)
             after = decide(before)
+            if version is None and self.has_format_1():
+                index = self.bucket.index_of_format_1()
+                after = decide(self._of_format_1(index).get(cluster) or Catalogue(cluster=cluster))
+                changed = format_1.with_catalogue(index, after)
+                if format_1.is_in_use(index) and (
+                    changed == index or self.bucket.swap_format_1(changed, index)
+                ):
+                    return after
+                continue
             if version is None:
                 self._enter(cluster)
             elif after == before:
@@ -311,15 +323,40 @@ class BackupStore:
 
     # --- format 1 ----------------------------------------------------------------------------------
 
-    def _of_format_1(self) -> Mapping[str, Catalogue]:
+    def has_format_1(self) -> bool:
+        self._converted = self._converted or self.bucket.load(RECORD) is not None
+        return not self._converted and format_1.is_in_use(self.bucket.index_of_format_1())
+
+    def is_new(self) -> bool:
+        return not self.has_format_1() and not self._converted and not self.clusters()
+
+    def create_format_1(self, cluster: str) -> None:
+        """Creates a store in format 1, unless the first release cannot use this kind of store."""
+        self.bucket.prepare()
+        self.bucket.swap_format_1(format_1.with_catalogue({}, Catalogue(cluster=cluster)), {})
+
+    def change_format_1(self, decide: Callable[[format_1.Index], format_1.Index]) -> bool:
+        """Applies `decide` to the index. Returns False if the store has been converted."""
+        for _ in range(CHANGES_MAX):
+            before = self.bucket.index_of_format_1()
+            if not format_1.is_in_use(before):
+                return False
+            after = decide(before)
+            if after == before or self.bucket.swap_format_1(after, before):
+                return True
+        raise StoreUnavailable(f"the index of {self.url} changes all the time", reason="contended")
+
+    def _of_format_1(self, index: format_1.Index | None = None) -> Mapping[str, Catalogue]:
         """By cluster. Includes details from the manifests, which the old index lacked."""
-        found = format_1.catalogues(self.bucket.index_of_format_1())
+        found = format_1.catalogues(self.bucket.index_of_format_1() if index is None else index)
         return {
             cluster: catalogue.with_uploads(*(self._described(each) for each in catalogue.snapshots))
             for cluster, catalogue in found.items()
         }
 
     def _described(self, upload: Upload) -> Upload:
+        if upload.bytes:  # This release wrote the entry, with all details.
+            return upload
         try:
             return described(upload, self.bucket.read(upload.manifest_object))
         except SnapshotMissing:

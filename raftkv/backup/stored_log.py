@@ -110,7 +110,7 @@ class ArchivedLog:
         if sum(len(payload) for _, payload in entries) >= SEAL_BYTES:
             sealed = self._seal(head, entries)
             entries = entries[len(sealed.entries) :]
-            head = _after(sealed, head)
+            head = head_after(sealed, head)
             if not entries:
                 head = replace(head, clocks=())
         return self._write(head, entries, newest.version)
@@ -156,7 +156,7 @@ class ArchivedLog:
         last = self._last_sealed(self._store.catalogue(self.cluster))
         if last is None:
             return None
-        head = replace(_after(last, last.head), clocks=())
+        head = replace(head_after(last, last.head), clocks=())
         version = None if register is None else register.version
         return Newest(Range(head, (), last.sha256, 0), version, stated=False)
 
@@ -333,7 +333,7 @@ def other_history(url: str, what: str) -> StoreUnavailable:
     )
 
 
-def _after(sealed: Range, head: Head) -> Head:
+def head_after(sealed: Range, head: Head) -> Head:
     """The head of the range that follows `sealed`, which was made with this `head`."""
     log_time_ms = sealed.head.log_time_ms
     for _, payload in reversed(sealed.entries):
@@ -349,6 +349,7 @@ def _after(sealed: Range, head: Head) -> Head:
         log_time_ms=log_time_ms,
         clocks=clocks_from(head.clocks, first),
         times=(),
+        format=ranges.FORMAT,
     )
 
 

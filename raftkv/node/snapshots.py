@@ -143,8 +143,10 @@ class Snapshots:
             engine.machine.revision,
             engine.proposals.log_time_ms if core.leading else 0,
         )
-        remembered = core.committed_membership.store
-        wants_snapshot = self.backup.advance(position, engine.compaction.manifest, remembered)
+        membership = core.committed_membership
+        wants_snapshot = self.backup.advance(
+            position, engine.compaction.manifest, membership.store, level_1=membership.level == 1
+        )
         if wants_snapshot and not engine.compaction.running:
             engine.compaction.request(lambda _: None)
 

@@ -152,7 +152,8 @@ class Link:
     def index_of_format_1(self) -> Mapping[str, bytes]:
         return {}
 
-    def retire_format_1(self) -> None: ...
+    def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
+        return False
 
 
 class BackupHost(NodeHost):

@@ -1,0 +1,109 @@
+"""Ships the log in store format 1 for as long as the store has that format.
+
+Format 1 has no register for the newest range. Every addition is sealed at once, and the index (`format_1.py`)
+marks every 64th range, so that a leader finds the end of the log without reading all of it. Old ranges are
+removed by a leader with the first release, or after the store has been converted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from raftkv.backup import format_1, ranges
+from raftkv.backup.catalogue import Catalogue
+from raftkv.backup.format_1 import Chain, Index
+from raftkv.backup.ranges import Head, Range
+from raftkv.backup.store import BackupStore
+from raftkv.backup.stored_log import Addition, ArchivedLog, Newest, head_after
+from raftkv.errors import SnapshotMissing, StoreFenced
+
+MARK_RANGES: Final = 64
+TIME_STEP_MS: Final = 10  # Times are rounded up to this step, which bounds the size of a range's head.
+
+
+class CompatibleLog(ArchivedLog):
+    """An `ArchivedLog` that the first release can read and continue, until the store is converted."""
+
+    def __init__(self, store: BackupStore, cluster: str) -> None:
+        super().__init__(store, cluster)
+        self._unmarked = 0  # the number of ranges since the last mark
+
+    def begin(self, newest: Newest | None, index: int, term: int) -> Newest:
+        if not self._store.has_format_1():
+            return super().begin(newest, index, term)
+
+        def add_chain(entries: Index) -> Index:
+            known = any(each.first == index + 1 for each in format_1.chains(entries, self.cluster))
+            chain = Chain(self.cluster, index + 1, (index + 1,))
+            return entries if known else format_1.with_chain(entries, chain)
+
+        self._change_index(add_chain)
+        head = Head(
+            cluster=self.cluster, first=index + 1, last=index, base_term=term, previous="", raw_bytes=0
+        )
+        return Newest(Range(head, (), "", 0), None, stated=False)
+
+    def add(self, newest: Newest, addition: Addition) -> Newest:
+        if not self._store.has_format_1():
+            added = super().add(newest, addition)
+            if newest.version is None:  # From now on, a restore must notice if the register is lost.
+                self._store.change(self.cluster, lambda known: replace(known, written_by_format=2))
+            return added
+        if not addition.entries:
+            return newest
+        head = replace(newest.range.head, clocks=addition.clocks, revision=addition.revision)
+        times = self._times(Range(head, addition.entries, "", 0))
+        sealed = self._seal(replace(head, format=1, clocks=(), times=times), addition.entries)
+        self._unmarked += 1
+        if self._unmarked >= MARK_RANGES:
+            self._change_index(lambda entries: self._with_mark(entries, head.first))
+            self._unmarked = 0
+        return _end_at(sealed)
+
+    def newest(self) -> Newest | None:
+        if not self._store.has_format_1():
+            return super().newest()
+        for chain in reversed(format_1.chains(self._bucket.index_of_format_1(), self.cluster)):
+            firsts = [chain.marks[-1]]
+            try:
+                while True:
+                    firsts.append(ranges.read_head(self._bucket, self.cluster, firsts[-1]).last + 1)
+            except SnapshotMissing:
+                self._unmarked = len(firsts) - 1
+            if self._unmarked:
+                return _end_at(ranges.read_range(self._bucket, self.cluster, firsts[-2]))
+        return None
+
+    def enter_sections(self) -> Catalogue:
+        """Format 1 has no sections."""
+        return self._store.catalogue(self.cluster) if self._store.has_format_1() else super().enter_sections()
+
+    def _times(self, added: Range) -> tuple[tuple[int, int], ...]:
+        """Returns (index, time by which the entries up to that index were made), ascending in both."""
+        found: list[tuple[int, int]] = []
+        time_ms = self._store.now_ms()
+        for index, (_, latest_ms) in reversed(list(enumerate(added.times(), added.head.first))):
+            # Only commands carry a time. Other entries count as made with the next command.
+            if added.entries[index - added.head.first][1][:1] == ranges.COMMANDS:
+                time_ms = min(time_ms, latest_ms - latest_ms % -TIME_STEP_MS)
+            if not found or found[-1][1] != time_ms:
+                found.append((index, time_ms))
+        return tuple(reversed(found))
+
+    def _with_mark(self, entries: Index, first: int) -> Index:
+        chains = format_1.chains(entries, self.cluster)
+        if not chains or chains[-1].marks[-1] >= first:
+            return entries
+        return format_1.with_chain(entries, replace(chains[-1], marks=(*chains[-1].marks, first)))
+
+    def _change_index(self, decide: Callable[[Index], Index]) -> None:
+        if not self._store.change_format_1(decide):
+            raise StoreFenced(f"{self.url} was converted to a newer format")
+
+
+def _end_at(sealed: Range) -> Newest:
+    head = replace(head_after(sealed, sealed.head), last=sealed.head.last, clocks=())
+    return Newest(Range(head, (), sealed.sha256, sealed.bytes), None, stated=False)
