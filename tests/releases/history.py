@@ -24,6 +24,7 @@ class Release:
     version: str
     commit: str
     level: int  # the highest protocol level that it supports
+    kinds_of_data: tuple[str, ...] = ("plain", "encrypted")
 
     def __str__(self) -> str:
         return self.commit
@@ -33,7 +34,7 @@ class Release:
         return ROOT / "tests" / "golden" / "releases" / self.commit
 
 
-RELEASES = (Release("0.1.0", "e1de67b", 1), Release("0.1.0", "683bbb5", 4))
+RELEASES = (Release("0.1.0", "e1de67b", 1, ("plain",)), Release("0.1.0", "683bbb5", 4))
 
 
 @dataclass(frozen=True)
@@ -92,10 +93,11 @@ class MixedCluster(LocalCluster):
     def __init__(self, data_dir: Path, build: Build, **options: Any) -> None:
         super().__init__(data_dir, base_port=options.pop("base_port", None) or find_base_port(), **options)
         self.builds = dict.fromkeys(self.names, build)
+        self.own_args: dict[str, list[str]] = {}
 
     def command(self, name: str) -> list[str]:
         words = super().command(name)
-        return self.builds[name].python(*words[words.index("-m") :])
+        return self.builds[name].python(*words[words.index("-m") :], *self.own_args.get(name, ()))
 
     def levels(self) -> set[int | None]:
         return {status and status["protocol_level"] for status in self.statuses().values()}

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from tests.releases.history import RELEASES, Build, MixedCluster, Release, checkout
+from tests.releases.stored_data import record_data
 
 
 def surface_of(build: Build, directory: Path, expected_metrics: Iterable[str] = ()) -> dict[str, Any]:
@@ -85,6 +86,10 @@ def main(commit: str) -> None:
     release.golden.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:
         record_surface(release, Path(directory))
+    for kind in release.kinds_of_data:
+        with tempfile.TemporaryDirectory() as directory:
+            archive = release.golden / f"{kind}.tar.xz"
+            record_data(checkout(release), Path(directory), archive, encrypted=kind == "encrypted")
 
 
 if __name__ == "__main__":
