@@ -65,6 +65,7 @@ CREDIT_PER_RESPONSE: Final = 3  # a PING, a RST_STREAM, and a browser's PRIORITY
 CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are still on their way
 # Resetting an older stream is free: that is a deadline or a cancelled watch, not a rapid reset attack.
 RAPID_RESET_S: Final = 0.1
+PING_DELAY_S: Final = 0.01
 STREAMS_MAX: Final = 1000  # open at once; Kubernetes has a watch for each kind of object
 CLIENT_ROOM_BYTES: Final = 8 * ROOM_BYTES  # of all bodies that nobody has read yet
 FIRST_WINDOW: Final = 65_535  # until either side says otherwise
@@ -111,6 +112,8 @@ class Http2Connection(asyncio.Protocol):
         self._owed = 0
         self.control_credit = CONTROL_FRAMES_PER_SECOND
         self._out: list[bytes] = []
+        self._ping_acks = b""
+        self._ping_timer_runs = False
         self._taking = False  # its answers are sent together afterwards
         self._leaving = False  # the client was told to open no more streams
         self._closed = False
@@ -463,7 +466,7 @@ class Http2Connection(asyncio.Protocol):
             if size != 8:
                 raise Broken(FRAME_SIZE_ERROR, "a PING frame has the wrong size")
             if not flags & frames.ACK:
-                self.send(frames.frame(frames.PING, frames.ACK, 0, payload))
+                self._acknowledge_ping(payload)
         elif kind == frames.SETTINGS:
             self._on_settings(flags, number, payload)
         elif kind == frames.RST_STREAM:
@@ -489,6 +492,19 @@ class Http2Connection(asyncio.Protocol):
             self.leave()
         elif kind == frames.PUSH_PROMISE:
             raise Broken(PROTOCOL_ERROR, "a client can't push")
+
+    def _acknowledge_ping(self, payload: bytes) -> None:
+        """The acknowledgement leaves with the next response, or after `PING_DELAY_S`. grpc-go pings after
+        every response, so sending each at once would double the writes here and the reads at the client."""
+        self._ping_acks += frames.frame(frames.PING, frames.ACK, 0, payload)
+        if not self._ping_timer_runs:
+            self._ping_timer_runs = True
+            asyncio.get_running_loop().call_later(PING_DELAY_S, self._send_ping_acks)
+
+    def _send_ping_acks(self) -> None:
+        self._ping_timer_runs = False
+        if self._ping_acks:
+            self.send(b"")
 
     def _on_settings(self, flags: int, number: int, payload: bytes) -> None:
         if number:
@@ -591,9 +607,9 @@ class Http2Connection(asyncio.Protocol):
     def send(self, frames: bytes) -> None:
         if self._closed:
             return
-        self._out.append(frames)
-        if not self._taking:
+        if not self._out and not self._taking:
             self.server.flush_soon(self)
+        self._out.append(frames)
 
     def flush(self) -> None:
         """Sends what has come together. If the server is closing, the connection ends with its last answer.
@@ -602,6 +618,9 @@ class Http2Connection(asyncio.Protocol):
         if ends:
             self.leave()
         if self._out:
+            if self._ping_acks:
+                self._out.insert(0, self._ping_acks)
+                self._ping_acks = b""
             joined = b"".join(self._out)
             self._out.clear()
             self.server.bytes_sent += len(joined)
@@ -644,6 +663,8 @@ class Http2Connection(asyncio.Protocol):
             self._waiting.pop(stream, None)
         if stream.client_ended:
             self._forget(stream.number)
+            if not (self._streams or self._taking or stream.lost or self.server.closing):
+                self.flush()  # no other response could join it
         else:
             stream.moved_at = monotonic()  # the rest of its body may still come
 

@@ -43,6 +43,9 @@ class MembershipTracker(PySyncObjAdapter):
 
     def membership_at(self, index: int) -> Membership:
         """Returns the membership that was in effect at `index`, which must not precede `last_applied`."""
+        newest_at, newest = self.configurations[-1]
+        if newest_at <= index:  # every forwarded write asks
+            return newest
         return next(membership for at, membership in reversed(self.configurations) if at <= index)
 
     @property

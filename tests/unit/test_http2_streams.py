@@ -30,7 +30,10 @@ class Client:
         self.stream.push()
 
     def send(self, frames: bytes) -> None:
-        self.received += frames[HEAD_BYTES:]
+        while frames:
+            end = HEAD_BYTES + int.from_bytes(frames[:3], "big")
+            self.received += frames[HEAD_BYTES:end]
+            frames = frames[end:]
 
     def wait_for_window(self, stream: Any) -> None: ...
     def finished(self, stream: Any) -> None: ...

@@ -52,6 +52,17 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
     return HEAD.pack(size >> 8, size & 0xFF, kind, flags, stream) + payload
 
 
+def data_frames(stream: int, data: bytes | memoryview, *, ends: bool = False) -> list[bytes | memoryview]:
+    """Returns the parts of the DATA frames for `data`, which is not copied."""
+    view = memoryview(data)
+    parts: list[bytes | memoryview] = []
+    for at in range(0, len(view), PAYLOAD_BYTES_MAX):
+        piece = view[at : at + PAYLOAD_BYTES_MAX]
+        flags = END_STREAM if ends and at + len(piece) == len(view) else 0
+        parts += (HEAD.pack(len(piece) >> 8, len(piece) & 0xFF, DATA, flags, stream), piece)
+    return parts
+
+
 def number(value: int) -> bytes:
     return value.to_bytes(4, "big")
 

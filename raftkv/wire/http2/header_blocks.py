@@ -10,7 +10,6 @@ Answers don't use the dynamic table. So the same headers always have the same by
 from __future__ import annotations
 
 import re
-from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from functools import lru_cache
 from typing import Final
@@ -26,44 +25,44 @@ Headers = tuple[tuple[str, str], ...]
 Field = tuple[bytes, bytes, int]  # name, value, and the size that the RFC gives it (§4.1)
 
 TABLE_BYTES_MAX: Final = 4096  # what a client may use, unless it is told otherwise
+FIELD_OVERHEAD: Final = 32
 INTEGER_BYTES_MAX: Final = 4  # after the first; nothing here is as large
 
 KNOWN_MAX: Final = 32  # blocks that a connection remembers
 KNOWN_BYTES_MAX: Final = 2048  # of the headers in such a block
 
 
-def _field_of(name: bytes, value: bytes) -> Field:
-    return name, value, len(name) + len(value) + 32
-
-
-STATIC: Final = (_field_of(b"", b""), *(_field_of(*each) for each in HeaderTable.STATIC_TABLE))
+STATIC: Final = tuple(
+    (name, value, len(name) + len(value) + FIELD_OVERHEAD)
+    for name, value in ((b"", b""), *HeaderTable.STATIC_TABLE)
+)
 _STATIC_END: Final = len(STATIC)
 
 
 class Table:
-    """The dynamic table of one client (§2.3.2), and the decoder that keeps it."""
+    """The static table and one client's dynamic table (§2.3), and the decoder that maintains them."""
 
     def __init__(self, list_bytes_max: int) -> None:
-        """`list_bytes_max`: of all headers in a block. A few bytes can stand for many."""
+        """`list_bytes_max` bounds all headers of a block, since a few bytes can stand for many."""
         self._list_bytes_max = list_bytes_max
-        self._fields: deque[Field] = deque()  # the newest first
+        self._fields = list(STATIC)  # by index, so the dynamic ones follow, the newest first
         self._bytes = 0
         self._bytes_max = TABLE_BYTES_MAX
         self.changes = 0
 
     def decode(self, block: bytes) -> tuple[list[Field], int]:
-        """The headers, and their size. Raises Broken. The connection must end then, since the table may be
-        wrong."""
+        """Returns the headers and their size. Raises Broken, after which the connection must end, since the
+        table may be wrong."""
+        fields = self._fields
         found: list[Field] = []
         at, end, size = 0, len(block), 0
         try:
             while at < end:
                 first = block[at]
-                if first > 0x80 and first != 0xFF:  # 1xxxxxxx: a field of the table
+                if 0x80 < first < 0xFF:  # 1xxxxxxx: an indexed field
+                    field = fields[first - 0x80]
                     at += 1
-                    index = first & 0x7F
-                    field = STATIC[index] if index < _STATIC_END else self._fields[index - _STATIC_END]
-                elif first & 0xE0 == 0x20:  # 001xxxxx: another size of the table
+                elif first & 0xE0 == 0x20:  # 001xxxxx: a new size of the table
                     if found:
                         raise _broken("the table changes its size within a block")
                     most, at = _integer(block, at, 0x1F)
@@ -82,29 +81,27 @@ class Table:
         return found, size
 
     def _take(self, block: bytes, at: int, first: int) -> tuple[Field, int]:
-        """The field at `at`, and where it ends."""
-        if first >= 0x80:  # 1xxxxxxx, where x is large
+        """Returns the field at `at`, and where it ends."""
+        fields = self._fields
+        if first >= 0x80:  # 1xxxxxxx, where x is 0 or large
             index, at = _integer(block, at, 0x7F)
-            return self._known(index), at
-        # 01xxxxxx: a new field, also for the table. 0000xxxx and 0001xxxx: for this block only.
+            if not index:
+                raise IndexError
+            return fields[index], at
+        # 01xxxxxx: a literal that is added to the table. 0000xxxx and 0001xxxx: for this block only.
         index, at = _integer(block, at, 0x3F if first & 0x40 else 0x0F)
         if index:
-            name = self._known(index)[0]
+            name = fields[index][0]
         else:
             name, at = _string(block, at)
         value, at = _string(block, at)
-        field = _field_of(name, value)
+        field = name, value, len(name) + len(value) + FIELD_OVERHEAD
         if first & 0x40:
             self.changes += 1
-            self._fields.appendleft(field)
+            fields.insert(_STATIC_END, field)
             self._bytes += field[2]
             self._shrink()
         return field, at
-
-    def _known(self, index: int) -> Field:
-        if not index:
-            raise IndexError
-        return STATIC[index] if index < _STATIC_END else self._fields[index - _STATIC_END]
 
     def _resize(self, most: int) -> None:
         if most > TABLE_BYTES_MAX:
@@ -135,8 +132,11 @@ def _integer(block: bytes, at: int, most: int) -> tuple[int, int]:
 
 def _string(block: bytes, at: int) -> tuple[bytes, int]:
     """The string at `at`, and where it ends (§5.2)."""
-    coded = block[at] >= 0x80
-    size, at = _integer(block, at, 0x7F)
+    coded, size = block[at] >= 0x80, block[at] & 0x7F
+    if size < 0x7F:
+        at += 1
+    else:
+        size, at = _integer(block, at, 0x7F)
     end = at + size
     if end > len(block):
         raise IndexError
@@ -209,12 +209,10 @@ class HeaderBlocks:
 
 def read_request(fields: list[Field], read: Callable[[tuple[Field, ...]], Request]) -> Request:
     """Raises Malformed."""
-    for at, field in enumerate(fields):
-        if field[0] == b"grpc-timeout":
-            check_fields((field,))
-            timeout = fields.pop(at)[1].decode("latin-1")
-            known = read(tuple(fields))
-            return msgspec.structs.replace(known, timeout=timeout)
+    for at in range(len(fields) - 1, -1, -1):  # clients send it near the end
+        if fields[at][0] == b"grpc-timeout":
+            timeout = fields.pop(at)[1].decode("latin-1")  # nothing but `wire.grpc.timeout_s` ever reads it
+            return msgspec.structs.replace(read(tuple(fields)), timeout=timeout)
     return read(tuple(fields))
 
 

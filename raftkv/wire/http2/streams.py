@@ -16,6 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import struct
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from time import monotonic
@@ -33,8 +34,10 @@ from raftkv.wire.http2.frames import (
     END_HEADERS,
     END_STREAM,
     ENHANCE_YOUR_CALM,
+    HEAD,
     HEADERS,
     PAYLOAD_BYTES_MAX,
+    data_frames,
     frame,
     header_frames,
 )
@@ -45,6 +48,13 @@ GRPC_HEADERS: Final[Headers] = ((":status", "200"), ("content-type", "applicatio
 GRPC_OK: Final[Headers] = (("grpc-status", "0"),)
 GRPC_UNIMPLEMENTED: Final[Headers] = (("grpc-status", "12"),)
 GRPC_INTERNAL: Final[Headers] = (("grpc-status", "13"),)
+
+# The two HEADERS frames of a successful response, which differ only in their stream.
+_OK_HEAD_BLOCK, _OK_TAIL_BLOCK = encoded(GRPC_HEADERS), encoded(GRPC_OK)
+_OK_HEAD_START: Final = frame(HEADERS, END_HEADERS, 0, _OK_HEAD_BLOCK)[:5]
+_OK_TAIL_START: Final = frame(HEADERS, END_HEADERS | END_STREAM, 0, _OK_TAIL_BLOCK)[:5]
+_OK_HEAD: Final = struct.Struct(f">5sI{len(_OK_HEAD_BLOCK)}s")
+_OK_TAIL: Final = struct.Struct(f">5sI{len(_OK_TAIL_BLOCK)}s")
 
 ROOM_BYTES: Final = 128 << 10  # of a body that nobody has read yet
 
@@ -211,28 +221,24 @@ class Stream:
         self.cut(code)
 
     def respond(self, data: bytes, trailers: Headers = GRPC_OK) -> None:
-        """Sends a whole answer to gRPC. Cheap if it fits into a frame. Does nothing if the
-        client is gone."""
+        """Sends a whole gRPC response. Does nothing if the client is gone."""
         if self.ended:
             return
-        link, size = self.link, len(data)
-        head, tail = encoded(GRPC_HEADERS), encoded(trailers)
-        if (
-            max(size, len(head), len(tail)) <= min(self.window, link.window, PAYLOAD_BYTES_MAX)
-            and not link.paused
-        ):
-            link.window -= size
-            link.send(
-                frame(HEADERS, END_HEADERS, self.number, head)
-                + frame(DATA, 0, self.number, data)
-                + frame(HEADERS, END_HEADERS | END_STREAM, self.number, tail)
-            )
-            self._over()
-        else:
-            self._begun = True
-            link.send(header_frames(self.number, head, ends=False))
+        link, number, size = self.link, self.number, len(data)
+        if trailers is not GRPC_OK or size > self.window or size > link.window or link.paused:
+            self.begin(200, GRPC_HEADERS[1:])
             self.send(data)
             self.end(trailers)
+            return
+        link.window -= size
+        head = _OK_HEAD.pack(_OK_HEAD_START, number, _OK_HEAD_BLOCK)
+        tail = _OK_TAIL.pack(_OK_TAIL_START, number, _OK_TAIL_BLOCK)
+        if size <= PAYLOAD_BYTES_MAX:
+            link.send(b"".join((head, HEAD.pack(size >> 8, size & 0xFF, DATA, 0, number), data, tail)))
+        else:
+            link.control_credit += size // PAYLOAD_BYTES_MAX
+            link.send(b"".join((head, *data_frames(number, data), tail)))
+        self._over()
 
     # --- sending -----------------------------------------------------------------------------------
 
@@ -261,16 +267,16 @@ class Stream:
         """Called whenever the client takes more."""
         link, unsent, at = self.link, self._unsent, self._sent
         while at < len(unsent):
-            size = min(len(unsent) - at, self.window, link.window, PAYLOAD_BYTES_MAX)
+            size = min(len(unsent) - at, self.window, link.window)
             if size <= 0 or link.paused:
                 if self.window > 0:
                     link.wait_for_window(self)
                 break
             link.window -= size
             self.window -= size
-            link.control_credit += 1
+            link.control_credit += 1 + size // PAYLOAD_BYTES_MAX
             ends = self._trailers == () and at + size == len(unsent)
-            link.send(frame(DATA, END_STREAM if ends else 0, self.number, unsent[at : at + size]))
+            link.send(b"".join(data_frames(self.number, memoryview(unsent)[at : at + size], ends=ends)))
             at += size
         moved = at > self._sent
         if moved:
@@ -329,7 +335,8 @@ class Stream:
             unread = sum(map(len, self._incoming))
             self._incoming.clear()
             self.link.taken(self, unread)
-        _wake(self._reader)
+        if self._reader is not None:
+            _wake(self._reader)
         self.link.finished(self)
 
     # --- called by the connection ------------------------------------------------------------------
@@ -395,17 +402,21 @@ class UnaryStream(Stream):
         self._size = 0  # of the pieces so far
 
     def receive(self, data: bytes, *, ends: bool) -> None:
+        self.client_ended = ends
         self.link.taken(self, len(data))
         if self.ended:
-            self.client_ended = ends
             return
         if not ends or self._size:
             if not self._keep(data):
                 return
             data = b"".join(self._incoming) if ends else b""
-        self.client_ended = ends
         if ends:
-            self._answer(data)
+            self._incoming.clear()
+            try:
+                self._handler(self, data)
+            except Exception:  # the edge: the client gets a status in any case
+                log.exception("internal_error path=%s", self.path)
+                self.respond(b"", GRPC_INTERNAL)
 
     def _keep(self, data: bytes) -> bool:
         """Keeps a part of the body. False: it was too much, and the client knows."""
@@ -421,13 +432,6 @@ class UnaryStream(Stream):
         self._size += len(data)
         self._incoming.append(data)
         return True
-
-    def _answer(self, body: bytes) -> None:
-        try:
-            self._handler(self, body)
-        except Exception:  # the edge: whatever it is, the client is told
-            log.exception("internal_error path=%s", self.path)
-            self.respond(b"", GRPC_INTERNAL)
 
     def _over(self) -> None:
         self._incoming.clear()  # these bytes count as taken already
