@@ -196,6 +196,8 @@ async def follow(requests: Requests, prefix: str, after: int | None) -> AsyncGen
         )
         changes: list[Change] = []
         async with response:
+            if after is not None:
+                yield Update(after, ())  # reports the reconnection now; the node may say nothing for 10 s
             async for message in _messages(response):
                 if "code" in message:  # the next request gets a listing, or the error
                     break

@@ -57,12 +57,13 @@ class Call(Completion[Any]):
         self._retrieved = False
 
     def result(self, timeout: float | None = None) -> Any:
-        self._retrieved |= self.done()
+        self.exception(timeout)
         return super().result(timeout)
 
     def exception(self, timeout: float | None = None) -> BaseException | None:
+        error = super().exception(timeout)
         self._retrieved = True
-        return super().exception(timeout)
+        return error
 
     def __del__(self) -> None:
         if not self._retrieved and self.done() and (error := self.exception()) is not None:

@@ -42,6 +42,7 @@ VALUE_BYTES: Final = 256 << 10  # of a checkpoint's chunk, and of an entry with 
 ENTRY_OVERHEAD_BYTES: Final = 200  # the key and the record around an entry
 QUEUED_CALLS_MAX: Final = 100_000  # as in PySyncObj
 RETRY_S: Final = 0.5
+WATCH_PATIENCE_S: Final = 2.5  # for the watch to deliver an append; doubled each time it runs out
 
 
 @dataclass(slots=True)
@@ -214,7 +215,7 @@ class Replica:
     async def _run(self) -> None:
         try:
             async with asyncio.TaskGroup() as self._tasks:
-                self._tasks.create_task(self._follow())
+                self._follower = self._tasks.create_task(self._follow())
                 self._tasks.create_task(self._send())
         except* Exception as errors:  # noqa: BLE001 (the edge: the application gets the error)
             self.stopped.fail(errors.exceptions[0])
@@ -357,15 +358,19 @@ class Replica:
         def is_settled() -> bool:
             return batch.done or self._segment != open_segment
 
-        in_doubt = False
+        in_doubt, patience_s = False, WATCH_PATIENCE_S
         while not is_settled():
             try:
                 await self._log.append(entry, open_segment)
-                # Normally the watch settles it at once. After a restore of the cluster it may never do so.
+                in_doubt, revision = True, self._revision
                 with suppress(TimeoutError):
-                    async with asyncio.timeout_at(self._client._requests.deadline(None)):
+                    async with asyncio.timeout(patience_s):
                         await self._until(is_settled)
-                in_doubt = True
+                if not is_settled() and self._revision == revision:
+                    # The watched node may be paused, which the watch itself would notice much later.
+                    self._follower.cancel()
+                    self._follower = self._tasks.create_task(self._follow())
+                    patience_s *= 2
             except BadRequest as error:
                 batch.fail(UNKNOWN_OUTCOME if in_doubt else REQUEST_DENIED, str(error))
             except ClientError as error:

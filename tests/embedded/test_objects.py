@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import functools
+import gc
 import pickle
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
@@ -155,10 +156,14 @@ async def test_an_exception_goes_to_the_caller_and_stops_nobody(client: Client, 
             await members.remove("missing")
         members.remove("missing", callback=lambda *outcome: outcomes.append(outcome))
         members.add("a", callback=lambda *_: 1 / 0)
-        members.remove("ignored")
         await members.add("b")
+        members.remove("ignored")
         await members.add("c")
     assert [(result, type(error)) for result, error in outcomes] == [(None, KeyError)]
+    gc.collect()
+    assert [each.split()[:2] for each in caplog.messages if "it.remove" in each] == [
+        ["call_failed", "method=it.remove"]
+    ]
     async with shared(client, ReplSet()) as other:
         assert other.rawData() == {"a", "b", "c"}
 
@@ -288,6 +293,21 @@ async def test_a_replica_that_missed_history_catches_up(
                     await call
                 assert raised.value.outcome == "unknown"
             assert await behind.inc() == calls_of_others + 2
+
+
+async def test_a_watch_that_hangs_is_replaced(client: Client, monkeypatch) -> None:
+    follow = replica.follow
+
+    async def hangs_the_first_time(requests, prefix: str, after: int | None):
+        async for update in follow(requests, prefix, after):
+            yield update
+            if after is None:
+                await asyncio.Future()
+
+    monkeypatch.setattr(replica, "follow", hangs_the_first_time)
+    monkeypatch.setattr(replica, "WATCH_PATIENCE_S", 0.01)
+    async with shared(client, ReplCounter()) as counter:
+        assert [await counter.inc(), await counter.inc()] == [1, 2]
 
 
 # --- checkpoints -------------------------------------------------------------------------------------------
