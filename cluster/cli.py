@@ -89,6 +89,13 @@ def cli() -> None:
 
     `raftkv get hello` is short for `raftkv kv get hello`. Options can stand before the command or after it.
     """
+    # A node logs these warnings itself, and a probe must start fast.
+    command = click.get_current_context().invoked_subcommand
+    if command not in ("serve", "probe") and any(name.startswith("RAFTKV_") for name in os.environ):
+        from raftkv.config.variables import unknown_variable_warnings
+
+        for warning in unknown_variable_warnings(os.environ):
+            click.echo(f"raftkv: warning: {warning}", err=True)
 
 
 def main(**settings: Any) -> None:

@@ -24,6 +24,7 @@ from typing import Any
 import installed
 import yaml
 
+from raftkv.config.deprecated import DEPRECATED
 from raftkv.config.settings import SETTINGS, Setting
 
 ROOT = installed.ROOT
@@ -37,6 +38,7 @@ OWN_SETTINGS = {
     "ops_listen",
     "member",
     "join",
+    "rejoin",
     "replace_lost",
     "secret_file",
     "drain_seconds",
@@ -56,6 +58,7 @@ OWN_SETTINGS = {
     "ceph_keyring",
     "ceph_user",
 }
+DURATION = "^([0-9]+(\\.[0-9]+)? *(ms|s|m|h|d)? *)+$"
 _KEY = re.compile(r"( *)([A-Za-z]+):.*")
 _COMMENT = re.compile(r" *# ?(.*)")
 
@@ -95,7 +98,7 @@ def config_schema() -> str:
     """One setting a line."""
     lines = [
         f'        "{setting.name}": {json.dumps({"description": setting.help, **schema_of(setting)})}'
-        for setting in SETTINGS
+        for setting in (*SETTINGS, *DEPRECATED)
         if setting.name not in OWN_SETTINGS
     ]
     return (
@@ -131,12 +134,19 @@ def schema_of(setting: Setting) -> dict[str, Any]:
                 "maximum": known["most"],
                 "pattern": "^[0-9]+ *(B|KiB|MiB|GiB)?$",
             }
+        case "_setting_of_duration":
+            return {
+                "type": ["integer", "string"],
+                "minimum": known["least"],
+                "maximum": known["most"],
+                "pattern": DURATION,
+            }
         case "duration":
             return {
                 "type": ["number", "string"],
                 "minimum": 0,
                 "maximum": known["most_s"],
-                "pattern": "^[0-9]+(\\.[0-9]+)? *(ms|s|m|h|d)?$",
+                "pattern": DURATION,
             }
     return {"type": "string", "minLength": 1}
 

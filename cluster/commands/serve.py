@@ -11,8 +11,10 @@ from typing import Any, TypeVar
 
 import click
 
+from raftkv.config.deprecated import DEPRECATED
 from raftkv.config.load import Config, load
 from raftkv.config.settings import SETTINGS, Setting
+from raftkv.config.variables import unknown_variable_warnings
 from raftkv.errors import ConfigError
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
@@ -29,11 +31,12 @@ Example, the first of three nodes:
 def setting_options(command: _Command) -> _Command:
     """One option for each setting. Values stay text: the settings' own parsers check them, so that a wrong
     flag, variable or TOML line gets the same error."""
-    for setting in reversed(SETTINGS):
+    for setting in reversed((*SETTINGS, *DEPRECATED)):
         command = click.option(
             setting.flag,
             setting.name,
             help=_help_of(setting),
+            hidden=setting in DEPRECATED,
             **_form_of(setting),
         )(command)
     return command
@@ -79,6 +82,8 @@ def serve(config_file: Path | None, check: bool, **flags: object) -> None:
         if check:
             sys.exit(_check(config))
     except ConfigError as error:
+        for warning in unknown_variable_warnings(os.environ):  # A typo may be the cause.
+            click.echo(f"raftkv serve: warning: {warning}", err=True)
         click.echo(f"raftkv serve: {error}", err=True)
         sys.exit(2)
     from raftkv.server.main import run

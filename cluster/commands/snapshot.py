@@ -325,7 +325,7 @@ Examples:
 @click.option(
     "--keep", type=click.IntRange(1), required=True, metavar="N", help="Keep the newest N sound ones."
 )
-@click.option("--age-seconds", type=click.FloatRange(0), hidden=True)  # deprecated
+@click.option("--age-seconds", type=click.FloatRange(0), hidden=True, help="Deprecated. Older ones go too.")
 @yes_option
 @_with_snapshots
 def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: _Snapshots) -> None:

@@ -456,9 +456,11 @@ class Window:
 
 @dataclass(frozen=True, slots=True)
 class Newest:
-    """Keeps this many snapshots, and the log after the oldest of them."""
+    """Keeps this many snapshots, and the log after the oldest of them. If `age_s` is not 0, snapshots older
+    than that by the wall clock are removed too, except the newest."""
 
     count: int
+    age_s: float = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -469,7 +471,9 @@ class Doomed:
     heir: Upload
 
 
-def doomed(catalogue: Catalogue, keep: Window | Newest, now_log_ms: int) -> tuple[list[Doomed], int]:
+def doomed(
+    catalogue: Catalogue, keep: Window | Newest, now_log_ms: int, now_ms: int = 0
+) -> tuple[list[Doomed], int]:
     """The snapshots that may be removed, and the index up to which the log may be. Damaged snapshots don't
     count as backups; they are removed together with older ones."""
     good = [each for each in catalogue.snapshots if not each.damage]
@@ -478,7 +482,8 @@ def doomed(catalogue: Catalogue, keep: Window | Newest, now_log_ms: int) -> tupl
     thinned: list[Doomed] = []
     match keep:
         case Newest():
-            base = good[-keep.count :][0]
+            young = (each for each in good[-keep.count :] if now_ms - each.time_ms <= keep.age_s * 1000)
+            base = next(young, good[-1]) if keep.age_s else good[-keep.count :][0]
         case Window():
             horizon_ms = now_log_ms - int(keep.seconds * 1000)
             before = sum(each.log_time_ms <= horizon_ms for each in good)

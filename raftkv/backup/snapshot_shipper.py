@@ -21,7 +21,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
-from raftkv.backup.catalogue import Upload, Window, restorable_since_ms
+from raftkv.backup.catalogue import Newest, Upload, Window, restorable_since_ms
 from raftkv.backup.snapshots import Pruned, PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus
 from raftkv.backup.stored_log import ArchivedLog
@@ -45,7 +45,7 @@ class ArchivePolicy:
 
     interval_s: float = 600.0
     spacing_s: float = 60.0
-    keep: Window = Window(7 * 86_400.0)  # noqa: RUF009 (frozen)
+    keep: Window | Newest = Window(7 * 86_400.0)  # noqa: RUF009 (frozen)
 
 
 @dataclass(frozen=True, slots=True)

@@ -227,7 +227,7 @@ class PublishedSnapshots:
                 if each.snapshot in damage:
                     catalogue = _with_verdict(catalogue, each.snapshot, damage[each.snapshot])
             now_log_ms = max([now_log_ms, *(each.log_time_ms for each in catalogue.snapshots)])
-            doomed, log_index = decisions.doomed(catalogue, keep, now_log_ms)
+            doomed, log_index = decisions.doomed(catalogue, keep, now_log_ms, self._store.now_ms())
             heir = next((each.heir for each in doomed if not each.heir.verified), None)
             if heir is None:
                 return [each.upload for each in doomed], log_index

@@ -21,6 +21,7 @@ could lose it. So every write has an idempotency key, and the client repeats onl
       coordination.py    leases, locks and elections
       queues.py          jobs for workers
       administration.py  nodes, members, tokens and snapshots
+      deprecated.py      calls of earlier releases
     synchronous.py     `SyncClient`, made from `Client`
 
 What happens to a request (start with `requests.py` to follow a `put`):

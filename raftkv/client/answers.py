@@ -11,13 +11,15 @@ import binascii
 import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Any, Final
+from functools import wraps
+from typing import Any, Final, TypeVar
 
 import msgspec
 
 from raftkv.errors import Outcome
 from raftkv.model import key_fields
 
+_T = TypeVar("_T")
 Json = dict[str, Any]
 
 
@@ -108,6 +110,21 @@ class TransactionResult:
 # --- errors --------------------------------------------------------------------------------------------
 
 
+def _also_with_settled_sixth(cls: type[_T]) -> type[_T]:
+    """The second release had `settled` before `request_id`. Positional arguments work in either order."""
+    construct = cls.__init__
+
+    @wraps(construct)
+    def init(self: _T, *args: Any, **kwargs: Any) -> None:
+        if len(args) > 5 and isinstance(args[5], bool):
+            args, kwargs["settled"] = (*args[:5], *args[6:]), args[5]
+        construct(self, *args, **kwargs)
+
+    cls.__init__ = init  # type: ignore[method-assign,assignment]
+    return cls
+
+
+@_also_with_settled_sixth
 @dataclass(frozen=True, slots=True)
 class Problem:
     """Why a request failed: a node's `application/problem+json`, or the client's own words if no node
@@ -118,9 +135,9 @@ class Problem:
     detail: str
     outcome: Outcome
     retryable: bool
-    settled: bool = False
     request_id: str = ""
     fields: Mapping[str, Any] = field(default_factory=dict)
+    settled: bool = False
 
 
 class ClientError(Exception):
@@ -357,6 +374,14 @@ def fields_of_value(value: bytes) -> Json:
         return {"base64": base64.b64encode(value).decode()}
 
 
+def _shortest_fields_of_value(value: bytes) -> Json:
+    """A node's limits leave room for base64, but JSON escapes can make a value six times as long."""
+    fields = fields_of_value(value)
+    if len(value) > 1024 and "value" in fields and len(msgspec.json.encode(fields)) > len(value) * 4 // 3:
+        return {"base64": base64.b64encode(value).decode()}
+    return fields
+
+
 def bytes_of(value: object) -> bytes:
     """A value as it is stored. Raises TypeError for other types, which have no obvious bytes."""
     if isinstance(value, str):
@@ -398,7 +423,7 @@ def to_json(part: Any) -> Any:
                 raise TypeError(f"a key is str, and not {type(each).__name__}")
             made |= fields_of_key(each, name)
         elif name == "value" and part.get("target", "value") == "value":
-            made |= fields_of_value(bytes_of(each))
+            made |= _shortest_fields_of_value(bytes_of(each))
         else:
             made[name] = msgspec.Raw(json_bytes(each)) if name == "json" else to_json(each)
     return made

@@ -14,6 +14,7 @@ from raftkv.client.administration import Administration
 from raftkv.client.bulk import Bulk
 from raftkv.client.cache import Cache
 from raftkv.client.connections import Connections
+from raftkv.client.deprecated import DeprecatedCalls
 from raftkv.client.environment import (
     TokenFile,
     checked_token,
@@ -31,7 +32,7 @@ from raftkv.clock import now_s
 DEFAULT_TIMEOUT_SECONDS: Final = 15.0
 
 
-class Client(Queues, Mirrors, Bulk, Administration):
+class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
     """A client for asyncio. Use it on one event loop. `SyncClient` has the same calls for other code.
 
         async with Client("http://127.0.0.1:8400,http://127.0.0.1:8410") as client:

@@ -67,7 +67,7 @@ class Connections:
                 method,
                 url,
                 data=io.BytesIO(body) if len(body) > TOO_LARGE_BYTES_BODY else body or None,
-                headers=self._shown(headers),
+                headers=self.with_token(headers),
                 allow_redirects=False,
                 timeout=timeout,
                 trace_request_ctx=link,
@@ -93,7 +93,7 @@ class Connections:
                     method,
                     url,
                     data=body,
-                    headers=self._shown(headers),
+                    headers=self.with_token(headers),
                     allow_redirects=False,
                     timeout=timeout,
                     trace_request_ctx=link,
@@ -103,8 +103,8 @@ class Connections:
                 async with response:
                     return await _answer_of(response)
 
-    def _shown(self, headers: Mapping[str, str]) -> Mapping[str, str]:
-        """With the token."""
+    def with_token(self, headers: Mapping[str, str]) -> Mapping[str, str]:
+        """Returns the headers with the Authorization header added."""
         if self._token is None:
             return headers
         token = self._token if isinstance(self._token, str) else self._token()

@@ -130,7 +130,7 @@ class Requests:
                 return await self._write_under(idempotency_key, request, deadline)
             if not self._idempotent:
                 return await self.write_once(request, deadline)
-            async with self._numbered(deadline) as number:
+            async with self.numbered(deadline) as number:
                 return await self._write_under(f"{self.client_id}/{number}", request, deadline)
 
     async def write_once(self, request: Request, deadline: float) -> Answer:
@@ -148,7 +148,7 @@ class Requests:
         return nullcontext() if self.cache is None else self.cache.writing(key)
 
     @asynccontextmanager
-    async def _numbered(self, deadline: float) -> AsyncIterator[int]:
+    async def numbered(self, deadline: float) -> AsyncIterator[int]:
         """A number for an idempotency key. It is in use until the write has ended."""
         try:
             async with asyncio.timeout_at(deadline), self._number_freed:

@@ -24,6 +24,7 @@ from typing import Any, Literal
 
 from raftkv import cgroups
 from raftkv.access.secret import FORM, split
+from raftkv.config.deprecated import DEPRECATED, deprecation_warnings, snapshot_retention
 from raftkv.config.limits import MEMORY_BYTES_LEAST, WORKER_BYTES, Limits, within_memory, without_workers
 from raftkv.config.secret_file import legacy_secret, parse_secrets
 from raftkv.config.settings import (
@@ -34,6 +35,7 @@ from raftkv.config.settings import (
     SETTINGS,
     Setting,
 )
+from raftkv.config.variables import unknown_variable_warnings
 from raftkv.errors import ConfigError
 from raftkv.model import Member
 from raftkv.net.addresses import Address
@@ -106,6 +108,7 @@ class Config:
     archive_interval: float = 1.0  # seconds
     archive_backlog_bytes_max: int = 256 << 20
     backup_window: float = 7 * 86_400.0  # seconds
+    snapshots_kept: tuple[int, int] | None = None  # replaces the window; see `deprecated.py`
     drill_interval: float = 0.0  # seconds
     ceph_conf: Path | None = None
     ceph_keyring: Path | None = None
@@ -138,8 +141,8 @@ def load(
     """The configuration from flags (absent or None: not given), environment and the TOML file, checked.
 
     The file is `config_file`, else the one that RAFTKV_CONFIG names, else none. Raises ConfigError.
-    Environment names that are no setting are left alone: Kubernetes sets RAFTKV_SERVICE_HOST and its like
-    for a service called raftkv. `own_defaults` replace the defaults of some settings.
+    Deprecated settings and unknown variables only add to `Config.warnings`.
+    `own_defaults` replace the defaults of some settings.
     """
     if config_file is None and environment.get(ENVIRONMENT_PREFIX + "CONFIG"):
         config_file = Path(environment[ENVIRONMENT_PREFIX + "CONFIG"])
@@ -172,6 +175,11 @@ def load(
     warnings += more + unwise
     audit_key, more = _read_audit_key(values["audit_key_file"])
     warnings += more
+    old = {each.name: _value_of(each, flags, environment, document, config_file) for each in DEPRECATED}
+    window = replace(SETTING_BY_NAME["backup_window"], default=None)
+    has_window = _value_of(window, flags, environment, document, config_file) is not None
+    values["snapshots_kept"] = snapshot_retention(old, has_window=has_window)
+    warnings += deprecation_warnings(old, has_window=has_window) + unknown_variable_warnings(environment)
     values["members"] = values.pop("member")
     values["limits"] = Limits(**{setting.name: values.pop(setting.name) for setting in LIMIT_SETTINGS})
     config = Config(**values, secrets=secrets, bootstrap_token=token, backup_keys=keys, audit_key=audit_key)
@@ -256,7 +264,7 @@ def _read_toml(path: Path) -> Mapping[str, object]:
 
 def _refuse_unknown(names: Iterable[str], path: Path) -> None:
     for name in names:
-        if name in SETTING_BY_NAME:
+        if name in SETTING_BY_NAME or any(name == each.name for each in DEPRECATED):
             continue
         if (setting := _SECRETS.get(name.removeprefix(ENVIRONMENT_PREFIX).lower())) is not None:
             raise ConfigError(

@@ -8,7 +8,7 @@ from urllib.parse import urlsplit
 
 from raftkv.access.certificates import Notes
 from raftkv.backup.bucket_url import open_bucket
-from raftkv.backup.catalogue import Window
+from raftkv.backup.catalogue import Newest, Window
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
 from raftkv.config.load import Config, read_secrets
@@ -68,7 +68,7 @@ def node_settings(config: Config) -> NodeSettings:
         archive=ArchivePolicy(
             interval_s=config.snapshot_interval_seconds,
             spacing_s=config.snapshot_spacing_seconds,
-            keep=Window(config.backup_window),
+            keep=Newest(*config.snapshots_kept) if config.snapshots_kept else Window(config.backup_window),
         ),
         drill=DrillSettings(
             config.drill_interval,

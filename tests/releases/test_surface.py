@@ -25,10 +25,11 @@ DELIBERATE = {
         r"POST /v1/tokens > responses > 201 > .* > \.token always is gone",
         # A grant may name any role now, so the schema no longer lists the three built-in ones.
         r"/v1/tokens > .*\.grants\[\]\.role = (read|write|admin) is gone",
-        # To be restored.
-        r"(?i)rejoin|snapshots.kept|age.seconds|Client > \.\w+ is|Problem > acc",
     ],
-    "683bbb5": [],
+    "683bbb5": [
+        # Problem has the first release's order again, and also accepts this one: see test_deprecated.py.
+        r"Problem > accepts > (settled|request_id|fields) at position \d is gone",
+    ],
 }
 
 

@@ -1,0 +1,71 @@
+"""Parts of the client that an earlier release had. They still work, and nothing may be removed from here."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import AsyncIterator
+from contextlib import AbstractAsyncContextManager
+
+import aiohttp
+
+from raftkv.client.requests import Query, Request, Requests
+from raftkv.client.retry import Attempts, Step
+
+
+def _warn(name: str, advice: str) -> None:
+    warnings.warn(f"Client.{name} is deprecated: {advice}", DeprecationWarning, stacklevel=3)
+
+
+class DeprecatedCalls:
+    """The low-level calls of the first release's `Client`."""
+
+    _requests: Requests
+
+    def route(self, *, to_leader: bool) -> str:
+        """Deprecated. Returns the URL of the node that the next request goes to."""
+        _warn("route", "use Client.leader or Client.node")
+        return self._requests.nodes.choose(to_leader=to_leader)
+
+    def led_by(self, origin: str) -> None:
+        """Deprecated. Sends the next write to this URL."""
+        _warn("led_by", "the client finds the leader by itself")
+        self._requests.nodes.leader = origin
+
+    def forget(self, origin: str) -> None:
+        """Deprecated. Sends the next request to another node than this one."""
+        _warn("forget", "the client moves on from a failed node by itself")
+        self._requests.nodes.pass_over(origin)
+
+    def key_of(self, number: int) -> str:
+        """Deprecated. Returns the idempotency key for a number from `numbered`."""
+        _warn("key_of", "pass your own idempotency_key")
+        return f"{self._requests.client_id}/{number}"
+
+    def numbered(self, deadline: float) -> AbstractAsyncContextManager[int]:
+        """Deprecated. Reserves a number for an idempotency key until the block ends."""
+        _warn("numbered", "pass your own idempotency_key")
+        return self._requests.numbered(deadline)
+
+    def session(self, *, fresh: bool = False) -> aiohttp.ClientSession:
+        """Deprecated. Returns a session that sends the client's headers and token. The client closes it."""
+        _warn("session", "create your own aiohttp.ClientSession")
+        connections = self._requests.connections
+        session = connections.session(fresh=fresh)
+        session.headers.update(connections.with_token({}))
+        return session
+
+    async def open_stream(
+        self,
+        course: Attempts,
+        method: str,
+        path: str,
+        query: Query,
+        body: AsyncIterator[bytes] | None,
+        *,
+        origin: str,
+    ) -> tuple[aiohttp.ClientResponse | None, Step]:
+        """Deprecated. Makes one attempt at a streaming request. The caller closes the response."""
+        _warn("open_stream", "use Client.batch or Client.export")
+        headers = {} if body is None else {"Content-Type": "application/x-ndjson"}
+        request = Request(method, path, query, headers=headers)
+        return await self._requests.open_stream(course, request, body, origin)

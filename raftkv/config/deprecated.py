@@ -1,0 +1,51 @@
+"""Settings that an earlier release had. They still work, with a warning, but `--help` does not list them.
+
+Nothing may be removed from here: see docs/upgrading.md. `client/deprecated.py` does the same for the client.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any, Final
+
+from raftkv.config.settings import Setting, integer, parse_switch
+
+# The help of each setting says what to do instead. None has a default, so that its use can be detected.
+DEPRECATED: Final = (
+    Setting(
+        "rejoin",
+        parse_switch,
+        "true or false",
+        "true",
+        "Remove it: a member that is added again now always rejoins, and keeps its data directory.",
+        switch=True,
+    ),
+    Setting("snapshots_kept", integer(1, 10_000), "1 to 10000", "10", "Use --backup-window instead."),
+    Setting(
+        "snapshots_age_seconds_max",
+        integer(0, 3_153_600_000),
+        "0 to 3153600000",
+        "604800",
+        "Use --backup-window instead.",
+    ),
+)
+_KEPT_DEFAULT: Final = 10
+
+
+def snapshot_retention(values: Mapping[str, Any], *, has_window: bool) -> tuple[int, int] | None:
+    """Returns how many snapshots to keep and their maximum age in seconds (0: any age), or None if
+    `--backup-window` decides. `values` has each deprecated setting, None where it is not set."""
+    count, age_s = values["snapshots_kept"], values["snapshots_age_seconds_max"]
+    if has_window or (count is None and age_s is None):
+        return None
+    return count or _KEPT_DEFAULT, age_s or 0
+
+
+def deprecation_warnings(values: Mapping[str, Any], *, has_window: bool) -> list[str]:
+    warnings = []
+    for setting in DEPRECATED:
+        if values[setting.name] is not None:
+            ignored = has_window and setting.name.startswith("snapshots_")
+            advice = "It is ignored, because --backup-window is set." if ignored else setting.help
+            warnings.append(f"{setting.flag} ({setting.environment}) is deprecated. {advice}")
+    return warnings

@@ -1,0 +1,44 @@
+"""Finds `RAFTKV_*` environment variables that nothing reads, which are usually typos."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Iterable
+from typing import Final
+
+from raftkv.config.deprecated import DEPRECATED
+from raftkv.config.settings import ENVIRONMENT_PREFIX, SETTINGS
+
+# Names without the prefix, which would make all of them look alike.
+_KNOWN: Final = frozenset(
+    {
+        *(setting.name.upper() for setting in (*SETTINGS, *DEPRECATED)),
+        *("CONFIG", "SECRET", "BOOTSTRAP_TOKEN", "BACKUP_KEY"),
+        *("ENDPOINTS", "CONTEXT", "TOKEN", "TOKEN_FILE", "CA_FILE", "CERT_FILE", "KEY_FILE"),  # for clients
+        *("LOCK", "LOCK_TOKEN", "RUNNING"),  # set by `raftkv lock` and by the chart
+        *(
+            "IMAGE",
+            "CEPH_IMAGE",
+            "PROMETHEUS_IMAGE",
+            "COMPOSE",
+            "DOCKER",
+            "RELEASE",
+        ),  # for compose and scripts
+    }
+)
+# Kubernetes sets these for services whose names begin with raftkv. Compose reads RAFTKV_PORT_N1 and so on.
+_OF_SERVICES: Final = re.compile(r"(\w+_)?(SERVICE_HOST|SERVICE_PORT\w*|PORT|PORT_N?\d+\w*)")
+
+
+def unknown_variable_warnings(variables: Iterable[str]) -> list[str]:
+    """Returns one warning for each unknown name. Values are never included, since they may be secrets."""
+    warnings = []
+    for variable in sorted(variables):
+        name = variable.removeprefix(ENVIRONMENT_PREFIX)
+        if name == variable or name in _KNOWN or _OF_SERVICES.fullmatch(name):
+            continue
+        nearest = difflib.get_close_matches(name.upper(), _KNOWN, n=1)
+        hint = f"; did you mean {ENVIRONMENT_PREFIX}{nearest[0]}?" if nearest else ""
+        warnings.append(f"unknown environment variable {variable} is ignored{hint}")
+    return warnings
