@@ -7,6 +7,7 @@ const READ_MS = 10_000;
 const WRITE_MS = 20_000; // an election is over by then
 const AGAIN_MS = 500;
 const SILENT_MS = 25_000; // a watch says something every 10 s
+const END_LINE_BYTES_MAX = 1024;
 
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),
@@ -56,6 +57,21 @@ export async function write(method, path, query = {}, { body, type } = {}) {
       await pause(AGAIN_MS);
     }
   }
+}
+
+/** Sends JSON without retrying, for the requests that take no idempotency key. */
+export async function writeOnce(method, path, document) {
+  const options = { body: JSON.stringify(document), headers: { 'Content-Type': 'application/json' } };
+  return (await send(method, path, {}, { ...options, signal: within(WRITE_MS) })).json();
+}
+
+/** Returns the export of a prefix as a `blob` of NDJSON, and its number of `keys`. */
+export async function exportKeys(prefix, signal) {
+  const response = await send('GET', '/v1/export', { prefix }, { signal });
+  const blob = await response.blob().catch(() => new Blob());
+  const end = /(?:^|\n)(\{"_end".*\})\n$/.exec(await blob.slice(-END_LINE_BYTES_MAX).text());
+  if (!end) throw new Problem(0, { detail: 'The export was cut off, so nothing was saved. Try again.' });
+  return { blob, keys: JSON.parse(end[1]).count };
 }
 
 /** Shows a range as it is, and then each change to it, until the signal ends it. `begin` shows it and returns the

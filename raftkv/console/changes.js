@@ -3,7 +3,7 @@
 import { follow, read } from './api.js';
 import { differenceOf, newPart } from './difference.js';
 import { Part, make } from './elements.js';
-import { addressOf } from './names.js';
+import { addressOf, visibleKey } from './names.js';
 import { readable } from './session.js';
 import { moment, bytes as size } from './units.js';
 import { bytesOf, textOf, visible } from './values.js';
@@ -45,7 +45,7 @@ class ChangeList extends Part {
       {},
       make('time', {}, moment(time)),
       make('span', { class: `did ${did}` }, did),
-      this.named && make('span', { class: 'name' }, visible(key)),
+      this.named && make('span', { class: 'name' }, visibleKey(key)),
       make('span', { class: 'preview' }, isPut ? preview(change) : ''),
       make('span', { class: 'revision' }, `revision ${revision}`),
     );

@@ -4,9 +4,10 @@ import { make } from './elements.js';
 
 /** Shows a dialog. Returns the name of the button that was pressed, or null if it was closed. `buttons` are
  * [name, label, class]. The first one has the focus, unless it destroys something. */
-export function choose(title, content, buttons) {
+export function choose(title, content, buttons, close = 'Cancel') {
   const { promise, resolve } = withResolvers();
-  const careful = buttons[0][2] === 'danger' || content.querySelector?.('[autofocus]');
+  const destroys = buttons[0]?.[2] === 'danger';
+  const careful = destroys || content.querySelector?.('[autofocus]');
   const dialog = make(
     'dialog',
     { 'aria-labelledby': 'question', onclose: () => resolve(dialog.returnValue || null) },
@@ -19,9 +20,9 @@ export function choose(title, content, buttons) {
         'footer',
         {},
         buttons.map(([name, label, kind], at) =>
-          make('button', { value: name, class: kind, autofocus: at === 0 && !careful }, label),
+          make('button', { value: name, class: kind, formnovalidate: at > 0, autofocus: at === 0 && !careful }, label),
         ),
-        make('button', { value: '', formnovalidate: true, autofocus: buttons[0][2] === 'danger' }, 'Cancel'),
+        make('button', { value: '', formnovalidate: true, autofocus: destroys }, close),
       ),
     ),
   );

@@ -1,11 +1,15 @@
-// Edits a value as text, hex or Base64.
+// Edits a value as text, hex or Base64, with highlighting and a preview of images.
+//
+// A text area can't color its text. So its text is transparent, and a highlighted copy lies exactly behind it.
 
 import { Part, make } from './elements.js';
+import { imageUrl } from './files.js';
+import { inspect, languageOf } from './syntax.js';
 import { FORMATS, indent, isJsonType, jsonProblem, parse, print, same, textOf } from './values.js';
 
 const TYPES = ['application/json', 'text/plain', 'application/yaml', 'application/octet-stream'];
 
-/** Sends the event `edit` after each change. */
+/** Set `key` before showing a value. Sends the event `edit` after each change. */
 class ValueEditor extends Part {
   begin() {
     const edited = () => this.edited();
@@ -13,9 +17,14 @@ class ValueEditor extends Part {
     const formats = Object.entries(FORMATS).map(([value, label]) => make('option', { value }, label));
     this.area = make('textarea', { 'aria-label': 'Value', ...plain, oninput: edited });
     this.format = make('select', { onchange: () => this.convert() }, formats);
-    this.kind = make('input', { list: 'types', ...plain, oninput: edited });
+    this.kind = make('input', { list: 'types', size: 28, ...plain, oninput: edited });
     this.tidy = make('button', { type: 'button', onclick: () => this.indent() }, 'Indent');
     this.verdict = make('span', { class: 'verdict', role: 'status' });
+    this.highlighted = make('pre', { 'aria-hidden': 'true' });
+    const measure = () => this.measure();
+    this.image = make('img', { alt: 'Preview of the value', onload: measure, onerror: measure });
+    this.caption = make('figcaption', { class: 'quiet' });
+    this.preview = make('figure', { hidden: true }, make('div', {}, this.image), this.caption);
     this.replaceChildren(
       make(
         'div',
@@ -28,16 +37,16 @@ class ValueEditor extends Part {
           TYPES.map((value) => make('option', { value })),
         ),
         this.tidy,
-        this.verdict,
       ),
-      this.area,
+      make('div', { class: 'panes' }, this.preview, make('div', { class: 'code' }, this.highlighted, this.area)),
+      this.verdict,
     );
   }
 
   /** Shows a value, as text if that loses nothing. */
   show(bytes, type, readOnly) {
     const text = textOf(bytes);
-    this.expectsJson = text !== null && /^\s*[[{]/.test(text) && !jsonProblem(text);
+    this.detected = languageOf('', '', text ?? ''); // It stays in force while an edit breaks the syntax.
     this.kind.value = type;
     this.area.readOnly = this.kind.readOnly = readOnly;
     this.print(text === null ? 'hex' : 'text', bytes);
@@ -95,13 +104,28 @@ class ValueEditor extends Part {
 
   edited() {
     const { problem } = this;
-    const isJson =
-      !problem && this.shownAs === 'text' && /^\s*[[{]/.test(this.area.value) && !jsonProblem(this.area.value);
-    const warning = this.expectsJson && !isJson && this.shownAs === 'text' ? 'No longer valid JSON' : '';
-    this.verdict.textContent = problem || (isJson ? 'Valid JSON' : warning);
-    this.verdict.classList.toggle('bad', Boolean(problem || warning));
-    this.tidy.hidden = !isJson || this.area.readOnly;
+    const text = this.area.value;
+    this.area.wrap = this.shownAs === 'hex' ? 'off' : 'soft';
+    const isText = this.shownAs === 'text' && text !== '';
+    const language = isText ? languageOf(this.key, this.type, text) || this.detected : '';
+    const syntax = inspect(language, text);
+    this.warning = syntax.problem ? syntax.verdict : '';
+    this.verdict.textContent = problem || syntax.verdict;
+    this.verdict.classList.toggle('bad', Boolean(problem || this.warning));
+    this.highlighted.replaceChildren(syntax.nodes ?? '');
+    this.tidy.hidden = language !== 'json' || syntax.problem || this.area.readOnly;
+    if (!problem) this.showImage(imageUrl(this.bytes));
     this.dispatchEvent(new Event('edit'));
+  }
+
+  showImage(url) {
+    this.preview.hidden = url === null;
+    if (url !== null && url !== this.image.src) this.image.src = url;
+  }
+
+  measure() {
+    const { naturalWidth: width, naturalHeight: height } = this.image;
+    this.caption.textContent = width ? `${width} × ${height} pixels` : "This image can't be displayed.";
   }
 
   convert() {

@@ -1,17 +1,23 @@
 // One key: its value, its history, and how it is saved without losing what others write.
 
-import { follow, read, write } from './api.js';
+import { follow, read, readKeys, write } from './api.js';
 import { choose } from './dialogs.js';
 import { besideEachOther, differenceOf } from './difference.js';
 import { Part, make } from './elements.js';
+import { chooseFile, download, imageUrl } from './files.js';
+import { pathHeading } from './folder.js';
+import { folderAddress, visibleKey } from './names.js';
+import { pulse } from './pulse.js';
 import { may } from './session.js';
-import { counted, moment, bytes as size } from './units.js';
-import { bytesOf, visible } from './values.js';
+import { counted, moment, seconds, bytes as size } from './units.js';
+import { bytesOf, textOf } from './values.js';
 import './changes.js';
 import './editor.js';
 
 /** A value with the revision that wrote it; 0 stands for a key that doesn't exist. */
 const ABSENT = { bytes: new Uint8Array(), type: 'text/plain', revision: 0, version: 0 };
+
+const TTL_UNITS = { s: 'seconds', m: 'minutes', h: 'hours', d: 'days' };
 
 const valueOf = (item) => ({
   bytes: bytesOf(item),
@@ -28,8 +34,8 @@ addEventListener('beforeunload', (event) => drafts.size && event.preventDefault(
 /** Set `key` before it is on the page. */
 class KeyPage extends Part {
   begin(signal) {
-    const cut = this.key.lastIndexOf('/', this.key.length - 2) + 1;
-    const heading = make('h2', {}, make('span', {}, visible(this.key.slice(0, cut))), visible(this.key.slice(cut)));
+    const heading = pathHeading(this.key);
+    this.expiry = make('span', { class: 'tight' });
     this.facts = make('p', { class: 'facts' });
     this.note = make('p', { class: 'note', role: 'status' });
     this.replaceChildren(make('a', { href: '#/keys', class: 'back' }, 'All keys'), heading, this.facts, this.note);
@@ -38,7 +44,7 @@ class KeyPage extends Part {
       return;
     }
     this.writable = may('write', this.key);
-    this.editor = make('value-editor', { onedit: () => this.edited() });
+    this.editor = Object.assign(make('value-editor', { onedit: () => this.edited() }), { key: this.key });
     const press = (act) => () => act.call(this).catch((problem) => this.say(problem.message, 'bad'));
     this.saving = make('button', { type: 'button', class: 'main', onclick: press(this.save) }, 'Save…');
     this.undoing = make(
@@ -47,9 +53,18 @@ class KeyPage extends Part {
       'Undo changes',
     );
     this.deleting = make('button', { type: 'button', class: 'danger', onclick: press(this.delete) }, 'Delete…');
+    this.downloading = make('button', { type: 'button', onclick: () => this.download() }, 'Download');
+    this.expiring = make('button', { type: 'button', onclick: press(this.setTtl) }, 'Set TTL…');
+    const uploading = make('button', { type: 'button', onclick: press(this.upload) }, 'Upload…');
     this.changes = make('change-list', { onrestore: (event) => press(this.restore.bind(this, event.detail))() });
     this.changes.restores = this.writable;
-    const buttons = make('div', { class: 'buttons', hidden: !this.writable }, this.saving, this.undoing, this.deleting);
+    const buttons = make(
+      'div',
+      { class: 'buttons' },
+      this.writable
+        ? [this.saving, this.undoing, uploading, this.downloading, this.expiring, this.deleting]
+        : this.downloading,
+    );
     this.form = make(
       'div',
       { class: 'form', hidden: true },
@@ -59,6 +74,7 @@ class KeyPage extends Part {
       this.changes,
     );
     this.append(this.form);
+    pulse.addEventListener('look', () => this.showExpiry(), { signal });
     follow({ key: this.key, previous: true }, signal, {
       begin: () => this.load(),
       tell: (message) => this.changed(message),
@@ -95,7 +111,7 @@ class KeyPage extends Part {
     this.seen = revision;
     const draft = drafts.get(this.key);
     if (first) this.show(draft?.base ?? value);
-    if (first && !value.revision) this.say('This key does not exist yet.');
+    if (first && !value.revision) this.sayAbsent();
     if (first && draft) {
       this.editor.resume(draft.state);
       this.say('Your changes are not saved yet.');
@@ -110,6 +126,16 @@ class KeyPage extends Part {
     this.warn();
   }
 
+  /** Points to the folder of the same name, if there is one. */
+  async sayAbsent() {
+    const text = 'This key does not exist yet.';
+    this.say(text);
+    const prefix = `${this.key}/`;
+    const { keys } = await readKeys({ prefix, limit: 1 }, this.ending.signal);
+    if (keys.length && this.note.textContent === text)
+      this.say(`${text} `, '', make('a', { href: folderAddress(prefix) }, `Open the folder ${visibleKey(prefix)}`));
+  }
+
   warn() {
     const compare = make('button', { type: 'button', onclick: () => this.compare() }, 'Compare…');
     this.say('Somebody else changed this key meanwhile.', 'bad', compare);
@@ -120,14 +146,17 @@ class KeyPage extends Part {
     Object.assign(this, { base: value, theirs: null });
     drafts.delete(this.key);
     this.editor.show(value.bytes, value.type, !this.writable);
-    const lease = value.lease && `goes with lease ${value.lease}`;
-    const facts = [
-      `revision ${value.revision}`,
-      `written ${counted(value.version, 'time')}`,
-      size(value.bytes.length),
-      lease,
-    ];
-    this.facts.textContent = value.revision ? facts.filter(Boolean).join(' · ') : '';
+    const facts = [`revision ${value.revision}`, `written ${counted(value.version, 'time')}`, size(value.bytes.length)];
+    this.facts.replaceChildren(value.revision ? facts.join(' · ') : '', this.expiry);
+    this.showExpiry();
+  }
+
+  async showExpiry() {
+    const id = this.base?.lease;
+    const lease = id && (await read(`/v1/leases/${id}`, {}, this.ending.signal).catch(() => null));
+    if (id !== this.base?.lease) return;
+    const known = lease ? `expires in ${seconds(lease.expires_in_ms / 1000)}` : 'expires';
+    this.expiry.textContent = id ? ` · ${known} with lease ${id}` : '';
   }
 
   edited() {
@@ -136,7 +165,8 @@ class KeyPage extends Part {
     else drafts.delete(this.key);
     this.saving.disabled = this.editor.problem !== '' || (!changed && this.base.revision !== 0);
     this.undoing.hidden = !changed;
-    this.deleting.hidden = this.base.revision === 0;
+    this.deleting.hidden = this.downloading.hidden = this.expiring.hidden = this.base.revision === 0;
+    this.expiring.disabled = changed; // It writes a revision, which would conflict with the edit.
   }
 
   say(text, kind = '', ...more) {
@@ -152,8 +182,11 @@ class KeyPage extends Part {
     const { bytes, type } = this.editor;
     const before = this.base.revision ? this.base : null;
     const retyped = before && before.type !== type && make('p', {}, `Type: ${before.type} → ${type}`);
-    const shown = make('div', {}, retyped || '', differenceOf(before?.bytes ?? null, bytes));
-    const title = `${before ? 'Save' : 'Create'} ${visible(this.key)}?`;
+    const warning = this.editor.warning && make('p', { class: 'bad' }, this.editor.warning);
+    const src = textOf(bytes) === null && imageUrl(bytes);
+    const change = src ? make('img', { src, alt: 'The new image' }) : differenceOf(before?.bytes ?? null, bytes);
+    const shown = make('div', { class: 'fields' }, warning || null, retyped, change);
+    const title = `${before ? 'Save' : 'Create'} ${visibleKey(this.key)}?`;
     return (await choose(title, shown, [['save', 'Save', 'main']])) && this.put(this.base);
   }
 
@@ -207,10 +240,46 @@ class KeyPage extends Part {
 
   async delete() {
     const content = make('p', {}, 'Its history stays for a while. You can restore the value from there.');
-    if (!(await choose(`Delete ${visible(this.key)}?`, content, [['delete', 'Delete', 'danger']]))) return;
+    if (!(await choose(`Delete ${visibleKey(this.key)}?`, content, [['delete', 'Delete', 'danger']]))) return;
     const { revision } = await write('DELETE', '/v1/kv', { key: this.key, if_revision: this.base.revision });
     this.wrote(ABSENT, revision);
     this.say('Deleted.', 'good');
+  }
+
+  async setTtl() {
+    const amount = make('input', { type: 'number', min: 1, value: 1, required: true, autofocus: true });
+    const unit = make(
+      'select',
+      { 'aria-label': 'Unit' },
+      Object.entries(TTL_UNITS).map(([value, label]) => make('option', { value, selected: value === 'h' }, label)),
+    );
+    const { lease, revision } = this.base;
+    const form = make(
+      'div',
+      { class: 'fields' },
+      make('div', { class: 'tools' }, make('label', {}, 'Delete this key after', amount), unit),
+      lease && make('p', { class: 'quiet' }, `This detaches the key from lease ${lease}.`),
+    );
+    const buttons = [['set', 'Set TTL', 'main'], ...(lease ? [['keep', 'Never expire']] : [])];
+    const choice = await choose(`TTL of ${visibleKey(this.key)}`, form, buttons);
+    if (!choice) return;
+    const ttl = choice === 'set' ? `${amount.valueAsNumber}${unit.value}` : null;
+    await write('POST', '/v1/kv', { key: this.key, op: 'touch', ttl, if_revision: revision });
+  }
+
+  /** Loads a file into the editor, and offers to save it. */
+  async upload() {
+    const file = await chooseFile();
+    if (!file) return;
+    const limit = (await read('/v1/limits')).limits.find(({ name }) => name === 'value_bytes_max').value;
+    if (file.size > limit) throw new Error(`${file.name} is too large: a value can have at most ${size(limit)}.`);
+    this.editor.show(new Uint8Array(await file.arrayBuffer()), file.type || 'application/octet-stream', false);
+    if (!this.saving.disabled) await this.save();
+  }
+
+  /** Downloads the stored value, without unsaved edits. */
+  download() {
+    download(this.key.split('/').findLast(Boolean) ?? 'value', (this.theirs ?? this.base).bytes);
   }
 
   restore(item) {

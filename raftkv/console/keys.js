@@ -1,8 +1,8 @@
-// The view of the keys: the tree or what a search found on one side, one key on the other.
+// The view of the keys: the tree or what a search found on one side, a key or a folder on the other.
 
 import { choose } from './dialogs.js';
 import { Part, make } from './elements.js';
-import { addressOf } from './names.js';
+import { addressOf, visibleKey } from './names.js';
 import { may, readable } from './session.js';
 import './tree.js';
 
@@ -43,34 +43,43 @@ class KeysView extends Part {
     this.results.replaceChildren(...(text ? [make('key-search', { text })] : []));
   }
 
-  /** Shows a key; '' shows none. */
-  show(key) {
-    if (this.detail.firstChild && this.key === key) return;
-    this.key = key;
-    this.classList.toggle('chosen', key !== '');
-    if (key) import('./key.js');
-    this.detail.replaceChildren(
-      key
-        ? Object.assign(make('key-page'), { key })
-        : make('p', { class: 'quiet empty' }, 'Choose a key to see its value and its history.'),
-    );
-    if (key) this.tree.reveal(key);
+  /** Shows a key or a folder. */
+  show({ name, folder }) {
+    if (this.name === name && this.folder === folder) return;
+    Object.assign(this, { name, folder });
+    this.classList.toggle('chosen', name !== '');
+    if (name || may('read', '')) {
+      import(folder ? './folder.js' : './key.js');
+      this.detail.replaceChildren(
+        folder ? Object.assign(make('folder-page'), { path: name }) : Object.assign(make('key-page'), { key: name }),
+      );
+    } else {
+      this.detail.replaceChildren(make('p', { class: 'quiet empty' }, 'Choose a key or a folder.'));
+    }
+    if (name) this.tree.reveal(name);
   }
 
   async create() {
-    const shown = this.key || readable()[0];
+    const shown = this.name || readable()[0];
+    const warning = make('p', { class: 'note tight', role: 'status' });
+    const check = () => {
+      const seen = visibleKey(name.value);
+      warning.textContent = seen === name.value ? '' : `This name has stray spaces or invisible characters: ${seen}`;
+    };
     const name = make('input', {
       value: shown.slice(0, shown.lastIndexOf('/') + 1),
       'aria-label': 'Name',
       spellcheck: 'false',
       autocomplete: 'off',
       autofocus: true,
+      oninput: check,
     });
     const form = make(
       'div',
-      {},
+      { class: 'fields' },
       make('label', {}, 'Name', name),
       make('p', { class: 'quiet' }, 'Slashes make folders: app/config.'),
+      warning,
     );
     const done = choose('New key', form, [['create', 'Continue', 'main']]);
     if ((await done) && name.value) location.hash = addressOf(name.value);

@@ -6,7 +6,7 @@
 import { read, write } from './api.js';
 import { choose } from './dialogs.js';
 import { Part, fill, make, table } from './elements.js';
-import { addressOf } from './names.js';
+import { addressOf, visibleKey } from './names.js';
 import { pulse } from './pulse.js';
 import { may } from './session.js';
 import { counted, seconds } from './units.js';
@@ -82,7 +82,7 @@ class LocksView extends Part {
   }
 
   leaseRow(lease) {
-    const shown = lease.keys.slice(0, KEYS_SHOWN).map((key) => make('a', { href: addressOf(key) }, visible(key)));
+    const shown = lease.keys.slice(0, KEYS_SHOWN).map((key) => make('a', { href: addressOf(key) }, visibleKey(key)));
     const others = lease.keys_total - shown.length;
     const ends = lease.keys.every((key) => may('write', key));
     const end = make(
@@ -123,7 +123,7 @@ function lockRow(name, lock, left) {
   const ms = left.get(lock.lease);
   return [
     name,
-    make('a', { href: addressOf(`${name}/${lock.lease}`) }, visible(name)),
+    make('a', { href: addressOf(`${name}/${lock.lease}`) }, visibleKey(name)),
     visible(lock.value) || make('span', { class: 'quiet' }, 'no name given'),
     `${lock.token}`,
     ms === undefined ? '' : seconds(ms / 1000),

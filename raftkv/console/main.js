@@ -3,13 +3,15 @@
 //   main.js       this file: signs in, shows the view that the address names, and how the cluster is
 //   api.js        requests to the node            session.js    who looks, and what they may do
 //   pulse.js      a look every two seconds        elements.js   makes elements and tables
-//   keys.js       the view of the keys:           tree.js, search.js, key.js with editor.js
+//   keys.js       the view of the keys:           tree.js, search.js, folder.js, key.js with editor.js
 //   changes.js    the view of all changes, and the history of one key
 //   locks.js      the view of locks and leases
 //   cluster.js    the view of the cluster:        metrics.js, charts.js
+//   tokens.js     the view of the tokens          files.js      uploads, downloads and images
+//   syntax.js     checks and highlights values    yaml.js       scans YAML for it
 //   values.js     bytes as text, hex and Base64   difference.js what differs between two values
 //   dialogs.js    questions before an act         units.js      numbers for people
-//   names.js      keys that are not text
+//   names.js      keys as text, and their addresses
 //
 // There is no build step: the node serves these files as they are. The API is the only source of data. The tree of
 // keys comes first, so the page loads only what that needs (`modulepreload` in index.html), and the rest when it is
@@ -17,14 +19,14 @@
 
 import { Problem, token } from './api.js';
 import { make } from './elements.js';
-import { addressOf, keyAt } from './names.js';
+import { addressOf, folderAddress, placeAt, visibleKey } from './names.js';
 import { pulse } from './pulse.js';
-import { enter, leave, session } from './session.js';
+import { enter, leave, managesTokens, session } from './session.js';
 import { moment } from './units.js';
 import './keys.js';
 
 const AGAIN_MS = 1000;
-const VIEWS = { keys: 'Keys', changes: 'Changes', locks: 'Locks', cluster: 'Cluster' };
+const VIEWS = { keys: 'Keys', changes: 'Changes', locks: 'Locks', cluster: 'Cluster', tokens: 'Tokens' };
 
 const main = document.querySelector('main');
 const health = document.querySelector('#health');
@@ -33,7 +35,7 @@ const warning = document.querySelector('#warning');
 /** Shows what the address names: `#/keys/app%2Fconfig` is the key app/config. */
 function show() {
   const [, name, ...rest] = location.hash.split('/'); // a person may type the slashes of a key as they are
-  const chosen = name in VIEWS ? name : 'keys';
+  const chosen = Object.hasOwn(VIEWS, name) && (name !== 'tokens' || managesTokens()) ? name : 'keys';
   for (const link of document.querySelectorAll('nav a')) {
     if (link.hash === `#/${chosen}`) link.setAttribute('aria-current', 'page');
     else link.removeAttribute('aria-current');
@@ -43,10 +45,10 @@ function show() {
     import(`./${chosen}.js`); // the element comes alive with it
     main.replaceChildren(make(tag));
   }
-  const key = keyAt(rest.join('/'));
-  if (key) history.replaceState(null, '', addressOf(key));
-  document.title = `${key || VIEWS[chosen]} · raftkv`;
-  if (chosen === 'keys') main.firstElementChild.show(key);
+  const place = placeAt(rest.join('/'));
+  if (place.name) history.replaceState(null, '', (place.folder ? folderAddress : addressOf)(place.name));
+  document.title = `${visibleKey(place.name) || VIEWS[chosen]} · raftkv`;
+  if (chosen === 'keys') main.firstElementChild.show(place);
 }
 
 /** One line that says whether the cluster works, and what it can still take. */
@@ -112,6 +114,7 @@ async function begin(refusal = '') {
     return;
   }
   document.querySelector('nav').hidden = false;
+  document.querySelector('nav [href="#/tokens"]').hidden = !managesTokens();
   const out = document.querySelector('#leave');
   out.hidden = !session.guarded;
   out.title = `Signed in as ${session.name}`;

@@ -1,7 +1,11 @@
 // Keys as text. Those that came through etcd's API may be any bytes, and the API has them in base64. In a string, a
 // byte that is not UTF-8 is a lone surrogate: U+DC80 to U+DCFF, as in Python.
 
+import { visible } from './values.js';
+
 const CHARACTER = /[\xc2-\xdf][\x80-\xbf]|[\xe0-\xef][\x80-\xbf]{2}|[\xf0-\xf4][\x80-\xbf]{3}|[\x80-\xff]/g;
+const KEY_SUFFIX = '?key';
+const STRAY_SPACES = / {2,}|(?<=^|\/) | (?=\/|$)/g;
 const utf8 = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
 /** Parses an answer of the API. Its keys are strings, whatever their bytes. */
@@ -16,9 +20,33 @@ export function parsed(json) {
 /** The parameter of a request that names a key, or the beginning of one. */
 export const parameter = (name, text) => (`${text}`.isWellFormed() ? [name, text] : [`${name}_base64`, toBase64(text)]);
 
-/** The address of a key's page, and its key. An = never begins a key that is text: there it is %3D. */
-export const addressOf = (key) => `#/keys/${key.isWellFormed() ? '' : '='}${encodeURIComponent(key.isWellFormed() ? key : toBase64(key))}`;
-export const keyAt = (rest) => (rest.startsWith('=') ? fromBase64(decodeURIComponent(rest.slice(1))) : decodeURIComponent(rest));
+/** The address of a folder's page. A leading = marks base64, and can't begin an encoded name, where it is %3D. */
+export function folderAddress(prefix) {
+  return `#/keys/${prefix.isWellFormed() ? encodeURIComponent(prefix) : `=${encodeURIComponent(toBase64(prefix))}`}`;
+}
+
+/** The address of a key's page. A key that ends with a slash needs a suffix to tell it from the folder. */
+export const addressOf = (key) => folderAddress(key) + (key.endsWith('/') ? KEY_SUFFIX : '');
+
+/** Returns the `name` in the part of an address after `#/keys/`, and whether it is a `folder`. */
+export function placeAt(rest) {
+  const isKey = rest.endsWith(KEY_SUFFIX);
+  const encoded = isKey ? rest.slice(0, -KEY_SUFFIX.length) : rest;
+  let name = encoded;
+  try {
+    name = encoded.startsWith('=') ? fromBase64(decodeURIComponent(encoded.slice(1))) : decodeURIComponent(encoded);
+  } catch {
+    // Somebody typed a key with a % or a leading =, and means it literally.
+  }
+  return { name, folder: name === '' || (name.endsWith('/') && !isKey) };
+}
+
+/** A key for people to read. Spaces that are easy to miss become ␣, and other invisible characters are escaped. */
+export function visibleKey(key) {
+  return visible(key)
+    .replace(/[^\S ]|␣/g, (character) => `\\u{${character.codePointAt(0).toString(16)}}`)
+    .replace(STRAY_SPACES, (spaces) => '␣'.repeat(spaces.length));
+}
 
 function fromBase64(encoded) {
   return atob(encoded).replace(CHARACTER, (sequence) => {

@@ -3,10 +3,9 @@
 
 import { readKeys } from './api.js';
 import { Part, make } from './elements.js';
-import { addressOf } from './names.js';
+import { addressOf, visibleKey } from './names.js';
 import { readable } from './session.js';
 import { count, counted } from './units.js';
-import { visible } from './values.js';
 
 const PAGE = 1000;
 const PAGES = 20; // that are looked through at once
@@ -57,7 +56,7 @@ class KeySearch extends Part {
     for (const key of keys) {
       if (this.found.has(key)) continue;
       this.found.add(key);
-      this.list.append(make('li', {}, make('a', { href: addressOf(key) }, visible(key))));
+      this.list.append(make('li', {}, make('a', { href: addressOf(key) }, visibleKey(key))));
     }
   }
 }

@@ -2,13 +2,13 @@
 
 import { read, token } from './api.js';
 
-export const session = { grants: [], name: '', guarded: false };
+export const session = { grants: [], id: '', name: '', guarded: false };
 
 /** Learns what the token permits. False: the node wants a token, or another one. */
 export async function enter() {
   try {
     const own = await read('/v1/tokens/self');
-    Object.assign(session, { grants: own.grants, name: own.name, guarded: own.id !== '' });
+    Object.assign(session, { grants: own.grants, id: own.id, name: own.name, guarded: own.id !== '' });
     return true;
   } catch (problem) {
     if (problem.status !== 401) throw problem;
@@ -32,6 +32,8 @@ export function rulesAll() {
     (grant) => grant.role === 'operator' || (grant.role === 'admin' && grant.prefix === ''),
   );
 }
+
+export const managesTokens = () => session.guarded && session.grants.some((grant) => grant.role === 'admin');
 
 /** The prefixes that the token may read, without those inside of others. */
 export function readable() {

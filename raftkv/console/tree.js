@@ -3,13 +3,13 @@
 
 import { readKeys } from './api.js';
 import { Part, make } from './elements.js';
-import { addressOf } from './names.js';
+import { addressOf, folderAddress, visibleKey } from './names.js';
 import { whenChanged } from './pulse.js';
 import { readable } from './session.js';
-import { visible } from './values.js';
 
 const PAGE = 200;
 const PAGE_MAX = 1000; // the API's own limit
+const ARROW_PX = 22; // The width of the arrow in front of a folder.
 
 /** The keys that begin with `prefix`, up to the next slash. */
 class Folder {
@@ -50,7 +50,7 @@ class Folder {
   }
 
   row(name, isFolder) {
-    const label = visible(name.slice(this.prefix.length) || name);
+    const label = visibleKey(name.slice(this.prefix.length) || name);
     const row = isFolder ? folderRow(name, label, this.level) : rowOf(label, this.level, 'key', () => show(name));
     row.whole = name;
     return row;
@@ -70,7 +70,11 @@ function rowOf(label, level, kind, act) {
 }
 
 function folderRow(prefix, label, level) {
-  const row = rowOf(label, level, 'folder', () => turn(row, !isOpen(row)));
+  const row = rowOf(label, level, 'folder', async () => {
+    // The first click shows the folder, and only a second one closes it.
+    await turn(row, !isOpen(row) || location.hash !== folderAddress(prefix));
+    location.hash = folderAddress(prefix);
+  });
   const list = make('ul', { role: 'group', hidden: true });
   row.setAttribute('aria-expanded', 'false');
   row.append(list);
@@ -91,7 +95,7 @@ export class KeyTree extends Part {
     this.note = make('p', { class: 'quiet' }, 'Reading…');
     this.replaceChildren(list, this.note);
     this.root = new Folder('', 1, list);
-    this.addEventListener('click', (event) => this.press(event.target.closest('li')), { signal });
+    this.addEventListener('click', (event) => this.clicked(event), { signal });
     this.addEventListener('keydown', (event) => this.type(event), { signal });
     addEventListener('hashchange', () => this.mark(), { signal });
     whenChanged(signal, () => this.load());
@@ -149,17 +153,29 @@ export class KeyTree extends Part {
   /** Marks the key that is shown. One row is the stop of the Tab key; the arrow keys lead to the others. */
   mark() {
     const rows = [...this.querySelectorAll('li')];
-    for (const row of rows)
-      if (!row.folder) row.setAttribute('aria-selected', addressOf(row.whole ?? '') === location.hash);
+    for (const row of rows) {
+      const address = row.whole && (row.folder ? folderAddress : addressOf)(row.whole);
+      row.setAttribute('aria-selected', address === location.hash);
+    }
     if (rows.some((row) => row.tabIndex === 0 && row.checkVisibility())) return;
     const stop = rows.find((row) => row.getAttribute('aria-selected') === 'true') ?? rows[0];
     stop?.setAttribute('tabindex', 0);
   }
 
-  async press(row) {
+  clicked({ target, offsetX }) {
+    const row = target.closest('li');
+    return row?.folder && offsetX < ARROW_PX ? this.toggle(row) : this.press(row);
+  }
+
+  /** Opens or closes a folder without showing it. */
+  toggle(row) {
+    return this.press(row, () => turn(row, !isOpen(row)));
+  }
+
+  async press(row, act = row?.act) {
     if (!row) return;
     this.focusOn(row);
-    await row.act();
+    await act();
     this.mark();
   }
 
@@ -180,8 +196,8 @@ export class KeyTree extends Part {
       ArrowUp: () => this.focusOn(rows[at - 1]),
       Home: () => this.focusOn(rows[0]),
       End: () => this.focusOn(rows.at(-1)),
-      ArrowRight: () => (row.folder && !isOpen(row) ? this.press(row) : row.folder && this.focusOn(rows[at + 1])),
-      ArrowLeft: () => (isOpen(row) ? this.press(row) : this.focusOn(row.parentElement.closest('li'))),
+      ArrowRight: () => (row.folder && !isOpen(row) ? this.toggle(row) : row.folder && this.focusOn(rows[at + 1])),
+      ArrowLeft: () => (isOpen(row) ? this.toggle(row) : this.focusOn(row.parentElement.closest('li'))),
       Enter: () => this.press(row),
       ' ': () => this.press(row),
     };

@@ -27,7 +27,7 @@ POLICY = "; ".join(
         "script-src 'self'",
         "style-src 'self'",
         "connect-src 'self'",
-        "img-src 'self'",
+        "img-src 'self' data:",  # Previews of values.
         "base-uri 'none'",
         "form-action 'none'",
         "frame-ancestors 'none'",

@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import Page, expect
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.client import SyncClient
+from raftkv.client import ClientError, SyncClient
 from tests.console.conftest import Open
 from tests.console.test_views import faults
 
@@ -65,6 +65,10 @@ def test_a_token_of_few_rights_sees_just_that(
     expect(value).to_have_value("{}")
     expect(value).not_to_be_editable()
     expect(page.get_by_role("button", name="Save…")).to_have_count(0)
+    expect(page.get_by_role("link", name="Tokens")).to_have_count(0)
+    page.get_by_role("link", name="app/").click()
+    expect(page.get_by_role("button", name="Export")).to_be_visible()
+    expect(page.get_by_role("button", name="Delete folder…")).to_have_count(0)
     page.get_by_role("searchbox").fill("e")
     expect(page.get_by_text("0 matches in 1 key")).to_be_visible()
     for view in ("Changes", "Locks", "Cluster"):
@@ -84,3 +88,35 @@ def test_a_revoked_token_leads_back_to_the_sign_in(
     expect(page.get_by_role("treeitem", name="limits")).to_be_visible()
     admin.revoke_token(made["id"])
     expect(page.get_by_role("textbox", name="Token")).to_be_visible()
+
+
+def test_an_administrator_creates_and_revokes_a_token(
+    nodes: LocalCluster, admin: SyncClient, open_page: Open
+) -> None:
+    page = open_page(nodes.api_url("n2"), view="tokens")
+    sign_in(page, nodes.token)
+    page.get_by_role("button", name="New token").click()
+    dialog = page.get_by_role("dialog")
+    dialog.get_by_role("textbox", name="Name").fill("not allowed")
+    dialog.get_by_role("textbox", name="Prefix").fill("app/")
+    dialog.get_by_role("button", name="Add a grant").click()
+    dialog.get_by_role("combobox", name="Role").last.select_option("operator")
+    dialog.get_by_role("button", name="Create").click()
+    expect(dialog.get_by_role("alert")).to_contain_text("name")
+    assert faults(page) == []
+    dialog.get_by_role("textbox", name="Name").fill("deploy")
+    dialog.get_by_role("button", name="Create").click()
+    secret = dialog.get_by_role("textbox", name="Token").input_value()
+    dialog.get_by_role("button", name="Done").click()
+    expect(page.get_by_role("row", name="deploy")).to_contain_text("read app/operator")
+    assert secret not in page.content()
+    assert faults(page) == []
+    with SyncClient(nodes.api_url("n2"), token=secret) as deploy:
+        assert deploy.get("app/limits").value == b"{}"
+        with pytest.raises(ClientError, match="forbidden"):
+            deploy.get("other/secret")
+        page.get_by_role("button", name="Revoke deploy").click()
+        dialog.get_by_role("button", name="Revoke").click()
+        expect(page.get_by_text("Revoked deploy.")).to_be_visible()
+        with pytest.raises(ClientError, match="unauthenticated"):
+            deploy.get("app/limits")

@@ -107,6 +107,7 @@ def search(page: Page, client: SyncClient) -> None:
 def tree(page: Page, client: SyncClient) -> None:
     page.get_by_role("treeitem", name="app/").click()
     expect(page.get_by_role("treeitem", name="limits")).to_be_visible()
+    expect(page.get_by_role("row", name="limits")).to_be_visible()
 
 
 def locks(page: Page, client: SyncClient) -> None:
