@@ -20,8 +20,9 @@ _BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16"),
     (codecs.BOM_UTF16_BE, "utf-16"),
 )
-_LINE_ENDING = re.compile(r"\r\n?")
-_JSON_STRING_OR_COMMENT = re.compile(r'("(?:[^"\\]++|\\.)*+"?)|(?://|#)[^\n]*|/\*.*?(?:\*/|\Z)', re.DOTALL)
+_JSON_STRING = r'("(?:[^"\\]++|\\.)*+"?)'
+_JSON_COMMENT = re.compile(_JSON_STRING + r"|(?://|#)[^\n]*|/\*.*?(?:\*/|\Z)", re.DOTALL)
+_JSON_TRAILING_COMMA = re.compile(_JSON_STRING + r"|,(?=\s*[]}])", re.DOTALL)
 
 
 class NotText(ValueError):
@@ -41,9 +42,13 @@ def decode_text(data: bytes) -> str:
     """Like `read_text`, for bytes that have been read already. Raises NotText."""
     encoding = detect_encoding(data)
     try:
-        return _LINE_ENDING.sub("\n", data.decode(encoding))
+        return normalize_newlines(data.decode(encoding))
     except UnicodeDecodeError as error:
         raise NotText(error.object.count(b"\n", 0, error.start) + 1, encoding) from None
+
+
+def normalize_newlines(text: str) -> str:
+    return text.replace("\r\n", "\n").replace("\r", "\n")
 
 
 def detect_encoding(head: bytes) -> str:
@@ -74,5 +79,10 @@ def strip_comments(text: str) -> str:
 
 
 def strip_json_comments(text: str) -> str:
-    """Replaces `//`, `#` and `/* */` comments with spaces, which keeps the positions in parse errors."""
-    return _JSON_STRING_OR_COMMENT.sub(lambda found: found[1] or re.sub(".", " ", found[0]), text)
+    """Removes `//`, `#` and `/* */` comments, and trailing commas, which editors accept along with them.
+
+    They become spaces, so that parse errors report the original positions.
+    """
+    for pattern in (_JSON_COMMENT, _JSON_TRAILING_COMMA):
+        text = pattern.sub(lambda found: found[1] or re.sub(".", " ", found[0]), text)
+    return text

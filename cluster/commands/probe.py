@@ -7,11 +7,14 @@ import os
 import ssl
 import sys
 from collections.abc import Mapping
+from pathlib import Path
 
 import click
 
 from cluster.commands.duration import Duration
+from raftkv.errors import ConfigError
 from raftkv.net.addresses import Address, parse_address
+from raftkv.net.tls.contexts import load_pair
 
 BODY_BYTES_MAX = 4096
 
@@ -53,7 +56,7 @@ def probe(what: str, address: str | None, timeout_s: float) -> None:
         connection.request("GET", f"/{what}")
         response = connection.getresponse()
         text = response.read(BODY_BYTES_MAX).decode(errors="replace").strip()
-    except (OSError, http.client.HTTPException) as error:
+    except (OSError, ConfigError, http.client.HTTPException) as error:
         click.echo(f"raftkv: no answer from {host}:{port}: {error}", err=True)
         sys.exit(1)
     finally:
@@ -65,14 +68,14 @@ def probe(what: str, address: str | None, timeout_s: float) -> None:
 def tls_beside(environment: Mapping[str, str]) -> ssl.SSLContext | None:
     """For the API of the node that the same environment configures; None if it is asked over plain HTTP. The
     node's certificate is not verified: the node is the one on this machine, whatever names its certificate
-    has. If it asks for a client's certificate, it gets its own. Raises OSError."""
+    has. If it asks for a client's certificate, it gets its own. Raises ConfigError."""
     cert, key = environment.get("RAFTKV_TLS_CERT"), environment.get("RAFTKV_TLS_KEY")
     if environment.get("RAFTKV_OPS_LISTEN") or not cert:
         return None
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE
-    context.load_cert_chain(cert, key)
+    load_pair(context, "RAFTKV_TLS_CERT", Path(cert), "RAFTKV_TLS_KEY", Path(key or cert))
     return context
 
 

@@ -31,7 +31,9 @@ from urllib.request import HTTPRedirectHandler, HTTPSHandler, Request, build_ope
 import jwt
 
 from raftkv.access.guard import Hasher, Identity
-from raftkv.errors import NotReady, Unauthenticated
+from raftkv.errors import ConfigError, NotReady, Unauthenticated
+from raftkv.net.tls.contexts import client_context, load_ca
+from raftkv.text_files import read_text, strip_comments, strip_json_comments
 
 log = logging.getLogger("raftkv.audit")
 
@@ -221,8 +223,9 @@ class Reader:
     """Reads JSON from files and https URLs. Blocks."""
 
     def __init__(self, ca_file: Path | None, token_file: Path | None) -> None:
-        """Raises OSError."""
-        ssl.create_default_context(cafile=ca_file)  # a wrong file is refused at the start
+        """Raises ConfigError."""
+        if ca_file is not None:  # Reject a wrong file at start-up.
+            load_ca(ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT), "--issuer-ca", ca_file)
         self._ca_file = ca_file
         self._token_file = token_file
 
@@ -235,11 +238,14 @@ class Reader:
 
     def _read(self, place: str) -> bytes:
         if not place.startswith("https://"):
-            return Path(place).read_bytes()
+            return strip_json_comments(read_text(Path(place))).encode()
         headers = {"Accept": ACCEPT, "User-Agent": "raftkv"}  # some CDNs block urllib's default
         if self._token_file is not None:
-            headers["Authorization"] = f"Bearer {self._token_file.read_text().strip()}"
-        tls = ssl.create_default_context(cafile=self._ca_file)  # each time, since a CA is renewed too
+            headers["Authorization"] = f"Bearer {strip_comments(read_text(self._token_file))}"
+        try:
+            tls = client_context(self._ca_file)  # each time, since a CA is renewed too
+        except ConfigError as error:
+            raise ValueError(str(error)) from error
         opener = build_opener(HTTPSHandler(context=tls), NoRedirects())
         with opener.open(Request(place, headers=headers), timeout=READ_SECONDS_MAX) as answer:
             data: bytes = answer.read(READ_BYTES_MAX + 1)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from codecs import BOM_UTF8
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -427,7 +428,7 @@ async def read_body(call: Call, shape: type[_Body], allowed: str) -> _Body:
     limits = call.limits
     data = await call.body.read(limits.body_bytes_max, partial(body_too_large, limits))
     try:
-        return msgspec.json.decode(data or b"{}", type=shape)
+        return msgspec.json.decode(data.removeprefix(BOM_UTF8) or b"{}", type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BadRequest(f"body: {error}; allowed is {allowed}") from error
 

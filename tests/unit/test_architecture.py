@@ -66,7 +66,7 @@ PARTS = {
         "snapshot",
     },
     "service": WORDS | {"budget", "futures", "backup", "kv", "metrics", "raft", "snapshot"},
-    "access": WORDS | {"budget", "kv"},
+    "access": WORDS | {"budget", "kv", "net.tls.contexts"},
     "wire": WORDS | {"access", "budget", "clock", "config.limits", "kv", "service"},
     # A node that forwards a write is a client of the leader.
     "api": SERVING | {"backup", "client.answers", "client.retry"},
@@ -99,6 +99,9 @@ LIBRARIES = {
         "cluster.certificate_authority",
     ),
     "jwt": ("raftkv.access.issuers",),
+    "yaml": ("cluster.formats.yaml_file",),
+    "tomlkit": ("cluster.formats.toml_file",),
+    "dotenv": ("cluster.formats.env_file",),
     "click": ("cluster",),
     "rich": ("cluster",),
     "pickle": (),

@@ -8,6 +8,7 @@ import pytest
 from raftkv.client.environment import contexts_file, read_token, stored_contexts
 from raftkv.config.limits import Limits
 from raftkv.net.tls.contexts import client_context
+from raftkv.net.tls.credentials import ApiFiles
 from raftkv.rest.bodies import parse_lines, parse_transaction
 from raftkv.text_files import NotText, content_lines, decode_text, strip_json_comments
 from tests.certificates import Certificates
@@ -67,7 +68,9 @@ def test_pem_files_load_however_they_were_saved(saved, tmp_path):
     paths = [certificates.ca, *certificates.node("n1")]
     for path in paths:
         path.write_bytes(saved(path.read_text() + "\n# Issued in Zürich\n"))
-    assert len(client_context(*paths).get_ca_certs()) == 1
+    ca, cert, key = paths
+    assert len(client_context(ca, cert, key).get_ca_certs()) == 1
+    assert "n1.raftkv" in ApiFiles(cert, key, ca, ca).load().certificates[0].names
 
 
 def test_a_request_body_may_begin_with_a_byte_order_mark():

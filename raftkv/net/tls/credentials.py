@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from raftkv.errors import ConfigError
-from raftkv.net.tls.contexts import client_context, harden, load_ca, load_pair, reason_of
+from raftkv.net.tls.contexts import client_context, harden, load_ca, load_pair, read_pem, reason_of
 from raftkv.watched_files import Changes, Keys
 
 log = logging.getLogger("raftkv.tls")
@@ -120,8 +120,8 @@ class ApiFiles:
         nodes probably have the same one."""
         server, client = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         client.check_hostname = host is not None
-        server.load_cert_chain(self.cert, self.key)
-        client.load_verify_locations(ca)
+        load_pair(server, "--tls-cert", self.cert, "--tls-key", self.key)
+        load_ca(client, "--tls-ca", ca)
         _check_together(server, client, f"--tls-cert {self.cert}", f"a node with --tls-ca {ca}", host)
 
     def _check_as_client(self, server: ssl.SSLContext, client_ca: Path) -> None:
@@ -129,7 +129,7 @@ class ApiFiles:
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         client.check_hostname = False
         client.verify_mode = ssl.CERT_NONE
-        client.load_cert_chain(self.cert, self.key)
+        load_pair(client, "--tls-cert", self.cert, "--tls-key", self.key)
         _check_together(server, client, f"--tls-cert {self.cert}", f"a node with --tls-client-ca {client_ca}")
 
 
@@ -191,7 +191,7 @@ def _certificates(use: str, flag: str, path: Path) -> list[Certificate]:
     from cryptography import x509
 
     try:
-        found = x509.load_pem_x509_certificates(path.read_bytes())
+        found = x509.load_pem_x509_certificates(read_pem(path))
     except (OSError, ValueError) as error:
         raise ConfigError(f"{flag} {path}: no certificate in PEM: {error}") from error
     certificates = []
