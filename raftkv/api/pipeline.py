@@ -264,18 +264,6 @@ class Pipeline:
             return call.endpoint.render(call, response)
         return response
 
-    async def serve_step(self, call: Call, path: str, body: bytes) -> Answer:
-        """Serves one method of the other API as a step of `call`, and relays it if necessary."""
-        endpoint, query = self.router.by_path(path), self.router.no_query
-        step = Call(
-            self, call.connection, endpoint, call.head, path.encode(), query, call.request_id, monotonic()
-        )
-        step.timeout_s, step.value = query.timeout_s, body
-        response = await self.serve(step)
-        if isinstance(response, Streamed):
-            return Answer(200, b"".join([chunk async for chunk in response.chunks]))
-        return response
-
     async def _route(self, call: Call, method: str, *, ops: bool) -> None:
         """Finds the endpoint and the caller. Without a token, a client learns nothing else that is wrong."""
         refused = call.head.refusal

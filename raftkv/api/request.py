@@ -151,7 +151,6 @@ class CallPipeline(Protocol):
     route: str
     turns: Turns
 
-    async def serve_step(self, call: Call, path: str, body: bytes) -> Answer: ...
     async def execute(self, call: Call, plan: Plan) -> Answer | Streamed: ...
 
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
 from typing import Final
 
@@ -132,12 +132,29 @@ def permit_lease(call: Call, lease: int, *, ends: bool = False) -> None:
     if call.admission.guard is None or not call.service.leads:
         return  # the leader checks again, with the newest state
     check = call.permit if ends else partial(call.admission.operation, call.caller)
-    _check_lease_keys(call.service, call.caller, lease, check)
+    _check_lease_keys(call.service, call.caller, lease, check, each=ends and call.touched is not None)
 
 
-def _check_lease_keys(service: KVService, caller: Caller, lease: int, check: Callable[[Put], None]) -> None:
+def permit_renewal(call: Call, ids: Iterable[int]) -> None:
+    """As `permit_lease`, for writes that the node makes on the caller's behalf, which the leader does not
+    check again. Raises NotLeader if the request says that it must not be forwarded."""
+    if not call.may_forward:
+        call.service.check_leads()
+    if call.admission.guard is not None:
+        for lease in ids:
+            _check_lease_keys(
+                call.service, call.caller, lease, partial(call.admission.operation, call.caller)
+            )
+
+
+def _check_lease_keys(
+    service: KVService, caller: Caller, lease: int, check: Callable[[Put], None], *, each: bool = False
+) -> None:
+    """Unless `each` key must be checked, a right to their common prefix is enough, however many they are."""
     leases = service.machine.leases
     found = leases.get(lease)
+    if found is not None and found.keys > 1 and not each and caller.may("write", leases.common_prefix(lease)):
+        return
     try:
         for key in () if found is None else leases.keys_of(lease, found.keys):
             check(Put(key, b""))

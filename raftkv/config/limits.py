@@ -6,7 +6,7 @@ Errors take a limit's flag from here.
 
 from __future__ import annotations
 
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import Literal
 
 Unit = Literal["bytes", "seconds", "bytes_per_second", "count"]
@@ -231,6 +231,7 @@ LIMITS: tuple[Limit, ...] = (
 PROCESS_BYTES = 96 << 20  # of a node without data or clients
 WORKER_BYTES = 48 << 20  # of each of its workers
 MEMORY_BYTES_LEAST = 256 << 20
+LASTING_HISTORY_BYTES_MAX = 2 << 30  # etcd's default quota, which its history counts against
 # What the rest of --memory-bytes-max is for, in 64ths. Some of it exists twice or more for a moment: the log
 # during a snapshot, and writes on their way to the disk and to the other members. What is left over is for
 # the overhead of small keys and for gaps between objects.
@@ -258,6 +259,21 @@ def within_memory(memory_bytes_max: int) -> dict[str, int]:
         return {}
     part = max(0, memory_bytes_max - PROCESS_BYTES) // 64
     return {name: share * part for name, share in MEMORY_SHARES.items()}
+
+
+def with_lasting_history(limits: Limits, workers: int, machine_bytes: int) -> Limits:
+    """Returns the limits for a cluster that has etcd clients, which expect the history to last until they
+    compact it. Each history limit that is at its default is raised as far as memory allows."""
+    defaults = Limits()
+    memory_bytes = without_workers(limits.memory_bytes_max, workers)
+    share = within_memory(memory_bytes or machine_bytes)["history_bytes_max"]
+    raised = {
+        "history_changes_max": LIMIT_BY_NAME["history_changes_max"].most,
+        "history_seconds_max": LIMIT_BY_NAME["history_seconds_max"].most,
+        "history_bytes_max": max(limits.history_bytes_max, min(share, LASTING_HISTORY_BYTES_MAX)),
+    }
+    unset = {name: most for name, most in raised.items() if getattr(limits, name) == getattr(defaults, name)}
+    return replace(limits, **unset)
 
 
 def limits_in_force(limits: Limits) -> list[dict[str, object]]:

@@ -18,6 +18,7 @@ API uses, and their result into etcd's message. Before and after it, its call go
     leases.py     leases; `locks.py`: locks and elections
     cluster.py    members, status, alarms, hashes, sign-in
     answers.py    what answers are made of: headers, items, ids
+    encoding.py   stored records as protobuf, for lists and watches
     errors.py     our errors in etcd's words
     gateway.py    carries messages as JSON; `grpc.py`: over gRPC
     messages.proto

@@ -61,6 +61,10 @@ def range_kvs(keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool
     return b"".join(parts)
 
 
+def range_stream_response(range_response: bytes) -> bytes:
+    return field(b"\x0a", range_response)
+
+
 def watch_event(change: Change, *, previous: bool) -> bytes:
     """Returns a `WatchResponse` that has only this event."""
     revision, key, old, new = change

@@ -6,10 +6,11 @@ In JSON whole numbers are text, bytes are in base64, and what has its default va
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 from google.protobuf.json_format import MessageToDict, Parse, ParseError
@@ -35,7 +36,7 @@ VERSIONS: Final = ("/v3", "/v3beta", "/v3alpha")
 STRANGERS_BYTES_MAX: Final = 4 << 10  # of a body that needs no token
 # Braces and commas for each operation of a transaction: a `RangeRequest` has the most. A part takes 3 µs.
 PARTS_AN_OPERATION: Final = 16
-AT_ONCE: Final = 250  # items of a range that become JSON in one turn: 2 ms
+INLINE_BYTES_MAX: Final = 16 << 10  # of a message that becomes JSON on the loop, which takes up to 5 ms
 HEALTH_QUERY: Final = (
     Parameter("serializable", "boolean", "Whether this node answers, with or without a leader."),
     Parameter("exclude", "text", "An alarm that does not count. None does."),
@@ -96,6 +97,8 @@ def _decode(method: Method, call: Call) -> Plan:
         request = method.request.FromString(call.value)
     except DecodeError as error:
         raise BadRequest(f"body: it is not a {method.request.DESCRIPTOR.name} ({error})") from error
+    if method.keeps_history:
+        call.service.make_history_last()
     return (method.plan and method.plan(call, request)) or partial(_respond, method, call, request)
 
 
@@ -105,10 +108,7 @@ async def _respond(method: Method, call: Call, request: Message) -> Answer | Str
         first = await anext(messages)  # so that a rejection is audited and counted like any other
         return Streamed(Answer(200, content_type=MESSAGE), _encode_each(first, messages))
     assert method.answer is not None
-    try:
-        response = await method.answer(call, request)
-    except locks.Refusal as refused:
-        return refused.answer
+    response = await method.answer(call, request)
     if isinstance(response, LargeMessage):
         return Streamed(
             Answer(200, content_type=MESSAGE), response.chunks, None, response.holds, response.size_bytes
@@ -131,14 +131,15 @@ async def _encode_each(
 
 async def _respond_in_json(method: Method, call: Call) -> Answer | Streamed:
     request = await _read_json(call, method.request)
+    if method.keeps_history:
+        call.service.make_history_last()
     plan = (method.plan and method.plan(call, request)) or partial(_respond, method, call, request)
     response = await call.pipeline.execute(call, plan)
     if isinstance(response, Streamed):
-        response = Answer(200, b"".join([chunk async for chunk in response.chunks]), MESSAGE)
+        return Streamed(Answer(200, content_type=JSON), _range_in_json(response.chunks), holds=response.holds)
     if response.status != 200:
         return response
-    body = await _answer_as_json(call, method.response.FromString(response.body))
-    return json_answer(200, {"result": body} if method.streams else body)
+    return Answer(200, await _in_json(method.response, response.body, wrapped=method.streams), JSON)
 
 
 async def _body(call: Call) -> bytes:
@@ -169,17 +170,26 @@ async def _read_json(call: Call, kind: type[Message]) -> Any:
         raise BadRequest(f"body: {error}; allowed is a {kind.DESCRIPTOR.name} in JSON") from error
 
 
-async def _answer_as_json(call: Call, message: Any) -> dict[str, Any]:
-    """Takes turns with others over the items of a long range."""
-    items = getattr(message, "kvs", ())
-    if len(items) <= AT_ONCE:
-        return _as_json(message)
-    parts = []
-    for at in range(0, len(items), AT_ONCE):
-        await call.next_turn()
-        parts.append(encode_json([_as_json(each) for each in items[at : at + AT_ONCE]])[1:-1])
-    del message.kvs[:]
-    return {**_as_json(message), "kvs": msgspec.Raw(b"[%b]" % b",".join(parts))}
+async def _in_json(kind: type[Message], encoded: bytes, *, wrapped: bool = False) -> bytes:
+    """Converts an encoded message. The messages of a stream are `wrapped` in an object with a `result`."""
+
+    def convert() -> bytes:
+        body = _as_json(kind.FromString(encoded))
+        return encode_json({"result": body} if wrapped else body)
+
+    return convert() if len(encoded) <= INLINE_BYTES_MAX else await asyncio.to_thread(convert)
+
+
+async def _range_in_json(chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+    """Converts a large `RangeResponse` chunk by chunk. The first has everything but the keys."""
+    async with aclosing(cast(AsyncGenerator[bytes, None], chunks)):
+        yield (await _in_json(messages.RangeResponse, await anext(chunks))).removesuffix(b"}") + b',"kvs":['
+        separator = b""
+        async for chunk in chunks:
+            kvs = await _in_json(messages.RangeResponse, chunk)
+            yield separator + kvs.removeprefix(b'{"kvs":[').removesuffix(b"]}")
+            separator = b","
+    yield b"]}"
 
 
 def _as_json(message: Message) -> dict[str, Any]:
@@ -195,16 +205,12 @@ async def opened(call: Call) -> Answer:
 
 
 async def watch(call: Call) -> Streamed:
-    """One watch, whose request is the whole body. It answers in lines."""
-    asked = await _read_json(call, messages.WatchRequest)
-    watching = Watching(call.service, call.permit, partial(_check_listens, call))
-    watching.ask(asked)
-
-    async def lines() -> AsyncIterator[bytes]:
-        async for response in watching.responses():
-            yield _line(messages.WatchResponse.FromString(response))
-
-    return Streamed(Answer(200, content_type=JSON), lines())
+    """Serves one watch, whose request is the whole body."""
+    request = await _read_json(call, messages.WatchRequest)
+    wants_leader = call.headers.get("Grpc-Metadata-Hasleader") == "true"
+    watching = Watching(call.service, call.permit, partial(_check_listens, call), wants_leader=wants_leader)
+    watching.ask(request)
+    return Streamed(Answer(200, content_type=JSON), _lines(messages.WatchResponse, watching.responses()))
 
 
 def _check_listens(call: Call) -> None:
@@ -215,16 +221,24 @@ def _check_listens(call: Call) -> None:
 
 async def observe(call: Call) -> Streamed:
     leaders = locks.observe(call, await _read_json(call, messages.LeaderRequest))
-
-    async def lines() -> AsyncIterator[bytes]:
-        async for response in leaders:
-            yield _line(response)
-
-    return Streamed(Answer(200, content_type=JSON), lines())
+    return Streamed(Answer(200, content_type=JSON), _lines(messages.LeaderResponse, leaders))
 
 
-def _line(message: Message) -> bytes:
-    return encode_json({"result": _as_json(message)}) + b"\n"
+async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> AsyncIterator[bytes]:
+    """Yields a line for each response. An error is the last line, as in etcd's gateway."""
+    try:
+        async with aclosing(responses):
+            async for response in responses:
+                yield await _in_json(kind, _encode(response), wrapped=True) + b"\n"
+    except RaftkvError as error:
+        code, message = status_of(error.code, str(error))
+        details = {
+            "grpc_code": int(code),
+            "http_code": HTTP_STATUS[code],
+            "code": int(code),
+            "message": message,
+        }
+        yield encode_json({"error": details}) + b"\n"
 
 
 # --- beside the methods: GETs, whose body counts for nothing. Patroni sends one. --------------------------

@@ -19,11 +19,11 @@ from google.protobuf.message import DecodeError
 from raftkv.access.caller import ANYONE
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Call, Endpoint, Streamed
-from raftkv.errors import BadRequest, Overloaded, RaftkvError
-from raftkv.etcd import locks
+from raftkv.errors import BadRequest, NotLeader, Overloaded, RaftkvError
+from raftkv.etcd import leases, locks
 from raftkv.etcd.errors import Code, Status, status_of
 from raftkv.etcd.gateway import status_of_answer
-from raftkv.etcd.messages_pb2 import LeaderRequest, WatchRequest
+from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
 from raftkv.etcd.methods import OBSERVE, WATCH, methods
 from raftkv.etcd.responses import MESSAGE
 from raftkv.etcd.watching import Watching
@@ -38,6 +38,7 @@ from raftkv.wire.request_head import GOES_ON, Head
 from raftkv.wire.responses import Answer
 
 MESSAGE_BYTES_MAX: Final = 16 << 10  # in a stream of requests: two keys, or a lease
+RENEWALS_MAX: Final = 4_000  # of one stream at once; decoding and encoding them takes 15 ms
 HEADS_MAX: Final = 1024  # that are cached, one for each token
 TOKEN_BYTES_MAX: Final = 4 << 10  # of a cached head
 _OK: Final = Status(Code.OK, "")
@@ -219,7 +220,7 @@ class EtcdGrpc:
         """Serves a method that takes a stream of requests, or that is unknown."""
         try:
             if stream.path in self._streaming:
-                status = await self._respond_to_each(stream)
+                status = await self._keep_alive(stream)
             elif stream.path == WATCH:
                 status = await self._watch(stream)
             elif stream.path == OBSERVE:
@@ -240,13 +241,18 @@ class EtcdGrpc:
         self._pipeline.measure(call, response, monotonic())
         return call, response
 
-    async def _respond_to_each(self, stream: Stream) -> Status:
+    async def _keep_alive(self, stream: Stream) -> Status:
+        """Renews all leases that have arrived together at once. One request of each batch takes the way
+        through the pipeline, which authenticates the caller and measures the call."""
         stream.begin(200, _CONTENT)
-        async for message in _messages(stream):
-            call, response = await self._exchange(stream, message)
-            if response.status != 200:
-                return status_of_answer(call, response)
-            await stream.write(grpc.framed(response.body))
+        async for batch in _message_batches(stream):
+            while batch:
+                call, response = await self._exchange(stream, batch.pop(0))
+                if response.status != 200:
+                    return status_of_answer(call, response)
+                await stream.write(grpc.framed(response.body))
+                if batch and not call.sent_on:
+                    await stream.write(await _renew_all(call, batch))
         return _OK
 
     async def _open(self, stream: Stream) -> tuple[Call, Status]:
@@ -270,8 +276,7 @@ class EtcdGrpc:
             call.record(200)
 
         def has_place(count: int) -> bool:
-            """Each watch counts as a connection, as with our own API: they cost as much. The stream keeps
-            the places until it ends."""
+            """The stream keeps its connection slots until it ends."""
             place = stream.place
             return place is not None and (count <= place.size or place.resize(count))
 
@@ -315,6 +320,20 @@ class EtcdGrpc:
         async for response in leaders:
             await stream.write(grpc.framed(response.SerializeToString()))
         return _OK
+
+
+async def _renew_all(call: Call, batch: list[bytes]) -> bytes:
+    """Takes requests from the front of the batch, and returns their framed responses. Takes none if they have
+    to be relayed to the leader one by one, as below level 5."""
+    try:
+        requests = [LeaseKeepAliveRequest.FromString(each) for each in batch[:RENEWALS_MAX]]
+        responses = await leases.keep_all(call, requests)
+    except DecodeError as error:
+        raise BadRequest(f"a message of the stream is not a LeaseKeepAliveRequest ({error})") from error
+    except NotLeader:
+        return b""
+    del batch[:RENEWALS_MAX]
+    return b"".join([grpc.framed(each.SerializeToString()) for each in responses])
 
 
 def _read_watch(message: bytes) -> WatchRequest:

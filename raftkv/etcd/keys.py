@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import chain
 from typing import Final, NamedTuple
@@ -64,6 +66,7 @@ from raftkv.kv.operations.transaction import ANSWER_BYTES_MAX, CompareOperator, 
 from raftkv.kv.record import Key, Record
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
 from raftkv.service.reads import LINEARIZABLE, Freshness
+from raftkv.service.scans import KEYS_PER_STEP
 from raftkv.service.writes import too_much_to_answer
 from raftkv.wire.parsing import check_key, value_too_large
 from raftkv.wire.problems import ConditionFailed
@@ -195,9 +198,9 @@ def _encode_delete(call: Call, result: Deleted) -> Answer:
 
 
 async def delete_range(call: Call, asked: DeleteRangeRequest) -> DeleteRangeResponse:
-    """Deletes a large range in parts, because each part blocks every node's loop."""
+    """Below level 5 a large range is deleted in parts, because each part blocks every node's loop."""
     command = _delete(asked)
-    if isinstance(command, DeleteRange):
+    if isinstance(command, DeleteRange) and not call.service.machine.level:
         command = msgspec.structs.replace(command, limit=RANGE_KEYS_MAX)
     result = await write(call, command)
     parts = 1
@@ -206,7 +209,8 @@ async def delete_range(call: Call, asked: DeleteRangeRequest) -> DeleteRangeResp
         assert isinstance(part, RangeDeleted)
         result = msgspec.structs.replace(part, deleted=result.deleted + part.deleted)
         parts += 1
-    return _deleted(header(call.service, _revision(result)), result)
+    encode = partial(_deleted, header(call.service, _revision(result)), result)
+    return await asyncio.to_thread(encode) if _items_in(result) > KEYS_PER_STEP else encode()
 
 
 def _delete(asked: DeleteRangeRequest) -> Delete | DeleteRange | RangeTransaction:
@@ -236,6 +240,12 @@ def _deleted(header: ResponseHeader, result: Result) -> DeleteRangeResponse:
     return DeleteRangeResponse(header=header, deleted=deleted, prev_kvs=map(key_value, items))
 
 
+def _items_in(result: Result) -> int:
+    if isinstance(result, TransactionDone):
+        return sum(map(_items_in, result.responses))
+    return len(result.items) if isinstance(result, GotRange) else 0
+
+
 def _revision(result: Result) -> int:
     assert isinstance(result, Deleted | RangeDeleted | TransactionDone)
     return result.revision
@@ -249,6 +259,9 @@ async def compact(call: Call, asked: CompactionRequest) -> CompactionResponse:
     if asked.revision > service.machine.revision:
         raise Refused(FUTURE_REVISION)
     if asked.revision <= compacted(service.machine):
+        if service.machine.level and 0 < asked.revision <= service.machine.history.floor:
+            with suppress(Compacted):  # the log notes the attempt, for the alarm `history_cut`
+                await write(call, Compact(asked.revision - 1))
         raise Compacted(asked.revision, oldest_revision=compacted(service.machine))
     await write(call, Compact(max(asked.revision - 1, service.machine.history.floor)))
     return CompactionResponse(header=header(service))
@@ -260,11 +273,18 @@ async def compact(call: Call, asked: CompactionRequest) -> CompactionResponse:
 def plan_transaction(call: Call, request: TxnRequest) -> Write | None:
     most = call.limits.transaction_operations_max
     _check_count(request, 3 * most)
-    if any(_keeps(each.request_put) or each.request_range.revision > 0 for each in _steps(request)):
+    if any(map(_takes_steps, _steps(request))):
         return None
     command = _transaction(request, call.limits, _nothing, most)
     _check_keys(request)
     return Write(command, partial(_encode_transaction, request), request.ByteSize())
+
+
+def _takes_steps(step: RequestOp) -> bool:
+    """Whether the operation needs a read first, or may have a large response."""
+    read, delete = step.request_range, step.request_delete_range
+    many = (read.range_end and not 0 < read.limit <= KEYS_PER_STEP) or (delete.range_end and delete.prev_kv)
+    return _keeps(step.request_put) or read.revision > 0 or bool(many)
 
 
 def _encode_transaction(request: TxnRequest, call: Call, result: TransactionDone) -> Answer:
@@ -283,7 +303,9 @@ async def transact(call: Call, asked: TxnRequest) -> TxnResponse:
     keeps = any(_keeps(each.request_put) for each in _steps(asked))
     result = await _write(call, command, keeps=keeps, size_bytes=asked.ByteSize())
     assert isinstance(result, TransactionDone)
-    return _transaction_response(header(call.service, result.revision), asked, result, past)
+    encode = partial(_transaction_response, header(call.service, result.revision), asked, result, past)
+    count = _items_in(result) + sum(map(_items_in, past.values()))
+    return await asyncio.to_thread(encode) if count > KEYS_PER_STEP else encode()
 
 
 async def _read_past(call: Call, asked: TxnRequest) -> Past:
@@ -296,15 +318,17 @@ async def _read_past(call: Call, asked: TxnRequest) -> Past:
         call.check_writable()
         await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
     past: Past = {}
-    size_bytes = count = 0
+    size_bytes, most = 0, call.service.writes.range_answer_bytes_max
     for each in ranges:
         selection = await select(call, each)
-        found = GotRange(tuple(selection.items(keys_only=each.keys_only)), selection.count)
-        size_bytes += sum(len(item.value) for item in found.items)
-        count += len(found.items)
-        if size_bytes > ANSWER_BYTES_MAX or count > RANGE_KEYS_MAX:
-            raise too_much_to_answer(ANSWER_BYTES_MAX)
-        past[each.SerializeToString()] = found
+        size_bytes += sum(map(len, selection.keys)) + (
+            0 if each.keys_only else sum(map(len, selection.records))
+        )
+        if size_bytes > most:
+            raise too_much_to_answer(most)
+        items = partial(tuple[Item, ...], selection.items(keys_only=each.keys_only))
+        found = await asyncio.to_thread(items) if len(selection.keys) > KEYS_PER_STEP else items()
+        past[each.SerializeToString()] = GotRange(found, selection.count)
     return past
 
 

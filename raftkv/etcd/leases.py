@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import secrets
+from collections.abc import Sequence
 from typing import Final
 
 from raftkv.api.request import Call
-from raftkv.api.writes import permit_lease, write
-from raftkv.errors import NoSuchLease
+from raftkv.api.writes import permit_lease, permit_renewal, write
 from raftkv.etcd.answers import header, signed, unsigned
 from raftkv.etcd.errors import TTL_TOO_LARGE, Refused
 from raftkv.etcd.messages_pb2 import (
@@ -27,7 +27,6 @@ from raftkv.kv.leases import LEASES_MAX
 from raftkv.kv.operations import EndLease, GrantLease
 from raftkv.kv.operations.leases import LeaseGranted
 from raftkv.rest.leases import shown_leases
-from raftkv.service.coordination import keep_alive
 from raftkv.service.reads import LINEARIZABLE
 
 GONE: Final = -1  # the time left of a lease that there is not
@@ -55,15 +54,20 @@ async def revoke(call: Call, asked: LeaseRevokeRequest) -> LeaseRevokeResponse:
 
 
 async def keep(call: Call, asked: LeaseKeepAliveRequest) -> LeaseKeepAliveResponse:
-    """The answer for a lease that there is not has no TTL."""
-    call.service.check_leads()
-    lease = unsigned(asked.ID)
-    permit_lease(call, lease)
-    try:
-        ttl_ms = await keep_alive(call.service, lease, timeout_s=call.timeout_s)
-    except NoSuchLease:
-        ttl_ms = 0
-    return LeaseKeepAliveResponse(header=header(call.service), ID=asked.ID, TTL=ttl_ms // 1000)
+    (response,) = await keep_all(call, (asked,))
+    return response
+
+
+async def keep_all(call: Call, requests: Sequence[LeaseKeepAliveRequest]) -> list[LeaseKeepAliveResponse]:
+    """Renews the leases together. The response for a lease that does not exist has no TTL."""
+    ids = [unsigned(request.ID) for request in requests]
+    permit_renewal(call, ids)
+    ttls_ms = await call.service.leases.renew_all(ids, timeout_s=call.timeout_s)
+    now = header(call.service)
+    return [
+        LeaseKeepAliveResponse(header=now, ID=request.ID, TTL=ttl_ms // 1000)
+        for request, ttl_ms in zip(requests, ttls_ms, strict=True)
+    ]
 
 
 async def time_to_live(call: Call, asked: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:

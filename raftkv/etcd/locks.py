@@ -1,70 +1,53 @@
-"""Locks and elections. Their keys lie as etcd's own clients put them, and so as ours do
-(`service/coordination.py`): all of them exclude each other.
+"""etcd's `Lock` and `Election` services. `service/locks.py` does the waiting.
+
+The keys use the layout of etcd's own clients, so their locks, these and those of our API exclude each other.
 """
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator
+import secrets
+from collections.abc import AsyncGenerator
 from contextlib import suppress
-from typing import Final, TypeVar
-
-from google.protobuf.message import Message
+from functools import partial
+from typing import Final
 
 from raftkv.api.request import Call
-from raftkv.api.writes import write
-from raftkv.errors import Draining, NoSuchLease
-from raftkv.etcd.answers import header, key_value, unsigned
-from raftkv.etcd.errors import NO_KEY, NO_LEADER_OF_ELECTION, NOT_LEADER_OF_ELECTION, Refused
+from raftkv.api.writes import check_history_and_leases, write
+from raftkv.errors import Compacted, NoLeader, NotLeader
+from raftkv.etcd.answers import header, key_value, signed, unsigned
+from raftkv.etcd.errors import NO_KEY, NO_LEADER_OF_ELECTION, NOT_LEADER_OF_ELECTION, STALE_MEMBER, Refused
 from raftkv.etcd.messages_pb2 import (
     CampaignRequest,
     CampaignResponse,
-    Compare,
-    DeleteRangeRequest,
-    DeleteRangeResponse,
-    KeyValue,
     LeaderKey,
     LeaderRequest,
     LeaderResponse,
-    LeaseGrantRequest,
-    LeaseGrantResponse,
     LockRequest,
     LockResponse,
     ProclaimRequest,
     ProclaimResponse,
-    PutRequest,
-    RangeRequest,
-    RangeResponse,
-    RequestOp,
     ResignRequest,
     ResignResponse,
-    TxnRequest,
-    TxnResponse,
     UnlockRequest,
     UnlockResponse,
 )
 from raftkv.kv import operations
 from raftkv.kv.machine import prefix_end
-from raftkv.kv.operations import Delete, GetRange, LeasedPut, Step, Transaction
+from raftkv.kv.operations import Delete, Fenced, GetRange, LeasedPut, Step, Transaction
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.service import locks
 from raftkv.service.coordination import claim_of, lock_prefix
 from raftkv.service.reads import LINEARIZABLE
-from raftkv.wire.responses import Answer
+from raftkv.wire.parsing import check_key, check_value
 
-T = TypeVar("T", bound=Message)
-
-RANGE: Final = "/etcdserverpb.KV/Range"
-TXN: Final = "/etcdserverpb.KV/Txn"
-DELETE: Final = "/etcdserverpb.KV/DeleteRange"
-GRANT: Final = "/etcdserverpb.Lease/LeaseGrant"
-TTL_S: Final = 60  # of the lease of a caller that brings none
-LOOK_S: Final = 1.0  # between looks whether a caller still waits
+TTL_MS: Final = 60_000  # of the lease for a client that brings none
+RELAYED_WAIT_S: Final = 86_400.0  # the request has no time limit, but a relayed one needs a deadline
 
 
 async def lock(call: Call, asked: LockRequest) -> LockResponse:
-    held = await _hold(call, asked.name, asked.lease)
-    return LockResponse(header=header(call.service), key=held.key)
+    acquired = await _acquire(call, asked.name, asked.lease, None)
+    return LockResponse(header=header(call.service), key=acquired.item.key)
 
 
 async def unlock(call: Call, asked: UnlockRequest) -> UnlockResponse:
@@ -75,73 +58,37 @@ async def unlock(call: Call, asked: UnlockRequest) -> UnlockResponse:
 
 
 async def campaign(call: Call, asked: CampaignRequest) -> CampaignResponse:
-    held = await _hold(call, asked.name, asked.lease, asked.value)
-    leader = LeaderKey(name=asked.name, key=held.key, rev=held.create_revision, lease=held.lease)
-    return CampaignResponse(header=header(call.service, held.mod_revision), leader=leader)
+    item, claimed, _ = await _acquire(call, asked.name, asked.lease, asked.value)
+    leader = LeaderKey(name=asked.name, key=item.key, rev=item.create_revision, lease=signed(item.lease))
+    return CampaignResponse(header=header(call.service, claimed), leader=leader)
 
 
-async def _hold(call: Call, name: bytes, lease: int, value: bytes | None = None) -> KeyValue:
-    """Returns the caller's key once it holds the lock. The caller keeps its lease alive by itself. If it
-    asked before, its key gets the `value`, unless that is None.
-
-    Each step is a call of its own, as a client would make it: so a node that does not lead can wait as well.
-    """
-    prefix = lock_prefix(name)
-    if not lease:
-        lease = (await _ask(call, GRANT, LeaseGrantRequest(TTL=TTL_S), LeaseGrantResponse)).ID
-    place = KeyValue(key=prefix + b"%x" % lease, value=value, lease=lease)
-    absent = Compare(key=place.key, target=Compare.CREATE)
-    put = RequestOp(request_put=PutRequest(key=place.key, value=value, lease=lease))
-    get = RequestOp(request_range=RangeRequest(key=place.key))
+async def _acquire(call: Call, name: bytes, lease: int, value: bytes | None) -> locks.Acquired:
+    """Waits until the client holds the lock. It renews its lease itself, unless it brings none. If it has
+    asked before, its key gets `value`, unless that is None."""
+    prefix, lease_id = lock_prefix(name), lease or secrets.randbits(63) or 1
+    request = locks.LockRequest(
+        prefix,
+        check_key(prefix + b"%x" % lease_id, "name", call.limits),
+        unsigned(lease_id),
+        check_value(value or b"", "value", call.limits),
+        call.timeout_s,
+        ttl_ms=0 if lease else TTL_MS,
+        replaces_value=value is not None,
+        owner=call.caller.id,
+        forwards=call.may_forward,
+    )
+    claim = LeasedPut(request.key, request.value, lease=request.lease)
+    call.permit(Transaction((), (claim, GetRange(prefix, prefix_end(prefix), 1, 1)), ()))
+    client = locks.Client(call.body.abandoned, partial(call.admission.still, call.caller), call.waited)
     try:
-        take = TxnRequest(compare=[absent], success=[put], failure=[get])
-        came = await _ask(call, TXN, take, TxnResponse)
-        first = came.responses[0].response_range.kvs  # if the caller asked before
-        place.mod_revision = came.header.revision  # when it asked, which is what etcd's answer tells
-        place.create_revision = first[0].create_revision if first else came.header.revision
-        if first and value not in (None, first[0].value):
-            same = Compare(key=place.key, target=Compare.CREATE, create_revision=place.create_revision)
-            if not (await _ask(call, TXN, TxnRequest(compare=[same], success=[put]), TxnResponse)).succeeded:
-                raise Refused(NOT_LEADER_OF_ELECTION)
-        before = RangeRequest(
-            key=prefix,
-            range_end=prefix_end(prefix),
-            limit=1,
-            sort_target=RangeRequest.CREATE,
-            sort_order=RangeRequest.DESCEND,
-            max_create_revision=place.create_revision - 1,
-        )
-        watches = call.service.watches
-        while (found := await _ask(call, RANGE, before, RangeResponse)).kvs:
-            if call.body.abandoned():
-                raise ConnectionResetError("the client is gone")
-            if watches.closing:
-                raise Draining("this node is shutting down; ask another one")
-            key = found.kvs[0].key
-            await watches.changed(((key, key + b"\0"),), found.header.revision, timeout_s=LOOK_S)
-        if not (await _ask(call, RANGE, RangeRequest(key=place.key), RangeResponse)).kvs:
-            raise NoSuchLease(f"lease {lease:x} ended while it waited for the lock")
-    except BaseException:
-        with suppress(Exception):  # then the place ends with its lease
-            await asyncio.shield(_ask(call, DELETE, DeleteRangeRequest(key=place.key), DeleteRangeResponse))
+        if call.service.leadership.leader is not None:  # otherwise the request waits for one
+            check_history_and_leases(call, claim)
+        call.wrote(0, await call.range_turn(Fenced(prefix, 0, claim)))
+        return await locks.acquire(call.service, request, client)
+    except NotLeader:
+        call.timeout_s = RELAYED_WAIT_S
         raise
-    return place
-
-
-class Refusal(Exception):
-    """A call within a call was refused. Its answer is that of the whole."""
-
-    def __init__(self, answer: Answer) -> None:
-        super().__init__(answer.body.decode())
-        self.answer = answer
-
-
-async def _ask(call: Call, path: str, asked: Message, kind: type[T]) -> T:
-    """Raises Refusal."""
-    made = await call.pipeline.serve_step(call, path, asked.SerializeToString())
-    if made.status != 200:
-        raise Refusal(made)
-    return kind.FromString(made.body)
 
 
 async def leader(call: Call, asked: LeaderRequest) -> LeaderResponse:
@@ -156,14 +103,14 @@ async def leader(call: Call, asked: LeaderRequest) -> LeaderResponse:
     return LeaderResponse(header=header(call.service), kv=key_value(found.item))
 
 
-def observe(call: Call, asked: LeaderRequest) -> AsyncIterator[LeaderResponse]:
-    """Who leads, and then each who follows, for as long as the caller listens. Raises Forbidden at once."""
+def observe(call: Call, asked: LeaderRequest) -> AsyncGenerator[LeaderResponse, None]:
+    """Yields the leader and each successor, for as long as the client listens. Raises Forbidden at once."""
     prefix = lock_prefix(asked.name)
     call.permit(GetRange(prefix, prefix_end(prefix), 1, 1))
     return _leaders(call, prefix)
 
 
-async def _leaders(call: Call, prefix: bytes) -> AsyncIterator[LeaderResponse]:
+async def _leaders(call: Call, prefix: bytes) -> AsyncGenerator[LeaderResponse, None]:
     service, told = call.service, None
     await service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
     while not (call.body.abandoned() or service.watches.closing):
@@ -173,7 +120,13 @@ async def _leaders(call: Call, prefix: bytes) -> AsyncIterator[LeaderResponse]:
         if found not in (None, told):
             told = found
             yield LeaderResponse(header=header(service, revision), kv=key_value(told.item))
-        await service.watches.changed(((prefix, prefix_end(prefix)),), revision, timeout_s=LOOK_S)
+        try:
+            with suppress(Compacted):  # the next round reads the state, and needs no history
+                await service.watches.changed(
+                    ((prefix, prefix_end(prefix)),), revision, timeout_s=locks.RECHECK_S
+                )
+        except NoLeader as error:
+            raise Refused(STALE_MEMBER) from error
 
 
 async def proclaim(call: Call, asked: ProclaimRequest) -> ProclaimResponse:
@@ -185,13 +138,13 @@ async def proclaim(call: Call, asked: ProclaimRequest) -> ProclaimResponse:
 
 
 async def resign(call: Call, asked: ResignRequest) -> ResignResponse:
-    """Who no longer leads has nothing to do."""
+    """Does nothing if the client no longer leads."""
     await _as_leader(call, asked.leader, Delete(asked.leader.key))
     return ResignResponse(header=header(call.service))
 
 
 async def _as_leader(call: Call, leader: LeaderKey, step: Step) -> bool:
-    """Does it if that key is still the one that the leader was chosen by."""
+    """Runs the step if the leader's key is still the one that it was elected with."""
     if not leader.key:
         raise Refused(NO_KEY)
     same = operations.Compare(leader.key, "create_revision", "==", leader.rev)

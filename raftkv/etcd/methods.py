@@ -70,6 +70,11 @@ class Method:
         return self.effect == "write" and self.service not in (CLUSTER, MAINTENANCE)
 
     @property
+    def keeps_history(self) -> bool:
+        """Whether its callers expect the history to last until they compact it."""
+        return self.effect == "write" and self.service == KV
+
+    @property
     def path(self) -> str:
         return f"/{self.service}/{self.name}"
 
@@ -86,6 +91,15 @@ def methods() -> tuple[Method, ...]:
             ranges.read_range,
             access="operations",
             plan=keys.plan_get,
+        ),
+        Method(
+            KV,
+            "RangeStream",
+            (),
+            messages.RangeRequest,
+            None,
+            access="operations",
+            responses=ranges.range_stream,
         ),
         Method(
             KV,

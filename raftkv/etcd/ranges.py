@@ -1,22 +1,30 @@
-"""`Range`: decodes the request for `service/scans.py`, and encodes the result."""
+"""`Range` and `RangeStream`: decodes the request for `service/scans.py`, and encodes the result."""
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from functools import partial
 from typing import Final
 
 from raftkv.api.request import Call
 from raftkv.errors import Compacted
 from raftkv.etcd.answers import compacted, header, key_value
+from raftkv.etcd.encoding import range_kvs, range_stream_response
 from raftkv.etcd.errors import FUTURE_REVISION, INVALID_SORT, NO_KEY, Refused
 from raftkv.etcd.messages_pb2 import RangeRequest, RangeResponse, ResponseHeader
+from raftkv.etcd.responses import LargeMessage
 from raftkv.kv.operations import GetRange
 from raftkv.kv.operations.get import GotRange, Order
+from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.operations.transaction import ANSWER_BYTES_MAX
 from raftkv.kv.record import Key
 from raftkv.service.reads import Freshness
-from raftkv.service.scans import KEYS_PER_STEP, Selection, scan
+from raftkv.service.scans import Selection, scan
+from raftkv.wire.problems import NotImplementedHere
 
-ALL: Final = 1 << 62  # the limit of a request that has none
+ALL: Final = ALL_KEYS
+PART_BYTES: Final = 512 << 10  # of a response, encoded in one step
+BUFFERED_PARTS_MAX: Final = 4  # a response with more is streamed
 
 ORDERS: Final[dict[int, Order]] = {
     RangeRequest.KEY: "key",
@@ -67,7 +75,46 @@ async def select(call: Call, request: RangeRequest) -> Selection:
     return await scan(lambda: service.machine, query, revision if revision > 0 else None, call.next_turn)
 
 
-async def read_range(call: Call, request: RangeRequest) -> RangeResponse:
+async def read_range(call: Call, request: RangeRequest) -> bytes | LargeMessage:
+    """Returns the encoded response. A large one is encoded while it is sent, so it is never in memory."""
+    summary, parts, holds = await _read(call, request)
+    first = summary.SerializeToString()
+    if len(parts) <= BUFFERED_PARTS_MAX:
+        return b"".join([first, *(part() for part in parts)])
+    size_bytes = len(first)
+    for part in parts:  # gRPC sends a message's length first
+        await call.next_turn()
+        size_bytes += len(part())
+
+    async def chunks() -> AsyncIterator[bytes]:
+        """Each chunk is a valid `RangeResponse` by itself. The JSON gateway relies on that."""
+        yield first
+        for part in parts:
+            await call.next_turn()
+            call.admission.still(call.caller)
+            yield part()
+
+    return LargeMessage(size_bytes, chunks(), holds)
+
+
+async def range_stream(call: Call, request: RangeRequest) -> AsyncGenerator[bytes, None]:
+    """Yields encoded `RangeStreamResponse` messages. Only the last has the header, `more` and `count`."""
+    query = get_range(request)
+    if query.order != "key" or query.descending:
+        raise NotImplementedHere("RangeStream does not support custom sort orders")
+    if not query.takes_the_first:
+        raise NotImplementedHere("RangeStream does not support revision filters")
+    summary, parts, _ = await _read(call, request)
+    for part in parts[:-1]:
+        yield range_stream_response(part())
+        await call.next_turn()
+        call.admission.still(call.caller)
+    yield range_stream_response(summary.SerializeToString() + (parts[-1]() if parts else b""))
+
+
+async def _read(call: Call, request: RangeRequest) -> tuple[RangeResponse, list[Callable[[], bytes]], int]:
+    """Returns the response without its keys, functions that encode those part by part, and the memory that
+    the functions pin."""
     call.permit(get_range(request))
     service = call.service
     freshness = Freshness("stale" if request.serializable else "linearizable")
@@ -78,15 +125,19 @@ async def read_range(call: Call, request: RangeRequest) -> RangeResponse:
     # Clients watch from the header's revision on, so it must not move while the keys are read.
     began = header(service)
     selection = await select(call, request)
-    items = list(selection.items(keys_only=request.keys_only))
-    more = 0 < request.limit < len(items)
+    keys, records = selection.keys, selection.records
+    more = 0 < request.limit < len(keys)
     if more:
-        items.pop()
-    response = RangeResponse(header=began, more=more, count=selection.count)
-    for at in range(0, len(items), KEYS_PER_STEP):
+        del keys[-1], records[-1]
+
+    def encode(part: slice) -> bytes:
+        return range_kvs(keys[part], records[part], keys_only=request.keys_only)
+
+    parts: list[Callable[[], bytes]] = []
+    for part in selection.parts(PART_BYTES, keys_only=request.keys_only):
+        parts.append(partial(encode, part))
         await call.next_turn()
-        response.kvs.extend(map(key_value, items[at : at + KEYS_PER_STEP]))
-    return response
+    return RangeResponse(header=began, more=more, count=selection.count), parts, selection.memory_bytes
 
 
 def range_response(header: ResponseHeader, request: RangeRequest, found: GotRange) -> RangeResponse:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
@@ -154,6 +154,7 @@ class Watching:
             created.watch_id = ALL_WATCHES
             self._send(created)
             return
+        service.make_history_last()
         created.watch_id = request.watch_id or self._free_id()
         self._send(created)
         machine, start = service.machine, request.start_revision
@@ -244,7 +245,7 @@ class Watching:
 
     # --- responses ---------------------------------------------------------------------------------
 
-    async def responses(self) -> AsyncIterator[bytes]:
+    async def responses(self) -> AsyncGenerator[bytes, None]:
         """Yields encoded `WatchResponse` messages, and ends when this node is about to stop.
 
         Raises if the node is cut off, a request is malformed, or the caller's token is no longer valid."""

@@ -14,6 +14,9 @@ window is bounded by what every replica knows alike: number, bytes, and the log'
 it is full, a 64th of it goes at once, by whole revisions; so what is here follows from the log alone, and
 not from how a node came by it.
 
+etcd's clients expect the history to last until they compact it. Once one of them has written or watched, a
+second, much larger window takes the place of the first (`lasts`).
+
 A single large write can overflow the whole window. Its changes then leave the history at once, but this node
 holds on to them for a moment (`overflow`), so that watchers that were up to date still get them.
 
@@ -29,6 +32,9 @@ In a snapshot each change is one record, and the bounds stand in a table of thei
              "gaps"   -> msgpack [[last revision before a restore, first one after it], oldest first]
              "cluster" -> id of the cluster that the state belongs to
              "compacted" -> is there if a client has compacted the history up to its first revision
+             "level"  -> msgpack [level, log time from which leases count at the earliest]; from level 5 on
+             "compaction" -> msgpack [floor, log time] that a client last asked for; from level 5 on
+             "lasting" -> msgpack [the window for etcd's clients, whether it is in use]; from level 5 on
 
 A restore makes a new cluster from a state that may be older than what clients have seen. So its revisions go
 on far above all that were ever given: at the Unix time in µs. No revision, and so no fencing token, comes
@@ -62,9 +68,10 @@ OVERHEAD_BYTES: Final = 100  # of a change, beside its key and its records
 _SLACK: Final = 64
 
 _FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps", b"cluster"
-_COMPACTED = b"compacted"
+_COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
 _REVISIONS_A_MS = 1_000  # more than the writes that are possible in 1 ms
 _SKIPPED_MS = 1 << 26  # the revisions of a month with 25,000 writes a second
+_COMPACTOR_MS = 86_400_000
 _U64 = struct.Struct("<Q")
 _KEY = struct.Struct(">QI")
 _RECORD = struct.Struct("<QII")
@@ -159,6 +166,9 @@ class History:
         "clock",
         "floor",
         "gaps",
+        "lasts",
+        "leases_since_ms",
+        "level",
         "new",
         "overflow",
         "window",
@@ -170,6 +180,9 @@ class History:
         self._changes = changes
         self.bounds = Table()
         self.window: Window | None = None  # None: nothing is kept
+        self.lasts = False  # the window for etcd's clients is in use
+        self.level = 0  # see `Machine.level`
+        self.leases_since_ms = 0  # see `Machine.lease_end_ms`
         self.floor = 0
         self.gaps: tuple[tuple[int, int], ...] = ()
         self.clock: tuple[tuple[int, int], ...] = ()  # (log time, Unix time) when each leader began
@@ -201,13 +214,32 @@ class History:
         leader's clock."""
         if self.window is None:
             self._note_floor(revision)
-        if self.window != window:
-            self.window = window
-            self.bounds.set(_WINDOW, _encode(window))
+        self._set_window(window)
         times = self._segments[-1].times or (self._segments[-2].times if len(self._segments) > 1 else ())
         used = self.clock and times and times[-1] >= self.clock[-1][0]
         self.clock = (*(self.clock if used else self.clock[:-1]), (log_time_ms, time_ms))
         self.bounds.set(_CLOCK, _encode(self.clock))
+
+    def _set_window(self, window: Window) -> None:
+        if self.window != window:
+            self.window = window
+            self.bounds.set(_WINDOW, _encode(window))
+
+    def set_lasting(self, window: Window) -> None:
+        """Sets the window that applies once `make_lasting` was called."""
+        self.bounds.set(_LASTING, _encode((window, self.lasts)))
+        if self.lasts:
+            self._set_window(window)
+
+    def make_lasting(self) -> None:
+        stored = self.bounds.get(_LASTING)
+        if stored is not None:
+            self.lasts = True
+            self.set_lasting(msgspec.msgpack.decode(stored, type=tuple[Window, bool])[0])
+
+    def set_level(self, level: int, leases_since_ms: int) -> None:
+        self.level, self.leases_since_ms = level, leases_since_ms
+        self.bounds.set(_LEVEL, _encode((level, leases_since_ms)))
 
     @property
     def cluster(self) -> str:
@@ -233,11 +265,26 @@ class History:
         self.bounds.set(_GAPS, _encode(self.gaps))
         return following
 
+    def note_compactor(self, revision: int, log_time_ms: int) -> None:
+        """Records that a client has asked to compact up to `revision`, whether or not that was possible."""
+        if self.level:
+            self.bounds.set(_COMPACTION, _encode((max(revision, self._compaction()[0]), log_time_ms)))
+
+    def _compaction(self) -> tuple[int, int]:
+        stored = self.bounds.get(_COMPACTION)
+        return (-1, 0) if stored is None else msgspec.msgpack.decode(stored, type=tuple[int, int])
+
     def compact(self, revision: int) -> None:
         """Removes the changes up to `revision`, which is not below the floor."""
         if revision <= 1:
             self.bounds.set(_COMPACTED, b"1")  # the floor alone doesn't tell
         self._set_floor(revision)
+
+    def outran_compaction(self, log_time_ms: int) -> bool:
+        """Whether a client compacts the history, but the window has cut it first. Such a client expects the
+        revisions after its last compaction to be there. One that has been silent for a day is forgotten."""
+        floor, time_ms = self._compaction()
+        return 0 <= floor < self.floor and log_time_ms - time_ms < _COMPACTOR_MS
 
     @property
     def is_whole(self) -> bool:
@@ -398,7 +445,11 @@ class History:
             self.floor = self._cut = _U64.unpack(floor)[0]
             self.window = Window(*msgspec.msgpack.decode(window, type=tuple[int, int, int]))
             self.clock = msgspec.msgpack.decode(clock, type=tuple[tuple[int, int], ...])
-            gaps = self.bounds.get(_GAPS)
+            gaps, level = self.bounds.get(_GAPS), self.bounds.get(_LEVEL)
+            if (lasting := self.bounds.get(_LASTING)) is not None:
+                self.lasts = msgspec.msgpack.decode(lasting, type=tuple[Window, bool])[1]
+            if level is not None:
+                self.level, self.leases_since_ms = msgspec.msgpack.decode(level, type=tuple[int, int])
             self.gaps = () if gaps is None else msgspec.msgpack.decode(gaps, type=tuple[tuple[int, int], ...])
         except (struct.error, msgspec.MsgspecError) as error:
             raise ValueError(f"the history's bounds can't be read: {error}") from error
@@ -417,6 +468,16 @@ class History:
             self.new.append(change)
         if self.new:
             self._take_in(at)
+
+    def copy_from(self, other: History) -> None:
+        """Fills this empty history. Full segments are shared, since they never change."""
+        self.bounds.copy_from(other.bounds)
+        self.load_bounds()
+        self._segments = [*other._segments[:-1], other._segments[-1].part(0)]
+        self._cut, self._count = other._cut, other._count
+        self._bytes, self._tail_bytes = other._bytes, other._tail_bytes
+        self.announced = other.announced
+        self.overflow, self._overflow_floor = list(other.overflow), other._overflow_floor
 
     def clear(self) -> None:
         self._segments = [_open()]

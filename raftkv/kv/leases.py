@@ -1,10 +1,11 @@
 """Leases: keys that are deleted together when nobody keeps their lease alive. PURE.
 
-The replicated data has the leases, their lengths and their keys. It has no deadlines. Only the leader counts
-the time (`raft/lease_deadlines.py`), and it ends a lease by a command.
+The replicated state has the leases, their lengths and their keys. From level 5 on it also has the log time of
+each lease's last renewal. The leader's timers (`raft/lease_deadlines.py`) end a lease by a command.
 
-    leases      id u64 big endian       -> ttl_ms u64 | granted u64 | keys u32 | own u8   little endian
-    lease_keys  id u64 big endian | key -> one byte
+    leases      id u64 big endian       -> ttl_ms u64 | granted u64 | keys u32 | own u8       little endian
+                                           | renewed_ms u64, if it was granted or renewed at level 5
+    lease_keys  id u64 big endian | key -> "k", or the id of the request that waits for this lock key
 
 `granted` is the index of the log entry that created the lease. An `own` lease was made for a key with a time
 to live, and is deleted with its last key.
@@ -14,16 +15,19 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Iterator, Sequence
+from itertools import takewhile
 from typing import Final, NamedTuple
 
 from raftkv.kv.table import Table
 
 LEASES_MAX: Final = 1_000_000
-KEYS_MAX: Final = 10_000  # on one lease: they are deleted in one step
+KEYS_MAX: Final = 10_000  # on one lease, below level 5
 LOCK_KEYS_MAX: Final = 10_000  # that begin with a lock's name: each write for its holder looks at all of them
 
 _ID = struct.Struct(">Q")
 _LEASE = struct.Struct("<QQIB")
+_RENEWED = struct.Struct("<Q")
+_NO_WAITER = b"k"
 
 
 class Lease(NamedTuple):
@@ -32,6 +36,7 @@ class Lease(NamedTuple):
     granted: int
     keys: int
     own: bool
+    renewed_ms: int = 0
 
 
 def is_id(lease: int) -> bool:
@@ -41,8 +46,8 @@ def is_id(lease: int) -> bool:
 
 
 class LeaseTable:
-    """`news` tells the keeper of the deadlines what has changed since it was last cleared: (id, ttl_ms) for
-    each new lease, and (id, 0) for each that has ended."""
+    """`news` tells the timers what has changed since they last cleared it: (id, remaining time in ms) for
+    each lease that was granted or renewed, and (id, 0) for each that has ended."""
 
     __slots__ = ("_drawn", "keys", "leases", "news")
 
@@ -74,11 +79,18 @@ class LeaseTable:
         ids, records, _ = self.leases.read(_ID.pack(lease) + b"\0", None, count)
         return list(map(_lease, ids, records))
 
-    def keys_of(self, lease: int, limit: int = KEYS_MAX) -> list[bytes]:
+    def keys_of(self, lease: int, limit: int = 1 << 62) -> list[bytes]:
         """In their order."""
         place = _ID.pack(lease)
         found, _, _ = self.keys.read(place, _ID.pack(lease + 1) if lease + 1 < 1 << 64 else None, limit)
         return [each[_ID.size :] for each in found]
+
+    def common_prefix(self, lease: int) -> bytes:
+        """Returns what all keys of the lease begin with. It must have at least one."""
+        (first,) = self.keys_of(lease, 1)
+        last = self.keys.last_below(_ID.pack(lease + 1) if lease + 1 < 1 << 64 else None)
+        pairs = zip(first, last[_ID.size :], strict=False)
+        return bytes(byte for byte, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
     def draw(self, index: int) -> int:
         """An id that no other lease ever had. One entry never makes a million of them."""
@@ -88,10 +100,42 @@ class LeaseTable:
         self._drawn = (index, number)
         return (index << 20) + number
 
-    def add(self, lease: int, ttl_ms: int, index: int, *, own: bool = False) -> None:
+    def add(self, lease: int, ttl_ms: int, index: int, now_ms: int | None, *, own: bool = False) -> None:
+        """`now_ms` is the log time, or None below level 5."""
         ttl_ms = max(0, ttl_ms)  # a log may hold any number, as with ids
-        self.leases.set(_ID.pack(lease), _LEASE.pack(ttl_ms, index, 0, own))
+        renewed = b"" if now_ms is None else _RENEWED.pack(now_ms)
+        self.leases.set(_ID.pack(lease), _LEASE.pack(ttl_ms, index, 0, own) + renewed)
         self.news.append((lease, ttl_ms))
+
+    def renew(self, lease: int, now_ms: int) -> int:
+        """Returns the lease's time to live in ms, or 0 if it does not exist."""
+        found = self.leases.get(_ID.pack(lease)) if is_id(lease) else None
+        if found is None:
+            return 0
+        self.leases.set(_ID.pack(lease), found[: _LEASE.size] + _RENEWED.pack(now_ms))
+        ttl_ms: int = _LEASE.unpack_from(found)[0]
+        self.news.append((lease, ttl_ms))
+        return ttl_ms
+
+    def waiter(self, lease: int, key: bytes) -> bytes | None:
+        """Returns what `set_waiter` noted for the key, or None if the key is not attached to the lease."""
+        return self.keys.get(_ID.pack(lease) + key) if is_id(lease) else None
+
+    def set_waiter(self, lease: int, key: bytes, waiter: bytes) -> None:
+        """Notes which request waits for the lock with this key; b"" means none. The key must be attached."""
+        self.keys.set(_ID.pack(lease) + key, waiter or _NO_WAITER)
+
+    def with_locks(self) -> list[int]:
+        """Returns the leases that hold a lock or wait for one. A lock's key ends with a slash and its lease's
+        id in hexadecimal, which etcd's clients print as a signed number. This reads every leased key."""
+        places, _, _ = self.keys.read(b"", None, self.keys.count)
+        ids = ((_ID.unpack_from(place)[0], place) for place in places)
+        locked = (
+            lease
+            for lease, place in ids
+            if place.endswith((b"/%x" % lease, b"/%x" % (lease - (1 << 64))), _ID.size)
+        )
+        return list(dict.fromkeys(locked))
 
     def remove(self, lease: int) -> None:
         """The lease must have no keys."""
@@ -116,7 +160,7 @@ class LeaseTable:
 
     def attach(self, lease: int, key: bytes) -> None:
         place = _ID.pack(lease)
-        self.keys.set(place + key, b"k")
+        self.keys.set(place + key, _NO_WAITER)
         self._count(place, 1)
 
     def detach(self, lease: int, key: bytes) -> None:
@@ -128,11 +172,13 @@ class LeaseTable:
 
     def _count(self, place: bytes, more: int) -> bool:
         """False once an own lease has lost its key."""
-        ttl_ms, granted, keys, own = _LEASE.unpack(self.leases.get(place) or b"")
-        self.leases.set(place, _LEASE.pack(ttl_ms, granted, keys + more, own))
+        found = self.leases.get(place) or b""
+        ttl_ms, granted, keys, own = _LEASE.unpack_from(found)
+        self.leases.set(place, _LEASE.pack(ttl_ms, granted, keys + more, own) + found[_LEASE.size :])
         return bool(keys + more or not own)
 
 
 def _lease(place: bytes, found: bytes) -> Lease:
-    ttl_ms, granted, keys, own = _LEASE.unpack(found)
-    return Lease(_ID.unpack(place)[0], ttl_ms, granted, keys, bool(own))
+    ttl_ms, granted, keys, own = _LEASE.unpack_from(found)
+    renewed_ms = int.from_bytes(found[_LEASE.size :], "little")
+    return Lease(_ID.unpack(place)[0], ttl_ms, granted, keys, bool(own), renewed_ms)

@@ -7,7 +7,7 @@ PURE.
   `NotANumber`.
 - Every write that changes something gets the next revision. All writes of a transaction share one. Failed
   conditions and deletions of missing keys get none.
-- A command's cost doesn't depend on the number of keys.
+- A command's cost depends only on the keys that it touches. `raft/long_entries.py` handles those with many.
 - `state_hash` covers every change ever made, so that nodes can compare their data.
 """
 
@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import struct
 from collections.abc import Callable, Iterable, Sequence
-from itertools import repeat
 from typing import Protocol
 
 import msgspec
@@ -24,7 +23,7 @@ from raftkv.kv import record
 from raftkv.kv.history import DELETED, History, HistoryView, Window
 from raftkv.kv.idempotency import IdempotencyTable, Known
 from raftkv.kv.image import Image, MachineState, Page, Section
-from raftkv.kv.leases import LOCK_KEYS_MAX, LeaseTable
+from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable
 from raftkv.kv.record import Key, Record
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
 from raftkv.kv.table import Block, Table, TableView
@@ -92,6 +91,18 @@ class Machine:
         return Applied(self.applied_index, *found) if isinstance(found, Known) else None
 
     # --- what it holds -----------------------------------------------------------------------------
+
+    @property
+    def level(self) -> int:
+        """The protocol level that the log has announced (`BeginTerm`), or 0 below level 5.
+
+        From level 5 on, transactions and leases may have any number of keys, and leases count in log time.
+        Entries before the announcement are applied by the old rules, as the releases that wrote them did."""
+        return self.open_history.level
+
+    def lease_end_ms(self, lease: Lease) -> int:
+        """Returns the log time before which the lease must not expire. Only for level 5 and above."""
+        return max(lease.renewed_ms, self.open_history.leases_since_ms) + lease.ttl_ms
 
     @property
     def keys(self) -> int:
@@ -211,6 +222,32 @@ class Machine:
         machine.tokens.check()
         return machine
 
+    def copy(self) -> Machine:
+        """Returns an independent machine with the same state, which shares only the keys and records.
+
+        It may run in an executor thread, provided that `advance` was called after the last entry and nothing
+        is applied meanwhile."""
+        assert not self._hashes.changes
+        made = Machine(self._hashes.hash)
+        for (section, table), (_, original) in zip(made._sections(), self._sections(), strict=True):
+            if section is not Section.HISTORY_BOUNDS:
+                table.copy_from(original)
+        made.open_history.copy_from(self.open_history)
+        made._changes = None if self._changes is None else made.open_history.new
+        made.applied_index, made.revision = self.applied_index, self.revision
+        made.log_time_ms = self.log_time_ms
+        made._idempotency.sequence = self._idempotency.sequence
+        made._idempotency.due_ms = self._idempotency.due_ms
+        made.tokens.version = self.tokens.version
+        return made
+
+    def swap(self, other: Machine) -> None:
+        """Exchanges the states of two machines. Open views stay with the state that they were taken from."""
+        for name in self.__slots__:
+            mine = getattr(self, name)
+            setattr(self, name, getattr(other, name))
+            setattr(other, name, mine)
+
     def discard(self) -> None:
         """Frees a machine that was replaced, on a worker thread. Otherwise the thread that drops the last
         reference would be blocked: 0.1 s for a million keys. Tables with an open image are left to that
@@ -304,7 +341,8 @@ class Machine:
                 for key, old in zip(keys, olds, strict=True):
                     self.leases.move(key, record.lease(old), 0)
             if self._changes is not None:
-                self._changes += zip(repeat(revision), keys, olds, repeat(DELETED))
+                # Unlike `zip`, a generator lets the loop run while a thread deletes a million keys.
+                self._changes += ((revision, key, old, DELETED) for key, old in zip(keys, olds, strict=True))
             if keys:
                 self.revision = revision
         else:
@@ -313,10 +351,13 @@ class Machine:
                 self.remove(key, revision)
         return keys, olds, bool(items.read(start, end, 1)[0])
 
+    def add_lease(self, lease: int, ttl_ms: int, *, own: bool = False) -> None:
+        self.leases.add(lease, ttl_ms, self.applied_index, self.log_time_ms if self.level else None, own=own)
+
     def own_lease(self, ttl_ms: int) -> int:
         """A new lease for a single key. It ends with the key."""
         lease = self.leases.draw(self.applied_index)
-        self.leases.add(lease, ttl_ms, self.applied_index, own=True)
+        self.add_lease(lease, ttl_ms, own=True)
         if self._undo is not None:
             self._own_leases.append(lease)
         return lease

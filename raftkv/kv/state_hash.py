@@ -31,6 +31,7 @@ HASH_BYTES: Final = 16
 GENESIS: Final = bytes(HASH_BYTES)
 
 _HEAD = struct.Struct("<QQQ")
+_PARTS_AT_ONCE = 50_000  # one call holds the GIL, so a thread hashes a larger entry in pieces
 
 
 class HashChain:
@@ -48,9 +49,21 @@ class HashChain:
         """The changes since the last call are those of one whole entry."""
         changes = self.changes
         if self.hash:
-            lengths = array("I", map(len, changes))
-            if sys.byteorder == "big":
-                lengths.byteswap()
-            head = _HEAD.pack(index, revision, log_time_ms)
-            self.hash = hashlib.sha256(b"".join((self.hash, head, lengths, *changes))).digest()[:HASH_BYTES]
+            head = self.hash + _HEAD.pack(index, revision, log_time_ms)
+            if len(changes) <= _PARTS_AT_ONCE:
+                digest = hashlib.sha256(b"".join((head, _lengths(changes), *changes)))
+            else:
+                digest, starts = hashlib.sha256(head), range(0, len(changes), _PARTS_AT_ONCE)
+                for at in starts:
+                    digest.update(_lengths(changes[at : at + _PARTS_AT_ONCE]))
+                for at in starts:
+                    digest.update(b"".join(changes[at : at + _PARTS_AT_ONCE]))
+            self.hash = digest.digest()[:HASH_BYTES]
         changes.clear()
+
+
+def _lengths(parts: list[bytes]) -> array[int]:
+    lengths = array("I", map(len, parts))
+    if sys.byteorder == "big":
+        lengths.byteswap()
+    return lengths

@@ -203,6 +203,27 @@ class Table:
         below_end = 0 if end is None else _count_below(end, blocks[last])
         return sum(map(len, blocks[first:last])) + below_end - _count_below(start, blocks[first])
 
+    def end_of(self, start: bytes, end: bytes | None, count: int) -> bytes | None:
+        """Returns a bound above the first `count` keys of the range, which is at most a block too far."""
+        at = bisect_right(self._lows, start)
+        while count > 0 and at < len(self._blocks) and (end is None or self._lows[at] < end):
+            count -= len(self._blocks[at])
+            at += 1
+        return _lower(self._lows[at], end) if at < len(self._lows) else end
+
+    def bytes_within(self, start: bytes, end: bytes | None, most: int, *, keys_only: bool = False) -> int:
+        """Returns the size of the pairs with `start <= key < end`, without sorting or copying them. It stops
+        counting at the end of the block that exceeds `most`."""
+        size = 0
+        at = bisect_right(self._lows, start) - 1
+        while size <= most and at < len(self._blocks) and (end is None or self._lows[at] < end):
+            block, whole, upper = self._segment(at, start, end, None)
+            if not whole:
+                block = {key: block[key] for key in _within(block, start, upper)}
+            size += sum(map(len, block)) + (0 if keys_only else sum(map(len, block.values())))
+            at += 1
+        return size
+
     def delete_first(self, start: bytes, end: bytes | None, count: int) -> tuple[list[bytes], list[bytes]]:
         """Deletes the first `count` keys with `start <= key < end`. Returns them, in order, and their values.
 
@@ -243,6 +264,11 @@ class Table:
         """The pair of the smallest key, in a table whose keys were only ever added in ascending order."""
         return next(iter(self._blocks[0].items()), None)
 
+    def last_below(self, end: bytes | None) -> bytes:
+        """Returns the highest key below `end` (None: no end). There must be one."""
+        at = len(self._blocks) if end is None else bisect_left(self._lows, end)
+        return max(_within(self._blocks[at - 1], b"", end), default=None) or max(self._blocks[at - 2])
+
     def extend(self, keys: Sequence[bytes], values: Sequence[bytes]) -> None:
         """Adds pairs whose keys all come after the table's last. Raises ValueError if they are out of order.
 
@@ -264,6 +290,12 @@ class Table:
             self._blocks.append(dict(zip(keys[part], values[part], strict=True)))
         self.count += len(keys)
         self.bytes += sum(map(len, keys)) + sum(map(len, values))
+
+    def copy_from(self, other: Table) -> None:
+        """Fills this empty table with the pairs of another, block by block so that other threads can run."""
+        self._lows = list(other._lows)
+        self._blocks = [block.copy() for block in other._blocks]
+        self.count, self.bytes = other.count, other.bytes
 
     @property
     def viewed(self) -> bool:

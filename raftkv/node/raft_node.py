@@ -75,6 +75,7 @@ class NodeSettings:
     archive: ArchivePolicy = ArchivePolicy()  # noqa: RUF009 (frozen)
     archive_interval_s: float = 1.0  # 0: the log is not archived
     history: Window = HISTORY
+    lasting_history: Window | None = None  # for etcd's clients, if it differs
     drill: DrillSettings | None = None
     disk_keys: DiskKeys = NOT_ENCRYPTED  # for the journal; `open_store` has its own
     joining: bool = False  # waits to be added to a cluster, and founds none
@@ -185,6 +186,7 @@ class RaftNode:
             timing=settings.timing,
             compaction=settings.compaction,
             history=settings.history,
+            lasting_history=settings.lasting_history,
             unix_time=time.time,
             elsewhere=self.snapshots.published(),
         )

@@ -175,6 +175,8 @@ def level_of(machine: Machine) -> int:
     """The lowest level of the protocol whose releases can read this state."""
     if machine.history.window is None:
         return 1
+    if machine.level:
+        return machine.level
     tokens = machine.tokens
     if tokens.roles or any(
         isinstance(each, IdentityToken) or CreateToken(each).level >= protocol.WITH_ROLES for each in tokens

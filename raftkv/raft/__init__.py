@@ -21,6 +21,8 @@ simulation replays any failure from its seed.
     membership.py         who is a member, and the effect of each change
     read_index.py         linearizable reads without a log entry
     read_lease.py         linearizable reads without a message, if clocks can be trusted
+    lease_deadlines.py    the timers that end leases
+    long_entries.py       applies entries with very many keys without blocking the loop
     catch_up.py           snapshot transfer to a follower that is too far behind
 
 **Concepts.**

@@ -16,12 +16,12 @@ import random
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, RaftkvError
+from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
 from raftkv.journal.wal import Wal
 from raftkv.kv.command import decode_entry, encode
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Adopt, Command, Forwarded, KeepHistory
+from raftkv.kv.operations import Forwarded
 from raftkv.metrics import SHORT_BUCKETS, Histogram
 from raftkv.model import Applied, Member, Membership, Reconfigured, StoreIdentity
 from raftkv.raft.agreement import Agreement
@@ -30,8 +30,10 @@ from raftkv.raft.compaction import Compaction, CompactionLimits
 from raftkv.raft.core import Core, Timing
 from raftkv.raft.durability_gate import DurabilityGate
 from raftkv.raft.entries import COMMANDS, MEMBERSHIP, NO_OP
+from raftkv.raft.first_commands import FirstCommands
 from raftkv.raft.forwarding import Forwarder, Receiver
 from raftkv.raft.lease_deadlines import Deadlines
+from raftkv.raft.long_entries import LongEntries
 from raftkv.raft.membership import Bind, Change, Move
 from raftkv.raft.membership_changes import MembershipChanges
 from raftkv.raft.messages import (
@@ -48,7 +50,7 @@ from raftkv.raft.messages import (
 )
 from raftkv.raft.ports import Ports
 from raftkv.raft.proposals import Done, Proposals
-from raftkv.raft.protocol import WITH_FORWARDING, WITH_HISTORY
+from raftkv.raft.protocol import WITH_FORWARDING, WITH_HISTORY, WITH_LOGGED_LEASES
 from raftkv.raft.read_index import ReadIndex
 from raftkv.raft.transfer import Transfer
 from raftkv.snapshot.codec import Manifest
@@ -87,6 +89,7 @@ class Engine:
         timing: Timing,
         compaction: CompactionLimits,
         history: Window = HISTORY,
+        lasting_history: Window | None = None,
         unix_time: Callable[[], float] = lambda: 0.0,
         waiting_commands_max: int = 20_000,
         waiting_bytes_max: int = 64 << 20,
@@ -100,8 +103,9 @@ class Engine:
         self._ports = ports
         self._clock = clock
         self._history = history
+        self._lasting_history = lasting_history
         self._unix_time = unix_time
-        self._history_term = 0  # in which the leader's first word about the history was said
+        self._history_term = self._history_level = 0  # in which this node last logged its first commands
         self._led_term = 0  # the newest term in which this node's no-op was applied
         self._syncing = False
         self._sync_began = 0.0
@@ -151,7 +155,9 @@ class Engine:
         )
         self.agreement = Agreement(self.core, lambda: self.machine, clock)
         self.catch_up = CatchUp(self, self.core, self.compaction, store, ports, clock, elsewhere)
-        self.deadlines = Deadlines(lambda: self.machine, self._propose_end, clock)
+        self.deadlines = Deadlines(lambda: self.machine, self._propose_for_leases, clock)
+        self._first_commands = FirstCommands(lambda: self.machine, self.membership.cluster)
+        self._long_entries = LongEntries(lambda: self.machine, ports, self.handle)
 
     # --- inputs -----------------------------------------------------------------------------------------
 
@@ -223,12 +229,14 @@ class Engine:
         """
         if self.stopped:
             raise Draining(f"{self.name} is stopping")
+        if self._first_commands.awaits_adoption and self.core.leader is not None:
+            raise NotReady("the cluster was restored, and its first leader has yet to take over the data")
         self.reads.add(done, timeout_s)
         self._advance_soon()
 
     def reads_at_once(self) -> bool:
         """Whether this node's state is linearizable at this moment: it leads, with a lease."""
-        return not self.stopped and self.reads.confirmed_now()
+        return not self.stopped and self.reads.confirmed_now() and not self._first_commands.awaits_adoption
 
     def transfer_leadership(self, to: str | None = None) -> bool:
         """As `Transfer.begin`."""
@@ -412,6 +420,11 @@ class Engine:
 
     def _follow_membership(self) -> None:
         self._membership_changed = False
+        if (
+            self.core.leading
+            and self._history_level < WITH_LOGGED_LEASES <= self.core.committed_membership.level
+        ):
+            self._begin_history()
         if self.transfer.to not in self.core.voters:
             self.transfer.cancel()
         self.changes.forget_former_learners()
@@ -488,11 +501,13 @@ class Engine:
         try:
             core.apply_committed()
         except _ApplyPaused:
-            self._advance_soon()
+            if not self._long_entries.running:  # its end is an input
+                self._advance_soon()
         self.apply_seconds.add(self._clock() - began)
         if core.last_applied > self._found_index:
             self.applied_commands += self._applied_commands
         self.deadlines.entries_applied()
+        self._first_commands.entries_applied()
         self.on_applied()
         answers, self._answers = self._answers, []
         for index, term, results in answers:
@@ -507,11 +522,15 @@ class Engine:
     def _apply_entry(self, index: int, term: int, payload: bytes) -> None:
         if self._applied_commands >= APPLY_COMMANDS_MAX or self._applied_bytes >= APPLY_BYTES_MAX:
             raise _ApplyPaused
+        if self._long_entries.running:
+            raise _ApplyPaused
         results: list[Applied] = []
         if payload[:1] == COMMANDS:
             log_time_ms, commands = decode_entry(payload[1:])
-            apply = self.machine.apply
-            results = [apply(index, log_time_ms, command) for command in commands]
+            applied = self._long_entries.apply(index, log_time_ms, commands)
+            if applied is None:
+                raise _ApplyPaused
+            results = applied
             self._applied_commands += len(results) - list(map(type, commands)).count(Forwarded)
             self._applied_bytes += len(payload)
         else:
@@ -523,8 +542,8 @@ class Engine:
             self.agreement.compare()
         self._answers.append((index, term, results))
 
-    def _propose_end(self, command: bytes) -> None:
-        """Of a lease. Where it fails, leadership is lost, and the next leader sees to it."""
+    def _propose_for_leases(self, command: bytes) -> None:
+        """If the command fails, leadership was lost, and the next leader's timers take over."""
         self.propose((command,), lambda _: None)
 
     def wall_clock_stepped(self) -> None:
@@ -533,18 +552,14 @@ class Engine:
         self._advance_soon()
 
     def _begin_history(self) -> None:
-        """The leader's first word, before any client's: see `kv.command.KeepHistory`."""
-        if self.core.committed_membership.level < WITH_HISTORY:
+        """Logs what must precede this leader's first client write. See `first_commands.py`."""
+        level = self.core.committed_membership.level
+        if level < WITH_HISTORY:
             return
-        self._history_term = self.core.term
+        self._history_term, self._history_level = self.core.term, level
         time_ms = int(self._unix_time() * 1000)
-        words: list[Command] = [KeepHistory(*self._history, time_ms)]
-        history = self.machine.history
-        if history.cluster != self.membership.cluster:
-            adoption_ms = history.adoption_ms(self.machine.revision, time_ms)
-            words.append(Adopt(self.membership.cluster, adoption_ms))
-        for word in words:
-            self.proposals.append_command(encode(word), lambda _: None)
+        for entry in self._first_commands.entries(self._history, self._lasting_history, level, time_ms):
+            self.proposals.append_commands(list(map(encode, entry)))
         self.core.broadcast_due = True
 
     def replace_state(self, machine: Machine, manifest: Manifest) -> None:
@@ -559,6 +574,8 @@ class Engine:
         replaced, self.machine = self.machine, machine
         self._ports.run("snapshot", replaced.discard, lambda _: None)  # freeing a million keys holds a thread
         self.deadlines.restart(leads=False)
+        self._long_entries.cancel()
+        self._first_commands.entries_applied()
         core.installed(index, manifest.membership)
         self.agreement.state_replaced()
         self.on_applied()

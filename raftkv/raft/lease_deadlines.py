@@ -1,40 +1,46 @@
-"""When each lease ends, as the leader keeps it. Sans-IO.
+"""The timers that end leases. Sans-IO.
 
-The log says which leases there are (`kv.leases`); how long they still have is in the leader's memory alone,
-so that keeping one alive costs no log entry. The leader proposes the end of one that nobody kept
-(`EndLease`).
+The log says which leases exist (`kv.leases`). The leader runs a timer for each, and proposes `EndLease` when
+it runs out. Followers run the same timers, but only to estimate the time that a key has left.
 
-Never early:
-- A lease that was granted or kept has its whole time from then on, by the leader's clock.
-- A new leader gives each its whole time anew: it can't know how much of it is left.
-- `now` is a clock of its own, which goes on by `STEP_S_MAX` between two ticks at most. Where a process was
-  paused, or the machine, holders could not reach it either, and lose nothing.
-- A client learns that its lease was kept only after a majority has confirmed the leader (`keep_alive` in
-  `service/coordination.py`). A leader that is cut off can't answer, and the next leader begins with the whole
-  time.
-- From the moment at which its end was proposed a lease can't be kept any more.
+**A lease never ends early.**
+- Its timer starts when its grant or renewal is applied, which is after the client sent the request.
+- The timers' clock advances by at most `STEP_S_MAX` between two ticks. While the process or its machine is
+  paused, holders cannot reach it, so they lose no time.
+- A renewal is a log entry (`RenewLeases`), and the state machine rejects an expiry that comes too soon after
+  one. Log time never runs faster than real time, and stands still while there is no leader.
 
-So one may last longer than asked for: by the pauses, and by as long as it takes to elect a new leader and its
-own length once more.
+**A lease that nobody renews does end, however often the leader changes.** A new leader continues from the log
+time of the last renewal, and adds `GRACE_S` for the holder to find it. The grace is not logged, so it does
+not add up. While there are leases and nothing else is written, the leader logs checkpoints, because only
+entries advance the log time.
 
-Followers keep the same book, by the time at which they applied things. It is only good for a guess at how
-much is left of a key that was written with a time to live.
+Below level 5 a renewal only restarts the leader's timer (`keep`), and a new leader gives every lease its full
+time again.
 """
 
 from __future__ import annotations
 
 import heapq
+import math
 from collections.abc import Callable
+from contextlib import suppress
 
 from raftkv.errors import RaftkvError
 from raftkv.kv.command import encode
+from raftkv.kv.leases import Lease
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import EndLease
+from raftkv.kv.operations import EndLease, RenewLeases
 
 STEP_S_MAX = 0.25  # ticks come every 20 ms
 READ_A_TICK = 5_000
 ENDS_A_TICK_MAX = 200  # each may delete thousands of keys
 RETRY_S = 0.1
+GRACE_S = 2.0
+# The time since the last entry is lost when the leader changes. Within these bounds, checkpoints keep that
+# loss below a tenth of the next lease to end, and below a quarter of the leader's time in office.
+CHECKPOINT_S_MIN = 0.25
+CHECKPOINT_S_MAX = 10.0
 _SPARE = 1_000  # entries of leases that are gone, beside as many as there are
 
 
@@ -57,12 +63,15 @@ class Deadlines:
         self._ending: set[int] = set()
         self._leads = False
         self._began = 0.0
+        self._began_ms = 0  # the log time at that moment
+        self._epoch = (0, 0)
+        self._logged = (0, 0.0)  # the newest log time, and when it was reached or a checkpoint was proposed
         self._unread: int | None = 0  # leases behind this id have yet to be looked at since then
         self.restart(leads=False)
 
     def restart(self, *, leads: bool) -> None:
-        """Every lease has its whole time from now on: this node has begun to lead, or ceased to; or its state
-        is another one. They are looked at in the next ticks, since there may be a million."""
+        """Sets all timers from the replicated state, because this node's role or its state has changed. The
+        leases are read over the next ticks, since there may be a million."""
         self._advance()
         self._leads = leads
         self._machine().leases.news.clear()
@@ -70,6 +79,19 @@ class Deadlines:
         self._queue.clear()
         self._ending.clear()
         self._began, self._unread = self._now, 0
+        self._began_ms, self._epoch = self._machine().log_time_ms, self._current_epoch()
+
+    def _current_epoch(self) -> tuple[int, int]:
+        """This changes when the cluster reaches level 5 or was restored. Then all leases start again."""
+        history = self._machine().open_history
+        return history.level, history.leases_since_ms
+
+    def _inherited_end(self, lease: Lease) -> float:
+        """Returns the end of a lease that was last granted or renewed before `restart`."""
+        machine, left_s = self._machine(), lease.ttl_ms / 1000
+        if machine.level:
+            left_s = min(left_s, (machine.lease_end_ms(lease) - self._began_ms) / 1000 + min(left_s, GRACE_S))
+        return self._began + left_s
 
     def _advance(self) -> None:
         """Before each deadline that is set, too: its time begins then, not with the last tick."""
@@ -81,7 +103,7 @@ class Deadlines:
         leases = self._machine().leases.after(self._unread, READ_A_TICK)
         for lease in leases:
             if lease.id not in self._ends:  # else it was granted or kept since
-                self._set(lease.id, self._began + lease.ttl_ms / 1000)
+                self._set(lease.id, self._inherited_end(lease))
         self._unread = leases[-1].id if leases else None
 
     def _set(self, lease: int, end: float) -> None:
@@ -89,16 +111,21 @@ class Deadlines:
         heapq.heappush(self._queue, (end, lease))
 
     def entries_applied(self) -> None:
+        if self._epoch != self._current_epoch():
+            self.restart(leads=self._leads)
         news = self._machine().leases.news
         if not news:
             return
         self._advance()
-        for lease, ttl_ms in news:
-            if ttl_ms:
-                self._set(lease, self._now + ttl_ms / 1000)
-            else:
+        for lease, left_ms in news:
+            end = self._now + left_ms / 1000
+            if not left_ms:
                 self._ends.pop(lease, None)
-                self._ending.discard(lease)
+            elif self._ends.get(lease, math.inf) <= end and lease not in self._ending:
+                self._ends[lease] = end  # it is in the queue already
+            else:
+                self._set(lease, end)
+            self._ending.discard(lease)
         news.clear()
         if len(self._queue) > 2 * len(self._ends) + _SPARE:
             self._queue = [(end, lease) for lease, end in self._ends.items()]
@@ -109,6 +136,8 @@ class Deadlines:
         self._advance()
         if self._unread is not None:
             self._read_some()
+        if self._leads and self._machine().level:
+            self._checkpoint()
         queue = self._queue
         for _ in range(ENDS_A_TICK_MAX):
             if not self._leads or not queue or queue[0][0] > self._now:
@@ -128,9 +157,27 @@ class Deadlines:
             except RaftkvError:  # too much is on its way already, or leadership is
                 heapq.heappush(queue, (self._now + RETRY_S, lease))
 
+    def _checkpoint(self) -> None:
+        machine, queue = self._machine(), self._queue
+        log_time_ms, logged_at = self._logged
+        if machine.log_time_ms != log_time_ms or not machine.leases.count:
+            self._logged = machine.log_time_ms, self._now
+            return
+        idle_s = self._now - logged_at
+        if idle_s < CHECKPOINT_S_MIN:
+            return
+        while queue and queue[0][1] not in self._ends:
+            heapq.heappop(queue)
+        following = machine.leases.get(queue[0][1]) if queue else None
+        tenth_s = 0.0 if following is None else following.ttl_ms / 10_000
+        if idle_s >= min(tenth_s, (self._now - self._began) / 4, CHECKPOINT_S_MAX):
+            self._logged = log_time_ms, self._now
+            with suppress(RaftkvError):  # the next one makes up for it
+                self._propose(encode(RenewLeases(())))
+
     def keep(self, lease: int) -> int | None:
-        """Gives it its whole time anew, in ms; None where there is no such lease, or no more. Only on a
-        leader whose leadership is confirmed afterwards."""
+        """Renews a lease below level 5. Returns its time to live in ms, or None if it has ended or its end
+        was proposed. The caller must confirm afterwards that this node still leads."""
         self._advance()
         found = self._machine().leases.get(lease)
         if found is None or lease in self._ending:
@@ -146,5 +193,5 @@ class Deadlines:
         found = self._machine().leases.get(lease)
         if found is None:
             return None
-        end = self._ends.get(lease, self._began + found.ttl_ms / 1000)
+        end = self._ends[lease] if lease in self._ends else self._inherited_end(found)
         return max(0, round((end - self._now) * 1000))

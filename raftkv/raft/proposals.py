@@ -141,9 +141,9 @@ class Proposals:
         index = self._core.append(payload)
         self._proposed.setdefault(index, {})[self._core.term] = tickets
 
-    def append_command(self, command: bytes, done: Done) -> None:
-        """Appends one command at once, before all that waits."""
-        self.append_alone(encode_entry(self._now_ms(), (command,), COMMANDS), done)
+    def append_commands(self, commands: Sequence[bytes]) -> None:
+        """Appends the leader's own commands as one entry, ahead of all that are queued."""
+        self._core.append(encode_entry(self._now_ms(), commands, COMMANDS))
 
     def _take_batch(self) -> tuple[list[Ticket], list[bytes]]:
         tickets: list[Ticket] = []

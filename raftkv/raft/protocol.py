@@ -13,6 +13,9 @@ refuse a release that speaks less.
     3   idempotency keys that belong to a token (`kv.idempotency`)
     4   roles, and tokens for identities (`kv.tokens`)
     5   followers forward operations to the leader (`raft.forwarding`)
+        lease renewals are logged, and lock claims name their request (`kv.leases`)
+        transactions and leases may have any number of keys (`Machine.level`)
+        the history lasts longer for etcd's clients (`kv.history`)
 
 The version in the handshake's greeting (`handshake.VERSION`) is another matter: it changes only when two
 releases can't even tell each other what they speak.
@@ -31,6 +34,7 @@ WITH_HISTORY = 2
 WITH_OWNED_KEYS = 3
 WITH_ROLES = 4
 WITH_FORWARDING = 5
+WITH_LOGGED_LEASES = 5
 
 
 def check_level(membership: Membership, where: str) -> None:

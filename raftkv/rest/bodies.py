@@ -111,7 +111,7 @@ def _given(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> di
         found = getattr(body, each.name)
         most = getattr(limits, each.limit) if each.limit else each.most
         if found is UNSET:
-            found = most if each.limit else each.missing
+            found = most if each.limit and not each.unbounded else each.missing
         elif each.kind == "ttl":
             found = ttl_ms_of(found, f"{at}.{each.name}")
         elif each.kind == "lease":

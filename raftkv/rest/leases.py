@@ -1,6 +1,6 @@
-"""`/v1/leases`, `/v1/locks` and `/v1/elections`. `raftkv/service/coordination.py` does the work.
+"""`/v1/leases`, `/v1/locks` and `/v1/elections`. `service/leases.py` and `service/locks.py` do the work.
 
-Only the leader knows how much time a lease has left, so everything except the lists goes to the leader.
+Requests that report how much time a lease has left go to the leader, which runs the timers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from msgspec import UNSET, UnsetType
 
 from raftkv.api.reads import reach
 from raftkv.api.request import Call, bounded, no_body, read_body
-from raftkv.api.writes import permit_lease, write
+from raftkv.api.writes import permit_lease, permit_renewal, write
 from raftkv.errors import BadRequest, LockHeld, NoSuchLease
 from raftkv.kv import record
 from raftkv.kv.leases import Lease
@@ -26,13 +26,12 @@ from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.service.coordination import (
     Claim,
-    acquire,
     claim_of,
     claims,
-    keep_alive,
     lock_prefix,
     was_released,
 )
+from raftkv.service.locks import Client, LockRequest, acquire
 from raftkv.service.past import check_kept
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import check_key, check_value, decoded, lease_of, shown, ttl_ms_of, wait_s_of
@@ -77,9 +76,8 @@ async def grant_lease(call: Call) -> Answer:
 async def keep_lease(call: Call) -> Answer:
     await no_body(call)
     lease = _lease_of(call)
-    call.service.check_leads()
-    permit_lease(call, lease)
-    return json_answer(200, {"ttl_ms": await keep_alive(call.service, lease, timeout_s=call.timeout_s)})
+    permit_renewal(call, (lease,))
+    return json_answer(200, {"ttl_ms": await call.service.leases.renew(lease, timeout_s=call.timeout_s)})
 
 
 async def end_lease(call: Call) -> Answer:
@@ -177,35 +175,35 @@ async def take_lock(call: Call) -> Answer:
     await _check_present(call)
     timeout_s = call.timeout_s
     call.timeout_s = wait_s + timeout_s  # leaves time for the answer if the request is passed on
-    call.service.check_leads()
+    permit_renewal(call, (lease,))
     check_kept(call.service.machine)
-    permit_lease(call, lease)
     await _lock_turn(call, prefix)
     before = None if own else call.service.machine.lookup(prefix + b"%x" % lease)
     if before is not None:  # from an earlier request under this idempotency key
         if record.value(before) != value:
             raise idempotency_mismatch()
         call.add_header("Raftkv-Replayed", "true")
+    request = LockRequest(
+        prefix,
+        prefix + b"%x" % lease,
+        lease,
+        value,
+        timeout_s,
+        wait_s,
+        ttl_ms,
+        returns=own,
+        repeats=repeats,
+        owner=call.caller.id,
+        forwards=call.may_forward,
+    )
+    client = Client(call.body.abandoned, partial(call.admission.still, call.caller), call.waited)
     try:
-        token, ttl_ms = await acquire(
-            call.service,
-            prefix,
-            lease=lease,
-            ttl_ms=ttl_ms,
-            value=value,
-            wait_s=wait_s,
-            timeout_s=timeout_s,
-            gone=call.body.abandoned,
-            check=partial(call.admission.still, call.caller),
-            waited=call.waited,
-            returns=own,
-            repeats=repeats,
-        )
+        item, _, ttl_ms = await acquire(call.service, request, client)
     except LockHeld as error:
         if not call.caller.may("read", prefix):
             error.holder = ""
         raise
-    return json_answer(200, {"token": token, "lease": f"{lease:x}", "ttl_ms": ttl_ms})
+    return json_answer(200, {"token": item.create_revision, "lease": f"{lease:x}", "ttl_ms": ttl_ms})
 
 
 async def _check_present(call: Call) -> None:
@@ -248,7 +246,7 @@ async def release_lock(call: Call) -> Answer:
     # Before it tells whether there is such a claim, and which lease it has.
     call.admission.operation(call.caller, Put(prefix, b""))
     await no_body(call)
-    call.service.check_leads()
+    call.check_writable()
     await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
     await _lock_turn(call, prefix)
     machine = call.service.machine

@@ -263,6 +263,7 @@ class NodeHandlers:
                     refusing,
                     capacity.quota_bytes,
                     self._audit.failure,
+                    machine,
                 )
             ),
             "room": {

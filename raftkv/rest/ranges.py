@@ -46,6 +46,7 @@ async def list_keys(call: Call) -> Answer | Streamed:
         page = call.service.page(wanted, limit=limit, cursor=cursor)
     else:
         page = await call.service.page_then(revision, wanted, limit=limit, cursor=cursor)
+    call.revision = page.revision  # clients watch from there on
     keys_only = query.get("keys_only", False)
     if wants_ndjson(call.headers):
         headers = () if page.cursor is None else (("Raftkv-Next-Cursor", page.cursor),)

@@ -290,6 +290,7 @@ class Watching:
         if is_long:
             call.service.exports.check_count(call.connection.who, call.connection)
         position = _Position(machine.revision if after is None else after)
+        call.revision = machine.revision  # an NDJSON client that names no position resumes from there
         check = partial(call.admission.still, call.caller)
 
         def stream(chunked: bool) -> WatchStream:

@@ -11,6 +11,7 @@ from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.catalogue import Newest, Window
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
+from raftkv.config.limits import Limits, with_lasting_history
 from raftkv.config.load import Config, read_secrets
 from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
@@ -59,10 +60,9 @@ def node_settings(config: Config) -> NodeSettings:
             # Several election timeouts: a peer that says nothing for so long is not coming back on this link.
             peer_timeout_ms=2 * config.election_timeout_ms_max,
         ),
-        history=history.Window(
-            config.limits.history_changes_max,
-            config.limits.history_bytes_max,
-            1000 * config.limits.history_seconds_max,
+        history=_history_window(config.limits),
+        lasting_history=_history_window(
+            with_lasting_history(config.limits, config.workers, resources.memory_limit())
         ),
         archive_interval_s=config.archive_interval,
         archive=ArchivePolicy(
@@ -79,6 +79,12 @@ def node_settings(config: Config) -> NodeSettings:
         )
         if config.drill_interval and config.snapshots is not None
         else None,
+    )
+
+
+def _history_window(limits: Limits) -> history.Window:
+    return history.Window(
+        limits.history_changes_max, limits.history_bytes_max, 1000 * limits.history_seconds_max
     )
 
 

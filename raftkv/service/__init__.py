@@ -14,7 +14,8 @@ that answer. The HTTP layer above only translates.
     scans.py          a range of any size at one revision, read in steps
     watches.py        schedules watchers and reports their progress; `feeds.py` encodes their messages
     past.py           the data at an earlier revision
-    coordination.py   leases, locks and elections
+    leases.py         renews leases, in batches
+    locks.py          waits for locks and elections; `coordination.py` reads their keys
     capacity.py       refuses writes that grow when the quota, the disk or the memory is short
 
 **Concepts.**

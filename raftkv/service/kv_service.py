@@ -6,11 +6,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
-from raftkv.errors import Draining, NoSuchMember, NotReady
+from raftkv.errors import Draining, NoSuchMember, NotReady, RaftkvError
 from raftkv.futures import callback_for
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Command
-from raftkv.kv.operations.operation import Incoming
+from raftkv.kv.operations import Command, MakeHistoryLast
+from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
 from raftkv.kv.record import Key
 from raftkv.model import Applied
 from raftkv.raft.membership import Change
@@ -20,13 +20,16 @@ from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
 from raftkv.service.exports import Exports
 from raftkv.service.idempotency import IdempotencyKeys
+from raftkv.service.leases import Leases
 from raftkv.service.past import page_then
 from raftkv.service.ranges import Range, RangePage, read_page
 from raftkv.service.reads import LINEARIZABLE, Reads
+from raftkv.service.scans import read_transaction
 from raftkv.service.watches import Watches
-from raftkv.service.writes import Writes, too_much_to_answer
+from raftkv.service.writes import NODE_OWNER, Writes
 
 LONG_BYTES = 64 << 10  # of a value or a transaction. Larger ones take longer than 0.1 ms
+OWN_WRITE_S = 5.0  # the timeout of a write that no client waits for
 
 
 @dataclass(frozen=True, slots=True)
@@ -63,8 +66,9 @@ class KVService:
         self.retiring = False
         self.takes_clients: Callable[[], bool] = lambda: True  # whether any process of this node does
         self.list_bytes_max = list_bytes_max
-        self._answer_bytes_max = answer_bytes_max
+        self._long_read = asyncio.Lock()
         self._brings_token = brings_token
+        self._extends_history = False
         self.capacity = capacity or Capacity()
         self.writes = Writes(
             consensus,
@@ -78,6 +82,7 @@ class KVService:
             answer_bytes_max=answer_bytes_max,
         )
         self.reads = Reads(consensus, in_flight_max=reads_in_flight_max)
+        self.leases = Leases(consensus, self.writes, self.reads)
         self.exports = Exports(lambda: consensus.machine, count_max=exports_max)
         self.watches = Watches(
             lambda: consensus.machine,
@@ -133,9 +138,11 @@ class KVService:
         if turn is not None:
             await turn()
         machine = self.machine
-        if command.answer_bytes(Incoming(machine)) > self._answer_bytes_max:
-            raise too_much_to_answer(self._answer_bytes_max)
-        return Applied(machine.applied_index, command.apply(machine, machine.revision))
+        self.writes.check_answer(command, command.answer_bytes(Incoming(machine)))
+        if not machine.level or command.range_keys(machine) <= RANGE_KEYS_MAX:
+            return Applied(machine.applied_index, command.apply(machine, machine.revision))
+        async with self._long_read:  # one at a time, since each holds its whole result in memory
+            return await read_transaction(self.machine, command)
 
     def page(self, wanted: Range, *, limit: int, cursor: str | None) -> RangePage:
         """As `read_page`, for the current range. The pages that follow show what the store holds then."""
@@ -147,6 +154,23 @@ class KVService:
         return await page_then(
             lambda: self.machine, revision, wanted, limit=limit, cursor=cursor, bytes_max=bytes_max
         )
+
+    def make_history_last(self) -> None:
+        """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
+        history = self.machine.open_history
+        if history.lasts or not history.level or self._extends_history:
+            return
+
+        def ended(outcome: object) -> None:
+            self._extends_history = False  # after a failure, the next request asks again
+
+        self._extends_history = True
+        try:
+            self.write_soon(
+                (MakeHistoryLast(),), ended, timeout_s=OWN_WRITE_S, owner=NODE_OWNER, forward=True
+            )
+        except RaftkvError as error:
+            ended(error)
 
     def has_long_value(self, key: Key) -> bool:
         """Whether a read of this key takes so long that it has to wait for its turn."""

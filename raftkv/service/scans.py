@@ -7,17 +7,22 @@ encode even a very large one piece by piece without holding a copy of the data.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import closing
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from contextlib import ExitStack, closing
 from dataclasses import dataclass
+from itertools import accumulate
+from operator import add
 from typing import Final
 
 from raftkv.kv import record
-from raftkv.kv.machine import Machine
-from raftkv.kv.operations import GetRange
+from raftkv.kv.machine import Machine, prefix_end
+from raftkv.kv.operations import Command, Fenced, Get, GetRange, RangeTransaction, Transaction
+from raftkv.kv.operations.operation import Operation
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import TableView
-from raftkv.model import Item
+from raftkv.model import Applied, Item
+from raftkv.service.feeds import Range
 from raftkv.service.past import count_then, everything_then
 
 KEYS_PER_STEP: Final = 1_001  # a page of 1,000 keys, and the key that shows whether more follow
@@ -46,6 +51,18 @@ class Selection:
     def items(self, *, keys_only: bool) -> Iterator[Item]:
         records = map(record.without_value, self.records) if keys_only else self.records
         return map(record.item, self.keys, records)
+
+    def parts(self, bytes_max: int, *, keys_only: bool) -> Iterator[slice]:
+        """Cuts the selection into runs of at most `KEYS_PER_STEP` keys. A run ends with the key that brings
+        it to `bytes_max`."""
+        at = 0
+        while at < len(self.keys):
+            step = slice(at, at + KEYS_PER_STEP)
+            sizes = map(len, self.keys[step])
+            totals = list(accumulate(sizes if keys_only else map(add, sizes, map(len, self.records[step]))))
+            count = min(bisect_left(totals, bytes_max) + 1, len(totals))
+            yield slice(at, at + count)
+            at += count
 
 
 async def scan(
@@ -85,6 +102,53 @@ async def read_view(view: TableView, limit: int, pause: Pause) -> tuple[list[Key
         records += more_records
         await pause()
     return keys, records
+
+
+async def read_transaction(machine: Machine, command: Command) -> Applied:
+    """Runs a transaction that only reads, but too many keys to do so on the loop. The ranges that it names
+    are copied in steps, as they are now, and it runs on that copy in an executor thread."""
+    index, copy = machine.applied_index, Machine()
+    copy.revision = machine.revision
+    copy.open_history.set_level(machine.level, 0)
+    with ExitStack() as stack:
+        views = [stack.enter_context(closing(machine.view(*each))) for each in _merged(_ranges_of(command))]
+        for view in views:
+            while not view.is_over:
+                copy.items.extend(*view.read(KEYS_PER_STEP))
+                await asyncio.sleep(0)
+    return Applied(index, await asyncio.to_thread(command.apply, copy, copy.revision))
+
+
+def _ranges_of(operation: Operation) -> Iterator[Range]:
+    match operation:
+        case Get(key=key):
+            yield key, key + b"\0"
+        case GetRange(start=start, end=end):
+            yield start, end
+        case Fenced(lock=lock, command=command):
+            yield lock, prefix_end(lock)
+            yield from _ranges_of(command)
+        case Transaction(compare=compares, success=success, failure=failure):
+            yield from ((each.key, each.key + b"\0") for each in compares)
+            if isinstance(operation, RangeTransaction):
+                yield from ((each.start, each.end) for each in operation.ranges)
+            for each in (*success, *failure):
+                yield from _ranges_of(each)
+        case _:
+            raise AssertionError(f"{operation} is not a read")
+
+
+def _merged(ranges: Iterable[Range]) -> list[Range]:
+    """Returns ranges that cover the same keys, in order and without overlaps."""
+    merged: list[Range] = []
+    for start, end in sorted(ranges, key=lambda each: each[0]):
+        if end is not None and end <= start:
+            continue
+        if not merged or (merged[-1][1] is not None and merged[-1][1] < start):
+            merged.append((start, end))
+        elif merged[-1][1] is not None and (end is None or end > merged[-1][1]):
+            merged[-1] = merged[-1][0], end
+    return merged
 
 
 async def _filter_and_sort(

@@ -23,8 +23,9 @@ from raftkv.errors import (
     Overloaded,
     RaftkvError,
 )
-from raftkv.kv.operations import Command, Forwarded, Idempotency, Put
+from raftkv.kv.operations import Command, Forwarded, Idempotency, Put, RangeTransaction, RenewLeases
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
+from raftkv.kv.operations.transaction import ANSWER_BYTES_MAX
 from raftkv.model import Applied
 from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.proposals import Done
@@ -72,6 +73,7 @@ class Writes:
         self._in_flight_max = in_flight_max
         self._bytes_in_flight_max = bytes_in_flight_max
         self._answer_bytes_max = answer_bytes_max
+        self.range_answer_bytes_max = max(answer_bytes_max, min(bytes_in_flight_max, ANSWER_BYTES_MAX))
         # Checks a forwarded write against this node's tokens, which may be newer than the follower's.
         self.authorize_forwarded: Callable[[str, Command], None] | None = None
         consensus.on_forwarded(self._accept_forwarded)
@@ -173,7 +175,8 @@ class Writes:
         if known is not None:
             done((known,))
             return
-        self._free_slots(size_bytes)
+        if type(command) is not RenewLeases:
+            self._free_slots(size_bytes)
         pending = _Pending(self, (), 1, size_bytes, 0, done)
         try:
             self._consensus.forward_soon(command, pending.ended, timeout_s=timeout_s, owner=owner)
@@ -249,6 +252,14 @@ class Writes:
             raise told from error
         return count
 
+    def check_answer(self, command: Command, size_bytes: int) -> None:
+        """Raises BadRequest if the command's result may not be that large. etcd has no such limit, so from
+        level 5 on its transactions are bounded only by the memory for writes in flight."""
+        etcds = type(command) is RangeTransaction and self._consensus.machine.level
+        most = self.range_answer_bytes_max if etcds else self._answer_bytes_max
+        if size_bytes > most:
+            raise too_much_to_answer(most)
+
     def _answers_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
         """How many of the first commands have answers that fit together, and the bytes of these answers. They
         are counted before anything is built. Raises BadRequest, Overloaded."""
@@ -258,7 +269,10 @@ class Writes:
                 continue
             size = command.answer_bytes(Incoming(machine))
             if size > most and not number:
-                raise too_much_to_answer(most)
+                self.check_answer(command, size)
+                total = size
+                commands = commands[:1]
+                break
             if total + size > most:
                 return number, total
             total += size
@@ -273,6 +287,8 @@ class Writes:
         """How many of the first commands there is capacity for. Raises Draining, Overloaded or NoRoom if
         there is none."""
         self._check_draining()
+        if type(commands[0]) is RenewLeases:  # a lease that is renewed in time must survive an overload
+            return 1
         free = self._free_slots(size_bytes)
         taken = commands if len(commands) <= free else commands[:free]
         if keyed and self.keys.has_no_room_for(owner):
@@ -319,9 +335,9 @@ def not_leading(leadership: Leadership, name: str, why: Callable[[], str]) -> No
 
 def too_much_to_answer(limit: int) -> BadRequest:
     return BadRequest(
-        f"nothing was done: the answer would have more than {limit:,} bytes of keys and values "
-        f"(--list-bytes-max), or its ranges have more than {RANGE_KEYS_MAX:,} keys in all; allowed is to "
-        "read less in one transaction"
+        f"nothing was done: the response would have more than {limit:,} bytes of keys and values "
+        "(--list-bytes-max, or --write-bytes-in-flight-max for etcd's API), or, before all members are "
+        f"upgraded, its ranges have more than {RANGE_KEYS_MAX:,} keys; read less in one transaction"
     )
 
 

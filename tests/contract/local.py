@@ -25,7 +25,7 @@ from raftkv.errors import (
 )
 from raftkv.kv.command import decode_entry, encode, encode_entry
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Command, KeepHistory
+from raftkv.kv.operations import BeginTerm, Command, KeepHistory
 from raftkv.model import Applied, Member, Membership
 from raftkv.raft.lease_deadlines import Deadlines
 from raftkv.raft.membership import Change, Promote, changed, check_quorum
@@ -78,10 +78,11 @@ class LocalConsensus:
         self._applied_told: list[Callable[[], None]] = []
         self.archive: ArchiveStatus | None = None
 
-    def keep_history(self, bytes_max: int = 1 << 20) -> None:
-        """As a cluster does once all its members know how."""
+    def keep_history(self, bytes_max: int = 1 << 20, *, level: int = 2) -> None:
+        """As a cluster does once all its members have reached that level."""
+        begin = BeginTerm if level >= 5 else KeepHistory
         index = self.machine.applied_index + 1
-        self.machine.apply(index, 0, KeepHistory(1_000, bytes_max, 3_600_000, 1_767_225_600_000))
+        self.machine.apply(index, 0, begin(1_000, bytes_max, 3_600_000, 1_767_225_600_000))
 
     # --- set by hand -------------------------------------------------------------------------------
 

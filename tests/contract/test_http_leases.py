@@ -13,9 +13,10 @@ from raftkv.api import request as calls
 from raftkv.config.limits import Limits
 from raftkv.kv import machine
 from raftkv.kv.machine import Machine
-from raftkv.service import coordination
+from raftkv.service import coordination, locks
 from tests.contract.conftest import Node
 from tests.contract.plain import DEADLINE_S, Http, Reply
+from tests.waiting import until
 
 JSON = {"Content-Type": "application/json"}
 
@@ -297,32 +298,15 @@ async def test_writes_for_which_all_nodes_look_at_many_keys_take_turns(
         kept.clear()
 
 
-async def test_who_waits_for_a_lock_lets_a_node_go_in_peace(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    looked = asyncio.Event()
-    monkeypatch.setattr(coordination, "LOOK_S", 3600.0)
-    await post(node.http, "/v1/locks/jobs", {"ttl": "60s"})
-    waiting = asyncio.create_task(post(node.http, "/v1/locks/jobs", {"wait": "50s", "ttl": "60s"}))
-    async with asyncio.timeout(DEADLINE_S):
-        while not node.service.watches.count:  # noqa: ASYNC110  # it tells nobody
-            await asyncio.sleep(0.001)
-    kept: list[int] = []
-    keep = node.consensus.keep_lease
-
-    def keep_lease(lease: int) -> int | None:
-        kept.append(lease)
-        looked.set()
-        return keep(lease)
-
-    monkeypatch.setattr(node.consensus, "keep_lease", keep_lease)
+async def test_a_waiter_is_sent_to_another_node_when_this_one_shuts_down(node: Node) -> None:
+    """It keeps its place if it can come back for it."""
+    await post(node.http, "/v1/locks/jobs", {"ttl": "60s", "lease": "a"})
+    bodies = ({"wait": "50s"}, {"wait": "50s", "lease": "b"})
+    waiting = [asyncio.create_task(post(node.http, "/v1/locks/jobs", body)) for body in bodies]
+    await until(lambda: node.service.watches.count == 2)
     node.api.retire()
-    async with asyncio.timeout(DEADLINE_S):
-        await looked.wait()
-    for _ in range(200):
-        await asyncio.sleep(0)
-    assert len(kept) == 2  # before and after a majority confirmed it
-    waiting.cancel()
+    assert [each.json["code"] for each in await asyncio.gather(*waiting)] == ["draining"] * 2
+    assert [item.key for item in node.service.machine.scan(b"", None, 9)] == [b"jobs/a", b"jobs/b"]
 
 
 async def test_who_waits_looks_at_the_other_claims_only_when_the_one_before_it_goes(
@@ -331,7 +315,7 @@ async def test_who_waits_looks_at_the_other_claims_only_when_the_one_before_it_g
     """Or a thousand who wait would look at a million claims, again and again."""
     looks, kept = 0, 0
     often = asyncio.Event()
-    look, keep = coordination._claims, node.consensus.keep_lease
+    look, keep = coordination.claim_records, node.consensus.keep_lease
 
     def claims(*asked: Any) -> Any:
         nonlocal looks
@@ -346,9 +330,9 @@ async def test_who_waits_looks_at_the_other_claims_only_when_the_one_before_it_g
         return keep(lease)
 
     await post(node.http, "/v1/locks/jobs", {"ttl": "60s"})
-    monkeypatch.setattr(coordination, "_claims", claims)
+    monkeypatch.setattr(locks, "claim_records", claims)
     monkeypatch.setattr(node.consensus, "keep_lease", keep_lease)
-    monkeypatch.setattr(coordination, "KEEPS_A_TTL", 10_000)
+    monkeypatch.setattr(locks, "RENEWALS_PER_TTL", 10_000)
     waiting = asyncio.create_task(post(node.http, "/v1/locks/jobs", {"wait": "50s", "ttl": "60s"}))
     async with asyncio.timeout(DEADLINE_S):
         await often.wait()

@@ -48,6 +48,7 @@ CASES: list[tuple[str, Any, tuple[Need, ...]]] = [
     ("KV/Range", etcd.RangeRequest(key=b"app/", range_end=b"app0"), reads(b"app/")),
     ("KV/Range", etcd.RangeRequest(key=b"app/", range_end=b"\0"), reads(b"")),
     ("KV/Range", etcd.RangeRequest(key=b"app/", range_end=b"b", count_only=True), reads(b"")),
+    ("KV/RangeStream", etcd.RangeRequest(key=b"app/", range_end=b"app0"), reads(b"app/")),
     ("KV/Put", etcd.PutRequest(key=b"app/k"), writes(b"app/k")),
     ("KV/Put", etcd.PutRequest(key=b"other/k", prev_kv=True), (*writes(b"other/k"), *reads(b"other/k"))),
     ("KV/DeleteRange", etcd.DeleteRangeRequest(key=b"app/k"), writes(b"app/k")),

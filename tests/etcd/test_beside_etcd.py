@@ -42,7 +42,7 @@ REQUESTS = 60
 async def both(tmp_path: Path) -> AsyncIterator[tuple[Caller, Caller]]:
     """Ours, and etcd's."""
     node = await start_node(Limits(), other=etcd_api())
-    node.consensus.keep_history()
+    node.consensus.keep_history(level=5)
     async with real_etcd(tmp_path) as port:
         callers = Caller(node.api.port), Caller(port)
         yield callers

@@ -4,15 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import json
 from collections.abc import AsyncIterator
 from typing import Any, Final
 
 import pytest
 
-from raftkv.api.request import Call
 from raftkv.config.limits import Limits
-from raftkv.etcd import gateway, keys, ranges
+from raftkv.etcd import keys
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
@@ -137,11 +135,9 @@ async def test_members_are_listed_without_a_leader_unless_the_list_must_be_the_n
     await caller.close()
 
 
-async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(node: Node) -> None:
     """Each range by itself has room."""
-    monkeypatch.setattr(keys, "ANSWER_BYTES_MAX", 5)
+    node.service.writes.range_answer_bytes_max = 50
     await node.http("PUT", "/v1/kv/a", b"123")
     caller = Caller(node.api.port)
     read = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", revision=2))
@@ -154,16 +150,15 @@ async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(
 async def test_a_transaction_reads_a_bounded_number_of_keys(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every node does it while nothing else goes on."""
-    for module in (operation, keys):
-        monkeypatch.setattr(module, "RANGE_KEYS_MAX", 7)
+    """Below level 5, every node does it while nothing else goes on."""
+    monkeypatch.setattr(operation, "RANGE_KEYS_MAX", 7)
     for number in range(4):
         await node.http("PUT", f"/v1/kv/a{number}", b"")
     caller = Caller(node.api.port)
     put = etcd.RequestOp(request_put=etcd.PutRequest(key=b"b"))
     read = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", range_end=b"b", keys_only=True))
     now = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", range_end=b"b", revision=5))
-    for asked, allowed in (((read, put), True), ((read, read, put), False), ((now, now), False)):
+    for asked, allowed in (((read, put), True), ((read, read, put), False), ((now, now), True)):
         made = await caller.ask(TXN, etcd.TxnRequest(success=asked), etcd.TxnResponse)
         assert made.succeeded if allowed else made[0] == Code.INVALID_ARGUMENT
     assert node.service.machine.revision == 6  # that of the first put
@@ -195,30 +190,6 @@ async def test_a_body_that_takes_long_to_read_is_refused_before(node: Node, path
         400,
         True,
     )
-
-
-async def test_a_long_range_is_answered_in_turns(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A million keys would keep the loop for seconds."""
-    turns = []
-
-    async def next_turn(call: Call) -> None:
-        turns.append(call)
-
-    monkeypatch.setattr(Call, "next_turn", next_turn)
-    monkeypatch.setattr(ranges, "KEYS_PER_STEP", 2)
-    monkeypatch.setattr(gateway, "AT_ONCE", 2)
-    for number in range(5):
-        await node.http("PUT", f"/v1/kv/a{number}", b"1")
-    body = b'{"key": "YQ==", "range_end": "Yg=="}'
-    found = json.loads((await node.http("POST", "/v3/kv/range", body)).body)
-    assert [each["key"] for each in found["kvs"]] == ["YTA=", "YTE=", "YTI=", "YTM=", "YTQ="]
-    assert found["count"] == "5"
-    assert len(turns) == 6  # three to collect the items, and three to write them down
-    caller = Caller(node.api.port)
-    asked = etcd.RangeRequest(key=b"a", range_end=b"b", limit=3)
-    made = await caller.ask(RANGE, asked, etcd.RangeResponse)
-    assert ([each.key for each in made.kvs], made.more, made.count) == ([b"a0", b"a1", b"a2"], True, 5)
-    await caller.close()
 
 
 async def test_numbers_that_have_no_meaning_are_refused(node: Node) -> None:

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import AsyncIterator
 
 import pytest
 
 from raftkv.api.request import Call
 from raftkv.config.limits import Limits
-from raftkv.etcd import keys
+from raftkv.etcd import gateway, keys, ranges
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
-from raftkv.kv.operations import Put, transaction
-from raftkv.service import scans
+from raftkv.kv.operations import BeginTerm, Put, operation, transaction
+from raftkv.kv.operations import delete as delete_operations
+from raftkv.service import kv_service, scans
 from tests.contract.conftest import Node, start_node
 from tests.etcd.peers import Caller
 
@@ -73,3 +75,113 @@ async def test_a_transaction_over_the_key_limit_is_rejected_and_not_truncated(
     marker = etcd.RequestOp(request_put=etcd.PutRequest(key=b"emptied"))
     code, _ = await client.ask(f"{KV}/Txn", etcd.TxnRequest(success=[delete, marker]), etcd.TxnResponse)
     assert (code, node.service.machine.keys) == (Code.INVALID_ARGUMENT, 6)
+
+
+async def reach_level_5(node: Node) -> None:
+    await node.service.write(BeginTerm(1_000, 1 << 20, 10**9, 0), timeout_s=20)
+
+
+async def test_at_level_5_ranges_of_any_size_are_read_compared_and_deleted_atomically(
+    node: Node, client: Caller, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module in (keys, transaction, operation, kv_service):
+        monkeypatch.setattr(module, "RANGE_KEYS_MAX", 5)
+    for module in (keys, scans):
+        monkeypatch.setattr(module, "KEYS_PER_STEP", 2)
+    await reach_level_5(node)
+    await fill(node, 8)
+    whole, part = {"key": b"p/", "range_end": b"p0"}, {"key": b"p/00003", "range_end": b"p/00005"}
+    reads = [{"request_range": each} for each in (part, whole, {"key": b"p/00001"}, {"key": b"q"})]
+    request = etcd.TxnRequest(compare=[{**whole, "target": "VERSION", "version": 1}], success=reads)
+    response = await client.ask(f"{KV}/Txn", request, etcd.TxnResponse)
+    assert [len(each.response_range.kvs) for each in response.responses] == [2, 8, 1, 0]
+    for prev_kv in (True, False):
+        await fill(node, 8)
+        revision = node.service.machine.revision
+        delete = etcd.DeleteRangeRequest(**whole, prev_kv=prev_kv)
+        deleted = await client.ask(f"{KV}/DeleteRange", delete, etcd.DeleteRangeResponse)
+        assert (deleted.deleted, len(deleted.prev_kvs)) == (8, 8 * prev_kv)
+        assert deleted.header.revision == revision + 1
+
+
+@pytest.mark.parametrize("level_5", [False, True])
+@pytest.mark.parametrize("prev", [False, True])
+async def test_our_own_transactions_never_truncate_a_delete_either(
+    monkeypatch: pytest.MonkeyPatch, level_5: bool, prev: bool
+) -> None:
+    monkeypatch.setattr(transaction, "RANGE_KEYS_MAX", 9 if prev else 5)
+    monkeypatch.setattr(delete_operations, "PREVIOUS_BYTES_MAX", 50)
+    node = await start_node(Limits(delete_keys_max=5))
+    node.consensus.keep_history()
+    if level_5:
+        await reach_level_5(node)
+    await fill(node, 6)
+    body = json.dumps({"success": [{"delete": {"prefix": "p/", "prev": prev}}]}).encode()
+    response = await node.http("POST", "/v1/txn", body, {"Content-Type": "application/json"})
+    assert (response.status, node.service.machine.keys) == ((200, 0) if level_5 else (400, 6))
+    await node.close()
+
+
+@pytest.mark.parametrize("options", [{}, {"limit": 19}, {"keys_only": True}, {"count_only": True}])
+async def test_a_streamed_response_equals_a_buffered_one(
+    node: Node, client: Caller, monkeypatch: pytest.MonkeyPatch, options: dict
+) -> None:
+    await fill(node, 20, b"v" * 100)
+    request = etcd.RangeRequest(key=b"p/", range_end=b"p0", **options)
+    expected = await client.ask(f"{KV}/Range", request, etcd.RangeResponse)
+    expected_json = await client.ask_json("/v3/kv/range", request)
+    monkeypatch.setattr(ranges, "PART_BYTES", 20)
+    monkeypatch.setattr(gateway, "INLINE_BYTES_MAX", 50)
+    assert await client.ask(f"{KV}/Range", request, etcd.RangeResponse) == expected
+    assert await client.ask_json("/v3/kv/range", request) == expected_json
+    # Each `RangeStreamResponse` is read as a `KeyValue`, whose field 1 then holds the encoded chunk.
+    call = client.stream(f"{KV}/RangeStream", etcd.RangeRequest, etcd.KeyValue)
+    await call.write(request)
+    await call.done_writing()
+    chunks = [etcd.RangeResponse.FromString(each.key) async for each in call]
+    merged = etcd.RangeResponse()
+    for chunk in chunks:
+        merged.MergeFrom(chunk)
+    assert merged == expected
+    assert [chunk.HasField("header") for chunk in chunks] == [False] * (len(chunks) - 1) + [True]
+    assert len(chunks) > 4 or "count_only" in options
+
+
+async def test_a_list_may_be_larger_than_the_memory_for_responses() -> None:
+    node = await start_node(Limits(buffered_body_bytes_max=2 << 20), other=etcd_api())
+    node.consensus.keep_history()
+    await fill(node, 35, bytes(100_000))
+    client = Caller(node.api.port)
+    response = await client.ask(
+        f"{KV}/Range", etcd.RangeRequest(key=b"p/", range_end=b"p0"), etcd.RangeResponse
+    )
+    assert len(response.kvs) == 35
+    await client.close()
+    await node.close()
+
+
+@pytest.mark.parametrize("options", [{"sort_order": "DESCEND"}, {"min_mod_revision": 2}])
+async def test_range_stream_rejects_what_etcd_does(client: Caller, options: dict) -> None:
+    code, _ = await client.first(f"{KV}/RangeStream", etcd.RangeRequest(key=b"a", **options), etcd.KeyValue)
+    assert code == Code.UNIMPLEMENTED
+
+
+async def test_the_first_write_through_etcds_api_makes_the_history_last(node: Node, client: Caller) -> None:
+    await reach_level_5(node)
+    await node.http("PUT", "/v1/kv/a", b"")
+    await client.ask(f"{KV}/Range", etcd.RangeRequest(key=b"a"), etcd.RangeResponse)
+    assert not node.service.machine.history.lasts
+    await client.ask(f"{KV}/Put", etcd.PutRequest(key=b"a"), etcd.PutResponse)
+    assert node.service.machine.history.lasts
+
+
+async def test_a_compaction_that_comes_too_late_raises_an_alarm(node: Node, client: Caller) -> None:
+    async def alarms() -> list[str]:
+        return [each["name"] for each in (await node.http("GET", "/v1/status")).json["alarms"]]
+
+    await reach_level_5(node)
+    await fill(node, 5, bytes(400_000))
+    assert await alarms() == []
+    for revision, expected in ((2, ["history_cut"]), (6, [])):
+        await client.ask(f"{KV}/Compact", etcd.CompactionRequest(revision=revision), etcd.CompactionResponse)
+        assert await alarms() == expected

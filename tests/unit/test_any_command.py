@@ -16,14 +16,14 @@ from msgspec import inspect
 
 from raftkv.kv.command import decode_entry, encode, encode_entry
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Adopt, Command, KeepHistory
+from raftkv.kv.operations import Adopt, BeginTerm, Command, KeepHistory
 from tests.seeds import seeds
 
 INTEGERS = (-(1 << 63), -1, 0, 1, 2, 7, 1000, 1 << 31, 1 << 32, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)
 KEYS = (b"", b"a", b"a\0", b"a/1", b"b", b"\xff", b"\xff\xff", b"k" * 300)
 VALUES = (b"", b"1", b"-5", b"9223372036854775807", b"x", b"\0" * 40)
 COMMANDS = 300  # of one seed
-OF_CLIENTS = [kind for kind in get_args(Command) if kind not in (Adopt, KeepHistory)]  # those are a leader's
+OF_CLIENTS = [kind for kind in get_args(Command) if kind not in (Adopt, BeginTerm, KeepHistory)]
 
 
 class Maker:
@@ -73,9 +73,10 @@ class Maker:
 
 
 @pytest.mark.parametrize("seed", seeds(4))
-def test_a_command_with_any_values_can_be_applied(seed: int) -> None:
+@pytest.mark.parametrize("begin", [KeepHistory, BeginTerm])
+def test_a_command_with_any_values_can_be_applied(seed: int, begin: Any) -> None:
     maker, machine = Maker(seed), Machine()
-    machine.apply(1, 0, KeepHistory(100, 10_000, 1_000, 0))
+    machine.apply(1, 0, begin(100, 10_000, 1_000, 0))
     time_ms = 0
     for index in range(2, COMMANDS):
         entry = encode_entry(time_ms, [encode(maker.command())])

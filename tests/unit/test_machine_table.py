@@ -274,3 +274,22 @@ def test_clear_leaves_an_empty_table() -> None:
     table.clear()
     check_structure(table)
     assert (table.count, table.bytes, pairs(table)) == (0, 0, {})
+
+
+@given(st.lists(st.binary(min_size=1, max_size=2), min_size=1), st.binary(max_size=2), st.integers(1, 9))
+def test_sizes_and_bounds_of_ranges_agree_with_reading_them(
+    keys: list[bytes], start: bytes, count: int
+) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr("raftkv.kv.table.BLOCK_KEYS_MAX", 4)
+        patch.setattr("raftkv.kv.table._BLOCK_KEYS_HALF", 2)
+        made = Table()
+        for key in keys:
+            made.set(key, b"value")
+        made.delete(keys[-1] if len(set(keys)) > 1 else b"")
+    kept = made.read(b"", None, made.count)[0]
+    for end in (None, *(key + b"\0" for key in kept), *kept[1:]):
+        found = made.read(start, end, made.count)[0]
+        assert made.bytes_within(start, end, 1 << 30) == sum(map(len, found)) + 5 * len(found)
+        assert made.read(start, made.end_of(start, end, count), count)[0] == found[:count]
+        assert made.last_below(end) == max(key for key in kept if end is None or key < end)

@@ -55,7 +55,7 @@ SHARED_HEAD_BYTES_MAX = 4 << 10
 LEADERSHIP_MOVES = frozenset({NotLeader.code, NoLeader.code, Draining.code})
 
 # Routes that may wait for other clients.
-WAITING = ("take_lock", "campaign")
+WAITING = ("take_lock", "campaign", "lock")
 
 # For the end of a lease that a client has left behind, and between attempts.
 END_LEASE_S = 5.0
@@ -287,7 +287,7 @@ class Forwarder:
 
 def _waits(call: Call) -> bool:
     """For a lock, and so perhaps for long."""
-    return call.route.name in WAITING
+    return call.route.name.rpartition("/")[2].lower() in WAITING
 
 
 def _takes_key(call: Call) -> bool:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 
+from raftkv.kv.machine import Machine
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.status import NodeStatus
 
@@ -24,6 +25,7 @@ ALARMS = (
     "disk_low",
     "no_room",
     "quota_near",
+    "history_cut",
     "snapshot_failing",
     "archive_failing",
     "log_archive_failing",
@@ -51,6 +53,7 @@ def alarms(
     refusing: Mapping[str, str] | None = None,
     quota_bytes: int = 0,
     audit_failure: str = "",
+    machine: Machine | None = None,
 ) -> tuple[Alarm, ...]:
     """`state_bytes`: the size of keys and values, which a snapshot takes at most. `refusing`: why writes that
     grow the state would be refused, from `Capacity.refusing`. `audit_failure`: why the audit file can't be
@@ -58,6 +61,7 @@ def alarms(
     return (
         *_raised(known, state_bytes),
         *_of_room(state_bytes, refusing or {}, quota_bytes),
+        *_of_history(machine),
         *_of_security(security),
         *(
             [Alarm("audit_failing", f"the audit file can't be written: {audit_failure}")]
@@ -65,6 +69,15 @@ def alarms(
             else ()
         ),
     )
+
+
+def _of_history(machine: Machine | None) -> Iterator[Alarm]:
+    if machine is not None and machine.history.outran_compaction(machine.log_time_ms):
+        yield Alarm(
+            "history_cut",
+            f"the history reached its limit and was cut at revision {machine.history.floor}, before the "
+            "client that compacts it had asked for that. Compact more often, or raise --history-bytes-max",
+        )
 
 
 def _of_room(state_bytes: int, refusing: Mapping[str, str], quota_bytes: int) -> Iterator[Alarm]:

@@ -104,7 +104,7 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     refusing = service.capacity.refusing(machine.bytes)
     yield from capacity_samples(service.capacity, refusing)
     quota_bytes = service.capacity.quota_bytes
-    found = alarms(known, machine.bytes, security, refusing, quota_bytes, audit.failure)
+    found = alarms(known, machine.bytes, security, refusing, quota_bytes, audit.failure, machine)
     raised = {alarm.name for alarm in found}
     for name in ALARMS:
         help = "1 where the node says that something needs a person, by what."

@@ -9,7 +9,8 @@ may ask for it, and how much it adds.
     get.py          read within a transaction
     transaction.py  several of them, all or none, on conditions
     fenced.py       any of them, while a lock is held
-    leases.py       make a lease, end one
+    leases.py       grant, renew and end leases
+    locks.py        join and leave the queue of a lock
     tokens.py       tokens and roles: who is let in, and what they may do
     history.py      how much is kept of the past
     forwarded.py    marks the commands that a follower has forwarded
@@ -24,9 +25,10 @@ from raftkv.kv.operations.delete import Delete, DeletePrefix, DeleteRange
 from raftkv.kv.operations.fenced import Fenced
 from raftkv.kv.operations.forwarded import Forwarded
 from raftkv.kv.operations.get import Get, GetRange
-from raftkv.kv.operations.history import Adopt, Compact, KeepHistory
+from raftkv.kv.operations.history import Adopt, BeginTerm, Compact, KeepHistory, MakeHistoryLast
 from raftkv.kv.operations.increment import Increment
-from raftkv.kv.operations.leases import EndLease, GrantLease
+from raftkv.kv.operations.leases import EndLease, GrantLease, RenewLeases
+from raftkv.kv.operations.locks import AbandonLock, ClaimLock
 from raftkv.kv.operations.operation import Condition, Idempotency
 from raftkv.kv.operations.put import LeasedPut, Put
 from raftkv.kv.operations.tokens import (
@@ -41,8 +43,11 @@ from raftkv.kv.operations.touch import Touch
 from raftkv.kv.operations.transaction import Compare, RangeCompare, RangeTransaction, Transaction
 
 __all__ = [
+    "AbandonLock",
     "Adopt",
     "Append",
+    "BeginTerm",
+    "ClaimLock",
     "Command",
     "Compact",
     "Compare",
@@ -64,9 +69,11 @@ __all__ = [
     "KeepHistory",
     "KeyWrites",
     "LeasedPut",
+    "MakeHistoryLast",
     "Put",
     "RangeCompare",
     "RangeTransaction",
+    "RenewLeases",
     "RevokeToken",
     "SetRole",
     "Step",
@@ -90,9 +97,14 @@ Command = (
     | RangeTransaction
     | Fenced
     | GrantLease
+    | RenewLeases
     | EndLease
+    | ClaimLock
+    | AbandonLock
     | TokenCommand
     | KeepHistory
+    | BeginTerm
+    | MakeHistoryLast
     | Adopt
     | Compact
     | Forwarded

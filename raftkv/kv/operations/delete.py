@@ -9,6 +9,8 @@ import msgspec
 from raftkv.kv import record
 from raftkv.kv.machine import beginning, prefix_end
 from raftkv.kv.operations.operation import (
+    ALL_KEYS,
+    TOO_MUCH,
     Condition,
     Given,
     Idempotency,
@@ -93,12 +95,19 @@ class DeletePrefix(Operation, frozen=True, tag="x"):
 
 
 class DeleteRange(RangeOperation, frozen=True, tag="D"):
-    """Deletes them in one revision. Where it answers with what they held, it ends with the key that brings
-    that to `PREVIOUS_BYTES_MAX`."""
+    """Deletes them in one revision. If it has a limit and returns the previous values, it also stops at the
+    key that brings those to `PREVIOUS_BYTES_MAX`. With the limit `ALL_KEYS` it never stops early."""
 
     name: ClassVar[str] = "delete"
     takes: ClassVar[tuple[Parameter, ...]] = (
-        Parameter("limit", "integer", "Most keys to delete.", least=1, limit="delete_keys_max"),
+        Parameter(
+            "limit",
+            "integer",
+            "Most keys to delete. Without it, the whole range is deleted.",
+            least=1,
+            limit="delete_keys_max",
+            unbounded=True,
+        ),
         PREV,
     )
     since: ClassVar[int] = 2
@@ -112,7 +121,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
 
     def apply(self, machine: Machine, revision: int) -> RangeDeleted:
         limit = self.limit
-        if self.return_previous:
+        if self.return_previous and not (limit >= ALL_KEYS and machine.level):
             limit = len(machine.items.read(self.start, self.end, limit, PREVIOUS_BYTES_MAX)[0])
         keys, olds, more = machine.remove_range(self.start, self.end, limit, revision)
         previous = tuple(map(record.item, keys, olds)) if self.return_previous else ()
@@ -127,7 +136,10 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
     def answer_bytes(self, incoming: Incoming) -> int:
         if not self.return_previous:
             return 0
-        return incoming.first_of(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
+        if self.limit < ALL_KEYS:
+            return incoming.first_of(self.start, self.end, self.limit, PREVIOUS_BYTES_MAX)
+        size = incoming.first_of(self.start, self.end, self.limit, None)
+        return size if incoming.machine.level or size < PREVIOUS_BYTES_MAX else TOO_MUCH
 
     def searched(self, machine: Machine) -> int:
         return min(max(self.limit, 0), machine.items.count_within(self.start, self.end))

@@ -47,6 +47,40 @@ class KeepHistory(Operation, frozen=True, tag="h"):
         caller.check_cluster()
 
 
+class BeginTerm(KeepHistory, frozen=True, tag="H"):
+    """Replaces `KeepHistory` from level 5 on. It also tells the state machine the cluster's level, and the
+    window for etcd's clients if that differs."""
+
+    since: ClassVar[int] = 5
+
+    lasting: Window | None = None
+    cluster_level: int = 5
+
+    def apply(self, machine: Machine, revision: int) -> HistoryKept:
+        kept = super().apply(machine, revision)
+        history = machine.open_history
+        history.set_lasting(self.lasting or Window(self.changes, self.bytes, self.age_ms))
+        if self.cluster_level > history.level:
+            since_ms = history.leases_since_ms if history.level else machine.log_time_ms
+            history.set_level(self.cluster_level, since_ms)
+        return kept
+
+
+class MakeHistoryLast(Operation, frozen=True, tag="M"):
+    """A client of etcd's API has appeared, so the window for such clients applies from now on."""
+
+    since: ClassVar[int] = 5
+
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> HistoryKept:
+        machine.open_history.make_lasting()
+        return HistoryKept(machine.open_history.floor)
+
+    def permit(self, caller: Rights) -> None:
+        caller.check_cluster()
+
+
 class Adopt(Operation, frozen=True, tag="C"):
     """The state belongs to the cluster with this id. If it belonged to another one, it was restored, and its
     revisions go on above all that the other one can have given: see `kv.history`."""
@@ -58,8 +92,12 @@ class Adopt(Operation, frozen=True, tag="C"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> HistoryKept:
-        machine.revision = machine.open_history.adopt(self.cluster, machine.revision, self.time_ms)
-        return HistoryKept(machine.open_history.floor)
+        history, before = machine.open_history, machine.revision
+        machine.revision = history.adopt(self.cluster, before, self.time_ms)
+        if history.level and machine.revision != before:
+            # The restore may have taken back renewals, so every lease starts again.
+            history.set_level(history.level, machine.log_time_ms)
+        return HistoryKept(history.floor)
 
     def permit(self, caller: Rights) -> None:
         caller.check_cluster()
@@ -75,6 +113,8 @@ class Compact(Operation, frozen=True, tag="c"):
 
     def apply(self, machine: Machine, revision: int) -> HistoryKept | NotInHistory:
         history = machine.open_history
+        if 0 <= self.revision <= machine.revision:
+            history.note_compactor(self.revision, machine.log_time_ms)
         if history.window is None or not history.has(self.revision) or self.revision > machine.revision:
             return NotInHistory(self.revision, history.floor, machine.revision)
         history.compact(self.revision)

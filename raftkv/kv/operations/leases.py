@@ -1,11 +1,12 @@
-"""Making a lease, and ending it. `kv/leases.py` has what a lease is."""
+"""Granting, renewing and ending leases. `kv/leases.py` describes how they are stored."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from raftkv.kv.history import DELETED, EXPIRED
-from raftkv.kv.leases import KEYS_MAX, LEASES_MAX, LeaseTable, is_id
+from raftkv.kv.leases import KEYS_MAX, LEASES_MAX, is_id
 from raftkv.kv.operations.operation import Idempotency, Operation, Rights, Sizes
 from raftkv.model import Refused, Result
 
@@ -25,6 +26,12 @@ class LeaseEnded(Result, frozen=True, gc=False, tag="l-"):
     deleted: int
 
 
+class LeasesRenewed(Result, frozen=True, gc=False, tag="l~"):
+    """The time to live of each lease, in order; 0 for one that does not exist."""
+
+    ttls_ms: tuple[int, ...]
+
+
 class LeaseRefused(Refused, frozen=True, gc=False, tag="l!"):
     """`missing`: there is no such lease. `exists`: there is one with this id. `too_many`: the limit of
     leases, or of keys on this lease, is reached."""
@@ -32,14 +39,15 @@ class LeaseRefused(Refused, frozen=True, gc=False, tag="l!"):
     reason: Literal["missing", "exists", "too_many"]
 
 
-def refusal(leases: LeaseTable, lease: int) -> LeaseRefused | None:
-    """Why no key can hang on it; 0: on a new one."""
+def refusal(machine: Machine, lease: int) -> LeaseRefused | None:
+    """Returns the reason why no key can be attached to the lease, if any. 0 stands for a new lease."""
+    leases = machine.leases
     if not lease:
         return LeaseRefused("too_many") if leases.count >= LEASES_MAX else None
     found = leases.get(lease)
     if found is None:
         return LeaseRefused("missing")
-    return LeaseRefused("too_many") if found.keys >= KEYS_MAX else None
+    return LeaseRefused("too_many") if found.keys >= KEYS_MAX and not machine.level else None
 
 
 class GrantLease(Operation, frozen=True, tag="l"):
@@ -52,15 +60,15 @@ class GrantLease(Operation, frozen=True, tag="l"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> LeaseGranted | LeaseRefused:
-        leases, index = machine.leases, machine.applied_index
+        leases = machine.leases
         if self.lease and not is_id(self.lease):
             return LeaseRefused("missing")
         if leases.count >= LEASES_MAX:
             return LeaseRefused("too_many")
         if self.lease and leases.get(self.lease) is not None:
             return LeaseRefused("exists")
-        lease = self.lease or leases.draw(index)
-        leases.add(lease, self.ttl_ms, index)
+        lease = self.lease or leases.draw(machine.applied_index)
+        machine.add_lease(lease, self.ttl_ms)
         return LeaseGranted(lease, self.ttl_ms)
 
     def permit(self, caller: Rights) -> None:
@@ -68,6 +76,25 @@ class GrantLease(Operation, frozen=True, tag="l"):
 
     def growth(self, sizes: Sizes) -> int:
         return 1  # it counts for no quota, but takes room
+
+
+class RenewLeases(Operation, frozen=True, tag="N"):
+    """Restarts the time of these leases. It makes no revision. Without any lease it is a checkpoint: its log
+    time tells later leaders how much time has passed."""
+
+    since: ClassVar[int] = 5
+
+    ids: tuple[int, ...]
+    idempotency: Idempotency | None = None
+
+    def apply(self, machine: Machine, revision: int) -> LeasesRenewed:
+        return LeasesRenewed(tuple([machine.leases.renew(each, machine.log_time_ms) for each in self.ids]))
+
+    def permit(self, caller: Rights) -> None:
+        caller.check_writes()
+
+    def leases(self) -> Iterable[int]:
+        return self.ids
 
 
 class EndLease(Operation, frozen=True, tag="e"):
@@ -86,6 +113,10 @@ class EndLease(Operation, frozen=True, tag="e"):
         found = leases.get(self.lease)
         if found is None or (self.granted and self.granted != found.granted):
             return LeaseRefused("missing")
+        left_ms = machine.lease_end_ms(found) - machine.log_time_ms if self.expired and machine.level else 0
+        if left_ms > 0:  # a renewal was logged after the leader's timer ran out
+            leases.news.append((self.lease, left_ms))
+            return LeaseRefused("exists")
         keys = leases.keys_of(self.lease, found.keys)
         for key in keys:
             machine.remove(key, revision, EXPIRED if self.expired else DELETED)
@@ -94,5 +125,9 @@ class EndLease(Operation, frozen=True, tag="e"):
         return LeaseEnded(machine.revision, len(keys))
 
     def permit(self, caller: Rights) -> None:
-        """Which keys hang on it, whoever takes the request has looked at."""
+        """Whoever accepts the request also checks the keys that are attached to the lease."""
         caller.check_writes()
+
+    def range_keys(self, machine: Machine) -> int:
+        found = machine.leases.get(self.lease)
+        return 0 if found is None else found.keys

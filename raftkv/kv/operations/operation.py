@@ -22,8 +22,10 @@ from raftkv.model import DEFAULT_CONTENT_TYPE, Refused, Result
 if TYPE_CHECKING:
     from raftkv.kv.machine import Machine
 
-# Of all ranges that a transaction compares, reads or deletes. That takes 5 to 50 ms, and every node waits.
+# Of all ranges that a transaction compares, reads or deletes, below level 5. That takes 5 to 50 ms.
 RANGE_KEYS_MAX: Final = 10_000
+COUNTED_BYTES_MAX: Final = 256 << 20  # where counting the bytes of a large range stops
+ALL_KEYS: Final = 1 << 62  # the limit of a range operation that has none
 TOO_MUCH: Final = 1 << 62  # bytes: more than any answer may have
 
 KeyRole = Literal["read", "write"]
@@ -81,16 +83,21 @@ class Incoming(dict[Key, int]):
     def first_of(
         self, start: Key, end: Key | None, limit: int, bytes_max: int | None, *, keys_only: bool = False
     ) -> int:
-        """Bytes that the first items of the range may have by then, at most. TOO_MUCH if the transaction's
-        ranges have too many keys in all: even to count their bytes would take too long."""
+        """Returns an upper bound for the bytes of the first items of the range by then. Returns TOO_MUCH
+        below level 5 if the transaction's ranges have too many keys in all."""
         items = self.machine.items
         if limit > 0 and self._range_keys <= RANGE_KEYS_MAX:
             self._range_keys += min(limit, items.count_within(start, end))
-        if self._range_keys > RANGE_KEYS_MAX:
-            return TOO_MUCH
-        keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
         brought = sum(size for key, size in self.items() if start <= key and (end is None or key < end))
-        return sum(map(len, keys)) + (0 if keys_only else sum(map(len, records)) + brought)
+        if self._range_keys <= RANGE_KEYS_MAX or limit <= 0:
+            keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
+            return sum(map(len, keys)) + (0 if keys_only else sum(map(len, records)) + brought)
+        if not self.machine.level:
+            return TOO_MUCH
+        size = items.bytes_within(
+            start, items.end_of(start, end, limit), COUNTED_BYTES_MAX, keys_only=keys_only
+        )
+        return size if keys_only else size + brought
 
 
 class Settings(Protocol):

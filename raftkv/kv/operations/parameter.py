@@ -17,8 +17,8 @@ Kind = Literal["key", "bytes", "text", "integer", "boolean", "choice", "seconds"
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
-    """`limit`: the setting of `config/limits.py` that an integer must not be above, and that it is where the
-    request does not say it."""
+    """`limit` names the setting of `config/limits.py` that an integer must not exceed. It is also the
+    default, unless the parameter is `unbounded`: then leaving it out means no limit."""
 
     name: str
     kind: Kind
@@ -28,12 +28,13 @@ class Parameter:
     choices: tuple[str, ...] = ()
     default: str | None = None
     limit: str = ""
+    unbounded: bool = False
 
     @property
     def missing(self) -> Any:
         """What an operation gets where the request does not say it."""
         if self.kind == "integer":
-            return int(self.default or 0)
+            return INTEGER_MAX if self.unbounded else int(self.default or 0)
         return {"boolean": False, "ttl": 0, "lease": 0}.get(self.kind, self.default)
 
 

@@ -80,7 +80,7 @@ class LeasedPut(Put, frozen=True, tag="P"):
     def write(
         self, machine: Machine, block: Block, old: Record | None, revision: int
     ) -> Written | LeaseRefused:
-        refused = refusal(machine.leases, self.lease)
+        refused = refusal(machine, self.lease)
         if refused is not None:
             return refused
         lease = self.lease or machine.own_lease(self.ttl_ms)

@@ -52,7 +52,7 @@ class Touch(KeyWrite, frozen=True, tag="u"):
     ) -> Written | PreconditionFailed | LeaseRefused:
         if old is None:
             return PreconditionFailed(0)
-        refused = refusal(machine.leases, self.lease)
+        refused = refusal(machine, self.lease)
         if refused is not None:
             return refused
         lease = self.lease or (machine.own_lease(self.ttl_ms) if self.ttl_ms else 0)

@@ -60,7 +60,7 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
     value: bytes | bool | int
 
     def holds(self, machine: Machine) -> bool:
-        _, records, _ = machine.items.read(self.start, self.end, RANGE_KEYS_MAX)
+        _, records, _ = machine.items.read(self.start, self.end, machine.items.count)
         return all(_compares(self, each) for each in records) if records else _compares(self, None)
 
 
@@ -91,7 +91,7 @@ class Transaction(Operation, frozen=True, tag="t"):
 
     def apply(self, machine: Machine, revision: int) -> Result:
         """Every branch is chosen before anything is done."""
-        if self.searched(machine) > RANGE_KEYS_MAX:
+        if not machine.level and self.searched(machine) > RANGE_KEYS_MAX:
             return TooMuchToRead("keys", RANGE_KEYS_MAX)
         plan = self.plan(machine)
         return machine.all_or_nothing(lambda: _follow(plan, machine, revision))

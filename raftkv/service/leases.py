@@ -1,0 +1,118 @@
+"""Renews leases, in batches.
+
+All renewals that reach a node in one iteration of its loop share one command, so ten thousand keepalives cost
+a few log entries and no round trip of their own. Any node can renew, since it forwards the command like any
+other write. `raft/lease_deadlines.py` explains why a renewed lease never ends early.
+
+Below level 5 only the leader renews, in its memory, and one read barrier confirms the whole batch.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+from raftkv.errors import NoLeader, NoSuchLease, NotReady, RaftkvError
+from raftkv.kv.operations import RenewLeases
+from raftkv.kv.operations.leases import LeasesRenewed
+from raftkv.model import Applied
+from raftkv.service.consensus import Consensus
+from raftkv.service.reads import LINEARIZABLE, Reads
+from raftkv.service.writes import NODE_OWNER, Writes
+
+RENEWALS_PER_COMMAND: Final = 1_000  # applying them takes 4 ms
+
+
+@dataclass(slots=True)
+class _Batch:
+    """`outcome` is the time to live of each lease, or the error for all of them."""
+
+    timeout_s: float
+    ids: dict[int, None] = field(default_factory=dict)
+    outcome: dict[int, int] | RaftkvError = field(default_factory=dict)
+    done: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Leases:
+    """The caller checks that the client may renew the leases."""
+
+    def __init__(self, consensus: Consensus, writes: Writes, reads: Reads) -> None:
+        self._consensus = consensus
+        self._writes = writes
+        self._reads = reads
+        self._open: dict[float, _Batch] = {}  # by timeout, in whole seconds if it is longer than one
+
+    async def renew(self, lease: int, *, timeout_s: float) -> int:
+        """Restarts the lease's time, and returns its time to live in ms. Raises NoSuchLease, and as
+        `renew_all` does."""
+        (ttl_ms,) = await self.renew_all((lease,), timeout_s=timeout_s)
+        if not ttl_ms:
+            raise NoSuchLease(f"there is no lease {lease:x}; if it has ended, its keys are deleted")
+        return ttl_ms
+
+    async def renew_all(self, ids: Sequence[int], *, timeout_s: float) -> list[int]:
+        """Returns the time to live of each lease in ms, or 0 for one that does not exist.
+
+        Raises NotLeader if this node can neither renew nor forward, and NoLeader, NotReady, Draining or
+        Overloaded."""
+        if not self._consensus.machine.level:
+            return await self._renew_in_memory(ids, timeout_s)
+        batches = [self._add(lease, timeout_s) for lease in ids]
+        ttls_ms = []
+        for lease, batch in zip(ids, batches, strict=True):
+            await batch.done.wait()
+            if isinstance(batch.outcome, RaftkvError):
+                raise batch.outcome
+            ttls_ms.append(batch.outcome[lease])
+        return ttls_ms
+
+    def _add(self, lease: int, timeout_s: float) -> _Batch:
+        timeout_s = float(int(timeout_s)) or timeout_s
+        batch = self._open.get(timeout_s)
+        if batch is None or len(batch.ids) >= RENEWALS_PER_COMMAND:
+            batch = self._open[timeout_s] = _Batch(timeout_s)
+            asyncio.get_running_loop().call_soon(self._submit, batch)
+        batch.ids[lease] = None
+        return batch
+
+    def _submit(self, batch: _Batch) -> None:
+        if self._open.get(batch.timeout_s) is batch:
+            del self._open[batch.timeout_s]
+        command, done = RenewLeases(tuple(batch.ids)), partial(_finish, batch)
+        try:
+            self._writes.write_soon(
+                (command,), done, timeout_s=batch.timeout_s, owner=NODE_OWNER, forward=True
+            )
+        except RaftkvError as error:
+            done(error)
+
+    async def _renew_in_memory(self, ids: Sequence[int], timeout_s: float) -> list[int]:
+        """Renews before the barrier, so that no lease ends during it, and again after it, because only then
+        is it certain that this node still led when the request arrived."""
+        consensus = self._consensus
+        self._writes.check_leads()
+        term = consensus.leadership.term
+        for lease in ids:
+            consensus.keep_lease(lease)
+        await self._reads.reach(LINEARIZABLE, timeout_s=timeout_s)
+        if consensus.machine.level:
+            return await self.renew_all(ids, timeout_s=timeout_s)
+        self._writes.check_leads()
+        if consensus.leadership.term != term:
+            raise NoLeader("the leader changed while the lease was renewed; try again")
+        return [consensus.keep_lease(lease) or 0 for lease in ids]
+
+
+def _finish(batch: _Batch, outcome: Sequence[Applied] | RaftkvError) -> None:
+    if not isinstance(outcome, RaftkvError):
+        result = outcome[0].result
+        assert isinstance(result, LeasesRenewed)
+        batch.outcome = dict(zip(batch.ids, result.ttls_ms, strict=True))
+    elif outcome.outcome == "unknown":  # repeating a renewal is always safe
+        batch.outcome = NotReady("a majority did not confirm the renewal in time; try again")
+    else:
+        batch.outcome = outcome
+    batch.done.set()

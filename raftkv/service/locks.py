@@ -1,0 +1,339 @@
+"""Waits for locks and elections, for every protocol. `coordination.py` describes their keys.
+
+A request claims its place in the queue with one write, which any node can forward to the leader. It then
+waits on the node that its client is connected to, by watching the key ahead of its own. Waiting needs no
+leader, so it continues through elections and outages, and it takes nothing from other requests.
+
+A claim that nobody waits for would get the lock and keep it for as long as its lease lives. So when a request
+fails or its client leaves, the node removes the claim, and retries until that succeeds.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import secrets
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from raftkv.errors import (
+    CommitTimeout,
+    Compacted,
+    Draining,
+    LeaderChanged,
+    LockHeld,
+    NoLeader,
+    NoSuchLease,
+    NotLeader,
+    NotReady,
+    Overloaded,
+    RaftkvError,
+    TooManyLeases,
+    Unauthenticated,
+)
+from raftkv.kv import record
+from raftkv.kv.operations import (
+    AbandonLock,
+    ClaimLock,
+    Command,
+    Compare,
+    Condition,
+    Delete,
+    EndLease,
+    GrantLease,
+    LeasedPut,
+    Transaction,
+)
+from raftkv.kv.operations.leases import LeaseRefused
+from raftkv.kv.operations.put import Written
+from raftkv.kv.record import Key, Record
+from raftkv.model import DEFAULT_CONTENT_TYPE, Applied, Item, Result
+from raftkv.service.coordination import claim_records
+from raftkv.service.kv_service import KVService
+from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.writes import NODE_OWNER
+
+RENEWALS_PER_TTL: Final = 3
+RECHECK_S: Final = 1.0  # how often a waiter checks that its client is still there and still authorized
+RETRY_S: Final = 0.1  # while the cluster is unavailable
+DRAINING_RETRIES_MAX: Final = 20  # of a removal, while a leader that is shutting down hands over
+
+_UNAVAILABLE: Final = (NoLeader, LeaderChanged, CommitTimeout, NotReady)
+
+
+@dataclass(frozen=True, slots=True)
+class LockRequest:
+    """One request for a lock. Its key is `key`, which begins with `prefix`."""
+
+    prefix: bytes
+    key: Key
+    lease: int
+    value: bytes
+    timeout_s: float  # of each write and read barrier
+    wait_s: float = math.inf
+    ttl_ms: int = 0  # if set, the node grants the lease and renews it while the request waits
+    replaces_value: bool = False  # of a claim that an earlier request made
+    returns: bool = False  # the client will come back for its place, even after LockHeld
+    repeats: bool = False  # the client will repeat this request after an error
+    owner: str = ""  # the id of the caller's token
+    forwards: bool = True  # a follower may forward the writes
+
+
+class Client(NamedTuple):
+    """`recheck_token` raises Unauthenticated. `waited` is told for how many seconds others held the lock."""
+
+    is_gone: Callable[[], bool]
+    recheck_token: Callable[[], None]
+    waited: Callable[[float], None]
+
+
+class Acquired(NamedTuple):
+    """The fencing token is the item's `create_revision`. `claimed` is the store's revision when the request
+    joined the queue. `ttl_ms` is the lease's, which may have existed before."""
+
+    item: Item
+    claimed: int
+    ttl_ms: int
+
+
+async def acquire(service: KVService, request: LockRequest, client: Client) -> Acquired:
+    """Joins the queue, and returns once the request holds the lock.
+
+    Raises LockHeld when `wait_s` is over, NoSuchLease, Draining, and ConnectionResetError if the client is
+    gone. Raises NotLeader if this node can neither write nor forward; the claim then stays, so that the
+    request can continue at the leader. After other errors it stays only if the client comes back for it.
+    """
+    waiter = _Waiter(service, request, client)
+    keeps_claim = request.returns
+    try:
+        acquired = await waiter.run()
+        keeps_claim = True
+        return acquired
+    except NotLeader:
+        keeps_claim = True
+        raise
+    except (LockHeld, Unauthenticated):  # these are final, so the client does not repeat the request
+        raise
+    except (RaftkvError, ConnectionError):
+        keeps_claim = request.repeats
+        raise
+    finally:
+        if not keeps_claim and waiter.may_have_claimed:
+            await _Removal(service, request, waiter.abandon()).wait()
+
+
+class _Waiter:
+    """Every step can be repeated, on another node too."""
+
+    def __init__(self, service: KVService, request: LockRequest, client: Client) -> None:
+        self.may_have_claimed = False
+        self._service = service
+        self._request = request
+        self._client = client
+        self._now = asyncio.get_running_loop().time
+        self._deadline = self._now() + request.wait_s
+        self._id = b""  # of this request in its claim; there is none below level 5
+        self._token = 0
+        self._ttl_ms = request.ttl_ms
+        self._renew_at = math.inf
+
+    async def run(self) -> Acquired:
+        claim_records(self._service.machine, self._request.prefix)  # raises if this cannot be a lock
+        claimed = await self._claim_when_available()
+        self._token = record.revisions(self._own_record())[0]
+        confirmed = bool(self._id)  # the claim was this node's last write, and it renewed the lease
+        ahead: Key | None = None
+        while True:
+            self._check_client()
+            own = self._own_record()
+            ahead = self._key_ahead(ahead)
+            if ahead is None and confirmed:
+                return Acquired(record.item(self._request.key, own), claimed, self._ttl_ms)
+            if ahead is None:
+                confirmed = await self._confirm()
+            else:
+                confirmed = False
+                await self._wait_for(ahead)
+
+    def abandon(self) -> Command:
+        """Returns the command that removes the claim."""
+        request = self._request
+        if self._id:
+            return AbandonLock(request.key, request.lease, self._id, revokes=bool(request.ttl_ms))
+        if request.ttl_ms:
+            return EndLease(request.lease)
+        same = (Compare(request.key, "create_revision", "==", self._token),) if self._token else ()
+        return Transaction(same, (Delete(request.key),), ())
+
+    # --- joining the queue -------------------------------------------------------------------------
+
+    async def _claim_when_available(self) -> int:
+        while True:
+            try:
+                return await self._claim()
+            except _UNAVAILABLE:
+                if self._now() >= self._deadline:
+                    raise
+            await asyncio.sleep(RETRY_S)
+            self._check_client()
+
+    async def _claim(self) -> int:
+        """Returns the store's revision after the claim."""
+        request, machine = self._request, self._service.machine
+        put = (request.key, request.value, DEFAULT_CONTENT_TYPE)
+        began, revision, result = self._now(), machine.revision, None
+        if machine.level:
+            self._id = self._id or secrets.token_bytes(8)
+            claim = ClaimLock(
+                *put,
+                lease=request.lease,
+                ttl_ms=request.ttl_ms,
+                waiter=self._id,
+                replaces=request.replaces_value,
+            )
+            result = await self._write(claim)
+        else:
+            self._service.check_leads()  # only the leader can renew
+            if request.ttl_ms and machine.leases.get(request.lease) is None:
+                await self._write(GrantLease(request.ttl_ms, request.lease))
+            old = machine.lookup(request.key)
+            replaces = request.replaces_value and old is not None and record.value(old) != request.value
+            absent = None if replaces else Condition(exists=False)
+            self.may_have_claimed |= old is not None
+            if old is None or replaces:
+                written = await self._write(LeasedPut(*put, absent, lease=request.lease))
+                result = None if replaces else written
+        found = self._service.machine.leases.get(request.lease)
+        if found is None:
+            raise self._lease_ended()
+        self._renewed(began if self._id else -math.inf, found.ttl_ms)  # only `ClaimLock` renews
+        return result.revision if isinstance(result, Written) else revision
+
+    async def _write(self, command: Command) -> Result:
+        request, earlier = self._request, self.may_have_claimed
+        self.may_have_claimed = True
+        try:
+            applied = await self._service.write(
+                command,
+                timeout_s=request.timeout_s,
+                size_bytes=command.size_bytes,
+                owner=request.owner,
+                forward=request.forwards,
+            )
+        except RaftkvError as error:
+            self.may_have_claimed = earlier or error.outcome != "not_applied"
+            raise
+        if applied.result == LeaseRefused("too_many"):
+            raise TooManyLeases("the cluster has too many leases, or this lease has too many keys")
+        return applied.result
+
+    # --- waiting -----------------------------------------------------------------------------------
+
+    def _own_record(self) -> Record:
+        found = self._service.machine.lookup(self._request.key)
+        if found is None or self._token not in (0, record.revisions(found)[0]):
+            raise self._lease_ended()
+        return found
+
+    def _key_ahead(self, known: Key | None) -> Key | None:
+        """Returns the claim just ahead of ours. Reads the whole queue only if the `known` one has gone."""
+        machine = self._service.machine
+        found = None if known is None else machine.lookup(known)
+        if found is not None and record.lease(found) and record.revisions(found)[0] < self._token:
+            return known
+        earlier = [each for each in claim_records(machine, self._request.prefix) if each[0] < self._token]
+        return max(earlier)[1] if earlier else None
+
+    async def _wait_for(self, ahead: Key) -> None:
+        """Returns when that key or our own has changed, and at the latest after `RECHECK_S`."""
+        service, began = self._service, self._now()
+        if began >= self._deadline:
+            raise self._lock_held()
+        if service.watches.closing:
+            raise Draining("this node is shutting down; try another node")
+        if began >= self._renew_at:
+            await self._confirm()
+        else:
+            keys = tuple((key, key + b"\0") for key in (ahead, self._request.key))
+            timeout_s = min(self._deadline, self._renew_at, began + RECHECK_S) - began
+            with suppress(Compacted, NoLeader):  # the caller reads the state, and needs no history
+                await service.watches.changed(keys, service.machine.revision, timeout_s=timeout_s)
+        self._client.waited(self._now() - began)
+
+    async def _confirm(self) -> bool:
+        """Brings this node's state up to date, and renews the lease if that is our job. Returns False if the
+        cluster is unavailable."""
+        service, request, began = self._service, self._request, self._now()
+        try:
+            if request.ttl_ms:
+                self._renewed(began, await service.leases.renew(request.lease, timeout_s=request.timeout_s))
+            else:
+                await service.reach(LINEARIZABLE, timeout_s=request.timeout_s)
+        except (*_UNAVAILABLE, Overloaded):
+            if self._now() >= self._deadline:
+                raise
+            await asyncio.sleep(RETRY_S)
+            return False
+        return True
+
+    def _renewed(self, began: float, ttl_ms: int) -> None:
+        self._ttl_ms = ttl_ms
+        if self._request.ttl_ms:
+            self._renew_at = began + ttl_ms / 1000 / RENEWALS_PER_TTL
+
+    def _check_client(self) -> None:
+        if self._client.is_gone():
+            raise ConnectionResetError("the client is gone")
+        self._client.recheck_token()
+
+    def _lease_ended(self) -> NoSuchLease:
+        return NoSuchLease(
+            f"lease {self._request.lease:x} does not exist, or ended while it waited for the lock"
+        )
+
+    def _lock_held(self) -> LockHeld:
+        queue = claim_records(self._service.machine, self._request.prefix)
+        token, _, holder = min(queue)
+        return LockHeld(
+            f"the lock is held with token {token}, and {len(queue) - 2} others wait for it",
+            token=token,
+            holder=record.value(holder).decode(errors="replace"),
+        )
+
+
+class _Removal:
+    """Removes a claim. It runs on callbacks, so it outlives a request that is cancelled."""
+
+    def __init__(self, service: KVService, request: LockRequest, command: Command) -> None:
+        self._service = service
+        self._request = request
+        self._command = command
+        self._attempted = asyncio.Event()
+        self._retries_while_draining = DRAINING_RETRIES_MAX
+        self._attempt()
+
+    async def wait(self) -> None:
+        """Returns after the first attempt, so that a client normally finds its claim gone."""
+        await self._attempted.wait()
+
+    def _attempt(self) -> None:
+        timeout_s = max(self._request.timeout_s, RECHECK_S)
+        try:
+            self._service.write_soon(
+                (self._command,), self._ended, timeout_s=timeout_s, owner=NODE_OWNER, forward=True
+            )
+        except RaftkvError as error:
+            self._ended(error)
+
+    def _ended(self, outcome: Sequence[Applied] | RaftkvError) -> None:
+        # Below level 5 a late removal could hit the claim of a newer request, so there is only one attempt.
+        retries = isinstance(outcome, RaftkvError) and isinstance(self._command, AbandonLock)
+        if retries and isinstance(outcome, Draining) and self._retries_while_draining:
+            self._retries_while_draining -= 1  # the request stays open, which keeps the node running
+            asyncio.get_running_loop().call_later(RETRY_S, self._attempt)
+            return
+        self._attempted.set()
+        if retries and not isinstance(outcome, Draining):
+            asyncio.get_running_loop().call_later(RECHECK_S, self._attempt)

@@ -1,0 +1,172 @@
+"""`service/locks.py` and `service/leases.py` at level 5, while the cluster comes and goes."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftkv.config.limits import Limits
+from raftkv.errors import CommitTimeout, LockHeld, NoLeader, NoSuchLease, NotReady
+from raftkv.etcd import messages_pb2 as etcd
+from raftkv.etcd.api import etcd_api
+from raftkv.kv.operations import (
+    AbandonLock,
+    BeginTerm,
+    Compact,
+    Delete,
+    DeletePrefix,
+    EndLease,
+    GrantLease,
+    Put,
+    RenewLeases,
+)
+from raftkv.service import locks, watches
+from tests.contract.conftest import Node, start_node
+from tests.etcd.peers import Caller
+from tests.waiting import until
+
+
+@pytest.fixture
+async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
+    monkeypatch.setattr(locks, "RECHECK_S", 0.01)
+    monkeypatch.setattr(locks, "RETRY_S", 0.001)
+    made = await start_node(Limits(), other=etcd_api())
+    await write(made, BeginTerm(1_000, 1 << 20, 10**9, 0), *(GrantLease(60_000, n) for n in (1, 2, 3)))
+    yield made
+    await made.close()
+
+
+async def write(node: Node, *commands: Any) -> None:
+    for command in commands:
+        await node.service.write(command, timeout_s=20)
+
+
+def queue(node: Node) -> list[bytes]:
+    return [item.key for item in node.service.machine.scan(b"jobs/", b"jobs0", 9)]
+
+
+def request_of(lease: int, **options: Any) -> locks.LockRequest:
+    return replace(locks.LockRequest(b"jobs/", b"jobs/%x" % lease, lease, b"", 20), **options)
+
+
+def acquiring(node: Node, lease: int, **options: Any) -> asyncio.Task[locks.Acquired]:
+    client = locks.Client(lambda: False, lambda: None, lambda seconds: None)
+    return asyncio.create_task(locks.acquire(node.service, request_of(lease, **options), client))
+
+
+async def waiting(node: Node, lease: int, **options: Any) -> asyncio.Task[locks.Acquired]:
+    count = node.service.watches.count
+    task = acquiring(node, lease, **options)
+    await until(lambda: b"jobs/%x" % lease in queue(node) and node.service.watches.count > count)
+    return task
+
+
+@pytest.mark.parametrize("ttl_ms", [0, 30], ids=["the client renews", "the node renews"])
+async def test_waiters_keep_their_order_through_an_outage(
+    node: Node, monkeypatch: pytest.MonkeyPatch, ttl_ms: int
+) -> None:
+    await acquiring(node, 1)
+    second, third = [await waiting(node, lease, ttl_ms=ttl_ms) for lease in (4 if ttl_ms else 2, 3)]
+    monkeypatch.setattr(watches, "STALE_S", 0)
+    node.consensus.read_error = node.consensus.propose_error = NoLeader("no leader is known")
+    node.service.watches.check_freshness()
+    for _ in range(100):
+        await asyncio.sleep(0)
+    node.consensus.read_error = node.consensus.propose_error = None
+    await write(node, Delete(b"jobs/1"))
+    held = await second
+    assert not third.done()
+    await write(node, Delete(held.item.key))
+    assert (await third).item.create_revision > held.item.create_revision
+
+
+async def test_a_waiter_needs_no_history(node: Node) -> None:
+    await acquiring(node, 1)
+    second = await waiting(node, 2)
+    await write(node, *(Put(b"big/%d" % n, bytes(500_000)) for n in range(3)), DeletePrefix(b"big/", 9))
+    await write(node, Compact(node.service.machine.revision), Delete(b"jobs/1"))
+    assert (await second).item.key == b"jobs/2"
+
+
+async def test_a_waiter_learns_at_once_that_its_lease_has_ended(node: Node) -> None:
+    await acquiring(node, 1)
+    second = await waiting(node, 2)
+    await write(node, EndLease(2))
+    with pytest.raises(NoSuchLease):
+        await second
+
+
+async def test_a_claim_is_removed_once_there_is_a_leader_again(node: Node) -> None:
+    await acquiring(node, 1)
+    second = await waiting(node, 2)
+    node.consensus.propose_error = NoLeader("no leader is known")
+    second.cancel()
+    await asyncio.wait([second])
+    assert queue(node) == [b"jobs/1", b"jobs/2"]
+    node.consensus.propose_error = None
+    await until(lambda: queue(node) == [b"jobs/1"])
+    assert node.service.machine.leases.get(2) is not None  # it is the client's own
+
+
+async def test_a_late_removal_spares_the_claim_of_a_newer_request(node: Node) -> None:
+    """The client has asked again with the same lease, and so with the same key."""
+    await acquiring(node, 1)
+    first = await waiting(node, 2)
+    stale = AbandonLock(b"jobs/2", 2, node.service.machine.leases.waiter(2, b"jobs/2") or b"", False)
+    again = await waiting(node, 2)
+    await write(node, stale)
+    first.cancel()
+    await asyncio.wait([first])
+    await write(node, Delete(b"jobs/1"))
+    assert (await again).item.create_revision == 3
+
+
+async def test_a_failed_request_does_not_release_the_lock_that_its_client_holds(node: Node) -> None:
+    await acquiring(node, 1)
+    gone = locks.Client(lambda: True, lambda: None, lambda seconds: None)
+    with pytest.raises(ConnectionResetError):
+        await locks.acquire(node.service, request_of(1), gone)
+    assert queue(node) == [b"jobs/1"]
+
+
+async def test_a_claim_with_an_unknown_outcome_is_repeated(node: Node) -> None:
+    node.consensus.commit_error = CommitTimeout("it may yet be committed")
+    assert (await acquiring(node, 1)).item.key == b"jobs/1"
+
+
+async def test_a_request_that_times_out_takes_its_lease_with_it(node: Node) -> None:
+    await acquiring(node, 1)
+    with pytest.raises(LockHeld):
+        await acquiring(node, 9, ttl_ms=60_000, wait_s=0)
+    assert (queue(node), node.service.machine.leases.get(9)) == ([b"jobs/1"], None)
+
+
+async def test_keepalives_on_one_stream_share_their_log_entries(node: Node) -> None:
+    """One round trip for each would let thousands of leases expire between distant members."""
+    caller = Caller(node.api.port)
+    path = "/etcdserverpb.Lease/LeaseKeepAlive"
+    stream = caller.stream(path, etcd.LeaseKeepAliveRequest, etcd.LeaseKeepAliveResponse)
+    ids = [1, 2, 3, 4] * 50
+    node.consensus.hold()
+    async with asyncio.timeout(20):
+        for lease in ids:
+            await stream.write(etcd.LeaseKeepAliveRequest(ID=lease))
+        node.consensus.release()
+        responses = [await stream.read() for _ in ids]
+    assert [(each.ID, each.TTL) for each in responses] == [(lease, 0 if lease == 4 else 60) for lease in ids]
+    assert sum(isinstance(each, RenewLeases) for each in node.consensus.proposed) < 20
+    stream.cancel()
+    await caller.close()
+
+
+async def test_renewals_of_several_clients_share_a_command(node: Node) -> None:
+    renewals = [node.service.leases.renew(lease, timeout_s=20) for lease in (1, 2, 1)]
+    assert await asyncio.gather(*renewals) == [60_000] * 3
+    assert node.consensus.proposed[-1] == RenewLeases((1, 2))
+    node.consensus.commit_error = CommitTimeout("it may yet be committed")
+    with pytest.raises(NotReady):
+        await node.service.leases.renew(1, timeout_s=20)
