@@ -25,7 +25,7 @@ from raftkv.etcd.messages_pb2 import (
 )
 from raftkv.kv.leases import LEASES_MAX
 from raftkv.kv.operations import EndLease, GrantLease
-from raftkv.kv.operations.leases import LeaseGranted
+from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.rest.leases import shown_leases
 from raftkv.service.reads import LINEARIZABLE
 
@@ -49,8 +49,9 @@ async def revoke(call: Call, asked: LeaseRevokeRequest) -> LeaseRevokeResponse:
     await _reach_as_leader(call)
     lease = unsigned(asked.ID)
     permit_lease(call, lease, ends=True)
-    await write(call, EndLease(lease))
-    return LeaseRevokeResponse(header=header(call.service))
+    result = await write(call, EndLease(lease))
+    assert isinstance(result, LeaseEnded)
+    return LeaseRevokeResponse(header=header(call.service, result.revision))
 
 
 async def keep(call: Call, asked: LeaseKeepAliveRequest) -> LeaseKeepAliveResponse:

@@ -34,6 +34,7 @@ from raftkv.etcd.messages_pb2 import (
 from raftkv.kv import operations
 from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations import Delete, Fenced, GetRange, LeasedPut, Step, Transaction
+from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service import locks
@@ -53,8 +54,9 @@ async def lock(call: Call, asked: LockRequest) -> LockResponse:
 async def unlock(call: Call, asked: UnlockRequest) -> UnlockResponse:
     if not asked.key:
         raise Refused(NO_KEY)
-    await write(call, Delete(asked.key))
-    return UnlockResponse(header=header(call.service))
+    result = await write(call, Delete(asked.key))
+    assert isinstance(result, Deleted)
+    return UnlockResponse(header=header(call.service, result.revision))
 
 
 async def campaign(call: Call, asked: CampaignRequest) -> CampaignResponse:
@@ -132,22 +134,23 @@ async def _leaders(call: Call, prefix: bytes) -> AsyncGenerator[LeaderResponse, 
 async def proclaim(call: Call, asked: ProclaimRequest) -> ProclaimResponse:
     """The leader announces another value."""
     put = LeasedPut(asked.leader.key, asked.value, DEFAULT_CONTENT_TYPE, lease=unsigned(asked.leader.lease))
-    if not await _as_leader(call, asked.leader, put):
+    result = await _as_leader(call, asked.leader, put)
+    if not result.succeeded:
         raise Refused(NOT_LEADER_OF_ELECTION)
-    return ProclaimResponse(header=header(call.service))
+    return ProclaimResponse(header=header(call.service, result.revision))
 
 
 async def resign(call: Call, asked: ResignRequest) -> ResignResponse:
     """Does nothing if the client no longer leads."""
-    await _as_leader(call, asked.leader, Delete(asked.leader.key))
-    return ResignResponse(header=header(call.service))
+    result = await _as_leader(call, asked.leader, Delete(asked.leader.key))
+    return ResignResponse(header=header(call.service, result.revision))
 
 
-async def _as_leader(call: Call, leader: LeaderKey, step: Step) -> bool:
+async def _as_leader(call: Call, leader: LeaderKey, step: Step) -> TransactionDone:
     """Runs the step if the leader's key is still the one that it was elected with."""
     if not leader.key:
         raise Refused(NO_KEY)
     same = operations.Compare(leader.key, "create_revision", "==", leader.rev)
     result = await write(call, Transaction((same,), (step,), ()))
     assert isinstance(result, TransactionDone)
-    return result.succeeded
+    return result

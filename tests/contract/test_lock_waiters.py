@@ -170,3 +170,25 @@ async def test_renewals_of_several_clients_share_a_command(node: Node) -> None:
     node.consensus.commit_error = CommitTimeout("it may yet be committed")
     with pytest.raises(NotReady):
         await node.service.leases.renew(1, timeout_s=20)
+
+
+@pytest.mark.parametrize(
+    ("path", "body"),
+    [
+        ("/v3/lease/revoke", b'{"ID": 1}'),
+        ("/v3/lock/unlock", b'{"key": "am9icy8x"}'),
+        ("/v3/election/proclaim", b'{"leader": {"key": "am9icy8x", "rev": 2, "lease": 1}}'),
+        ("/v3/election/resign", b'{"leader": {"key": "am9icy8x", "rev": 2, "lease": 1}}'),
+    ],
+)
+async def test_a_response_has_the_revision_of_its_own_write(node: Node, path: str, body: bytes) -> None:
+    await acquiring(node, 1)
+    node.consensus.hold()
+    count = len(node.consensus.proposed)
+    response = asyncio.create_task(node.http("POST", path, body))
+    await until(lambda: len(node.consensus.proposed) > count)
+    later = asyncio.create_task(write(node, Put(b"later", b"")))
+    await until(lambda: len(node.consensus.proposed) > count + 1)
+    node.consensus.release()
+    await later
+    assert (await response).json["header"]["revision"] == "3"
