@@ -5,7 +5,7 @@
 #
 # Nothing here needs BuildKit, so that docker-compose 1.29 builds it as well.
 
-# --- the files: see cluster/images/__init__.py ------------------------------------------------------------------
+# --- the files: see scripts/image_build/__init__.py ------------------------------------------------------------------
 # Nothing of this stage is in the image. `docker pull debian:bookworm-slim` prints the digest of the newest one.
 ARG BASE=debian:bookworm-slim@sha256:99c0b25c46d0214d5a2091092e7908907dcaecd6a962cde0ac700acee222b6f3
 FROM $BASE AS build
@@ -23,9 +23,10 @@ RUN python3 -m pip install --no-input --break-system-packages --require-hashes -
 COPY pyproject.toml README.md LICENSE ./
 COPY raftkv raftkv
 COPY cluster cluster
+COPY scripts/image_build scripts/image_build
 # --newest: with Debian's packages of today
 ARG PACKAGES=
-RUN python3 -m cluster.images $PACKAGES --files /image
+RUN python3 -m scripts.image_build $PACKAGES --files /image
 
 # --- the image. scripts/image reads what it needs to know about containers here, too ---------------------------
 FROM scratch

@@ -6,6 +6,6 @@ local/                      a whole cluster on this machine
 backups/                    a new cluster from a backup store, also for practice
 diagnosis/                  what nodes say, and what it means: `health.py` has the verdict
 monitoring/                 alert rules, and a dashboard for Grafana
-images/                     what else containers need; `Dockerfile` builds raftkv's
+images/                     images of Ceph and Prometheus for the compose file; `Dockerfile` builds raftkv's
 certificate_authority.py    certificates for development
 """

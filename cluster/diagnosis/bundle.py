@@ -36,7 +36,6 @@ PACKAGES = (
     "aiohttp",
     "uvloop",
     "msgspec",
-    "sortedcontainers",
     "zstandard",
     "cryptography",
 )

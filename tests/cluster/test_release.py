@@ -73,7 +73,7 @@ def install(wheel: Path, interpreter: str, venv: Path) -> None:
 def test_the_wheel_has_every_file_that_the_code_needs(release: Path) -> None:
     (wheel,) = release.glob("raftkv-*-py3-none-any.whl")
     tracked = subprocess.run(
-        ["git", "ls-files", "raftkv", "cluster/*.py", ":!cluster/images"],
+        ["git", "ls-files", "raftkv", "cluster/*.py"],
         cwd=ROOT,
         capture_output=True,
         text=True,
@@ -119,7 +119,7 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
     """The file with the image for all kinds of machines."""
     if RELEASED is None:
         directory = tmp_path_factory.mktemp("image")
-        command = [sys.executable, "-m", "cluster.images", "--newest", "--release", str(directory)]
+        command = [sys.executable, "-m", "scripts.image_build", "--newest", "--release", str(directory)]
         subprocess.run(command, cwd=ROOT, check=True)
     else:
         directory = ROOT / RELEASED

@@ -92,8 +92,16 @@ def operations() -> Iterator[Any]:
                 yield pytest.param(method, int(status), answer, id=f"{method} {path} {status}")
 
 
-@pytest.mark.parametrize(("method", "status", "answer"), list(operations()))
-def test_every_answer_says_its_headers(method: str, status: int, answer: dict[str, Any]) -> None:
+def test_every_response_describes_its_headers() -> None:
+    for case in operations():
+        try:
+            check_headers(*case.values)
+        except AssertionError as error:
+            error.add_note(case.id)
+            raise
+
+
+def check_headers(method: str, status: int, answer: dict[str, Any]) -> None:
     headers = answer["headers"].keys()
     assert headers >= {"Raftkv-Revision", "Raftkv-Served-By", "Raftkv-Leader", "Raftkv-Term", "Request-Id"}
     if status in (202, 307):

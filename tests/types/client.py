@@ -1,4 +1,4 @@
-"""What type checkers see of the client. Nothing here runs: mypy reads it together with the code."""
+"""What type checkers see of the client. Nothing here runs: `test_client_types.py` gives it to mypy."""
 
 from __future__ import annotations
 

@@ -308,9 +308,10 @@ def test_no_bit_of_the_acceptors_half_can_be_changed() -> None:
         assert outcome(events) is None, f"bit {bit}"
 
 
-@pytest.mark.parametrize("length", range(len(DIALER_GREETING + STATEMENT)))
-def test_a_truncated_half_decides_nothing(length: int) -> None:
-    assert outcome(acceptor(standing("n2")).feed((DIALER_GREETING + STATEMENT)[:length])) is None
+def test_a_truncated_half_decides_nothing() -> None:
+    half = DIALER_GREETING + STATEMENT
+    for length in range(len(half)):
+        assert outcome(acceptor(standing("n2")).feed(half[:length])) is None, length
 
 
 @settings(max_examples=200, deadline=None)

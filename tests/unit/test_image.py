@@ -20,11 +20,11 @@ from click.testing import CliRunner
 
 from cluster.cli import cli
 from cluster.commands.probe import address_beside
-from cluster.images import weaknesses
-from cluster.images.archive import Image, configuration, write_image, write_layer
-from cluster.images.debian import SNAPSHOT, sources, upgrades
-from cluster.images.sbom import debian_components
-from cluster.images.weaknesses import parsed, weak_in_python
+from scripts.image_build import vulnerabilities
+from scripts.image_build.archive import Image, configuration, write_image, write_layer
+from scripts.image_build.debian import SNAPSHOT, sources, upgrades
+from scripts.image_build.sbom import debian_components
+from scripts.image_build.vulnerabilities import parsed, vulnerable_in_python
 from tests.unit.fake_node import FakeNode, Reply
 
 ROOT = Path(__file__).parents[2]
@@ -128,6 +128,7 @@ def test_nothing_gets_into_a_build_that_is_not_named() -> None:
         "!cluster",
         "!scripts/ceph-dev.sh",
         "!scripts/requirements",
+        "!scripts/image_build",
     }
 
 
@@ -214,7 +215,7 @@ def test_the_bill_of_materials_has_the_installed_debian_packages() -> None:
     assert tini["purl"] == "pkg:deb/debian/tini@0.19.0-1?arch=amd64&distro=debian-12"
 
 
-# --- known weaknesses ------------------------------------------------------------------------------------
+# --- known vulnerabilities ----------------------------------------------------------------------------------
 
 # As PyPI's JSON API tells them, in October 2024.
 TOLD = {
@@ -238,13 +239,13 @@ BILL = {
 }
 
 
-async def test_a_weakness_that_pypi_knows_is_told_with_what_to_do() -> None:
+async def test_a_vulnerability_that_pypi_knows_is_told_with_what_to_do() -> None:
     async with FakeNode(Reply(200, json.dumps(TOLD).encode())) as index:
         addresses = [each["purl"] for each in BILL["components"]]
-        (line,) = await asyncio.to_thread(weak_in_python, addresses, index.url)
+        (line,) = await asyncio.to_thread(vulnerable_in_python, addresses, index.url)
         assert index.requests[0].target == "/pypi/aiohttp/3.9.1/json"
     assert line == (
-        "aiohttp 3.9.1 has PYSEC-2024-24 CVE-2024-23334 GHSA-5h86-8mv2-jq9f. Mended in: 3.9.2. "
+        "aiohttp 3.9.1 has PYSEC-2024-24 CVE-2024-23334 GHSA-5h86-8mv2-jq9f. Fixed in: 3.9.2. "
         "Run scripts/lock --upgrade-package aiohttp"
     )
 
@@ -252,12 +253,12 @@ async def test_a_weakness_that_pypi_knows_is_told_with_what_to_do() -> None:
 def test_what_could_not_be_checked_is_not_called_sound(
     tmp_path: Path, unused_tcp_port: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(weaknesses, "weak_in_debian", lambda _: [])  # which asks Debian's archive
+    monkeypatch.setattr(vulnerabilities, "vulnerable_in_debian", lambda _: [])  # which asks Debian's archive
     (tmp_path / "bill.json").write_text(json.dumps(BILL))
     index = f"http://127.0.0.1:{unused_tcp_port}"
-    monkeypatch.setattr("sys.argv", ["weaknesses", "--index", index, str(tmp_path / "bill.json")])
+    monkeypatch.setattr("sys.argv", ["vulnerabilities", "--index", index, str(tmp_path / "bill.json")])
     with pytest.raises(SystemExit) as ended:
-        weaknesses.main()
+        vulnerabilities.main()
     assert ended.value.code == 2
     assert f"NOT CHECKED: {index} doesn't answer" in capsys.readouterr().out
 

@@ -25,7 +25,8 @@ from tests.campaigns.linearizability import (
     check,
 )
 
-HISTORIES = Path(__file__).parent.parent / "data" / "histories"
+# Jepsen's histories of etcd, as Porcupine distributes them. They are kept beside the checkout.
+HISTORIES = Path(__file__).parents[3] / "shared" / "histories"
 
 
 def _recorded(path: Path) -> list[Operation]:
@@ -62,18 +63,15 @@ def _result(kind: str, function: str, value: str) -> object:
     return ANY if function == ":write" else kind == ":ok"
 
 
-VERDICTS = [line.split("\t") for line in (HISTORIES / "verdicts.tsv").read_text().splitlines() if line]
-
-
-def test_all_recorded_histories_are_there() -> None:
-    assert len(VERDICTS) == len(list(HISTORIES.glob("*.log"))) == 60
-    assert {verdict for _, verdict in VERDICTS} == {"true", "false"}
-
-
-@pytest.mark.parametrize(("name", "verdict"), VERDICTS)
-def test_agrees_with_the_recorded_verdict(name: str, verdict: str) -> None:
-    found = check(Register(), _recorded(HISTORIES / name))
-    assert found.linearizable is (verdict == "true")
+@pytest.mark.skipif(not HISTORIES.is_dir(), reason="needs Porcupine's test data in ../shared/histories")
+def test_agrees_with_the_recorded_verdicts() -> None:
+    verdicts = dict(
+        line.split("\t") for line in (HISTORIES / "verdicts.tsv").read_text().splitlines() if line
+    )
+    assert len(verdicts) == len(list(HISTORIES.glob("*.log"))) == 60
+    assert set(verdicts.values()) == {"true", "false"}
+    for name, verdict in verdicts.items():
+        assert check(Register(), _recorded(HISTORIES / name)).linearizable is (verdict == "true"), name
 
 
 # --- plain search ---------------------------------------------------------------------------------------

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.documentation.reference import pages
+from scripts.reference_docs import pages
 
 ROOT = Path(__file__).parents[2]
 MKDOCS = Path(sys.executable).parent / "mkdocs"

@@ -11,7 +11,7 @@ from pathlib import Path
 
 CACHE = Path(__file__).parents[2] / ".cache/debian"
 
-# Every build takes the packages of this day. Take a newer one when scripts/weaknesses says so.
+# Every build takes the packages of this day. Take a newer one when scripts/vulnerabilities says so.
 SNAPSHOT = "20261222T000000Z"
 
 # For a node, and for a person who looks around in its container. tini: as process 1, a program ignores every

@@ -1,6 +1,6 @@
-"""Looks for known weaknesses in an image, by the list of what is in it: see scripts/weaknesses.
+"""Looks for known vulnerabilities in an image, by the list of what is in it: see scripts/vulnerabilities.
 
-Debian's security archive has a newer version of each package that was mended. PyPI tells what is known about
+Debian's security archive has a newer version of each package that was fixed. PyPI tells what is known about
 each version of a Python package, as "vulnerabilities" in https://docs.pypi.org/api/json/#get-a-release.
 """
 
@@ -17,20 +17,22 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import parse_qs, unquote, urlsplit
 
-from cluster.images import debian
+from scripts.image_build import debian
 
 TIMEOUT_S = 30.0
 REQUESTS_AT_ONCE = 8
 WEAK, NOT_CHECKED = 1, 2  # exit codes
 
 
-class NoAnswer(Exception):
-    """Nobody can say whether there is a weakness."""
+class NoResponse(Exception):
+    """Nobody can say whether there is a vulnerability."""
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter, prog="scripts/weaknesses"
+        description=__doc__,
+        formatter_class=argparse.RawDescriptionHelpFormatter,
+        prog="scripts/vulnerabilities",
     )
     parser.add_argument(
         "bills", nargs="+", type=Path, metavar="FILE", help="such as dist/raftkv-0.1.0-amd64.cdx.json"
@@ -40,20 +42,20 @@ def main() -> None:
     found, unanswered = set(), set()
     for bill in options.bills:
         addresses = [each["purl"] for each in json.loads(bill.read_text())["components"]]
-        for look in (weak_in_debian, partial(weak_in_python, index=options.index)):
+        for look in (vulnerable_in_debian, partial(vulnerable_in_python, index=options.index)):
             try:
                 found |= set(look(addresses))
-            except (NoAnswer, debian.AptError) as error:
+            except (NoResponse, debian.AptError) as error:
                 unanswered.add(f"NOT CHECKED: {error}")
     for line in (*sorted(found), *sorted(unanswered)):
         print(line)
     if not found and not unanswered:
-        print("no known weakness")
+        print("no known vulnerability")
     sys.exit(WEAK if found else NOT_CHECKED if unanswered else 0)
 
 
-def weak_in_debian(addresses: Sequence[str]) -> list[str]:
-    """A line for each package that Debian has mended since."""
+def vulnerable_in_debian(addresses: Sequence[str]) -> list[str]:
+    """A line for each package that Debian has fixed since."""
     status, machines = [], set()
     for kind, name, version, qualities in map(parsed, addresses):
         if kind == "deb/debian":
@@ -62,14 +64,14 @@ def weak_in_debian(addresses: Sequence[str]) -> list[str]:
     (machine,) = machines - {"all"}
     packages = debian.Packages(debian.CACHE, machine, None, status="\n".join(status))
     return [
-        f"Debian has mended {line}. Take a newer SNAPSHOT in cluster/images/debian.py"
+        f"Debian has fixed {line}. Take a newer SNAPSHOT in scripts/image_build/debian.py"
         for line in packages.newer()
         if "Debian-Security" in line
     ]
 
 
-def weak_in_python(addresses: Sequence[str], index: str) -> list[str]:
-    """A line for each weakness that PyPI knows. Raises NoAnswer if it can't be asked about each package."""
+def vulnerable_in_python(addresses: Sequence[str], index: str) -> list[str]:
+    """Returns a line for each vulnerability that PyPI knows. Raises NoResponse if a look-up fails."""
     packages = [(name, version) for kind, name, version, _ in map(parsed, addresses) if kind == "pypi"]
 
     def ask(package: tuple[str, str]) -> list[str]:
@@ -78,7 +80,7 @@ def weak_in_python(addresses: Sequence[str], index: str) -> list[str]:
             with urllib.request.urlopen(f"{index}/pypi/{name}/{version}/json", timeout=TIMEOUT_S) as answer:
                 return told_by_pypi(name, version, json.load(answer))
         except OSError as error:
-            raise NoAnswer(f"{index} doesn't answer about {name} {version}: {error}") from error
+            raise NoResponse(f"{index} doesn't answer about {name} {version}: {error}") from error
 
     with ThreadPoolExecutor(REQUESTS_AT_ONCE) as pool:
         return [line for lines in pool.map(ask, packages) for line in lines]
@@ -87,7 +89,7 @@ def weak_in_python(addresses: Sequence[str], index: str) -> list[str]:
 def told_by_pypi(name: str, version: str, answer: Mapping[str, Any]) -> list[str]:
     return [
         f"{name} {version} has {' '.join([each['id'], *each['aliases']])}. "
-        f"Mended in: {', '.join(each['fixed_in']) or 'no version yet'}. "
+        f"Fixed in: {', '.join(each['fixed_in']) or 'no version yet'}. "
         f"Run scripts/lock --upgrade-package {name}"
         for each in answer.get("vulnerabilities", ())
         if not each.get("withdrawn")

@@ -270,7 +270,3 @@ def _table(head: tuple[str, ...], rows: Any) -> str:
             "| " + " | ".join(str(cell).replace("|", "\\|").replace("\n", " ") for cell in row) + " |"
         )
     return "\n".join(lines)
-
-
-if __name__ == "__main__":
-    write()

@@ -1,4 +1,4 @@
-"""How raftkv's container image is made, by `python -m cluster.images`: see scripts/image.
+"""How raftkv's container image is made, by `python -m scripts.image_build`: see scripts/image.
 
 No program of the image runs while it is made, so any machine builds it for amd64 and arm64 alike:
 

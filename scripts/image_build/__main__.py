@@ -1,8 +1,8 @@
-"""Makes raftkv's container image: see `cluster/images/__init__.py`. Needs Debian's apt and Python 3.11.
+"""Makes raftkv's container image: see `scripts/image_build/__init__.py`. Needs Debian's apt and Python 3.11.
 
-    python -m cluster.images --output FILE          the image for this kind of machine
-    python -m cluster.images --release DIRECTORY    for all of them, compressed, and lists of what is in them
-    python -m cluster.images --files DIRECTORY      only the image's files, for cluster/Dockerfile
+    python -m scripts.image_build --output FILE          the image for this kind of machine
+    python -m scripts.image_build --release DIRECTORY    for all of them, compressed, with bills of materials
+    python -m scripts.image_build --files DIRECTORY      only the image's files, for cluster/Dockerfile
 
 Every command takes --newest: see scripts/image.
 """
@@ -20,9 +20,9 @@ from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime
 from pathlib import Path
 
-from cluster.images import debian, python
-from cluster.images.archive import Image, configuration, write_image, write_layer
-from cluster.images.sbom import bill_of_materials
+from scripts.image_build import debian, python
+from scripts.image_build.archive import Image, configuration, write_image, write_layer
+from scripts.image_build.sbom import bill_of_materials
 
 ROOT = Path(__file__).parents[2]
 VERSION = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
@@ -36,7 +36,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(
         description=__doc__,
         formatter_class=argparse.RawDescriptionHelpFormatter,
-        prog="python -m cluster.images",
+        prog="python -m scripts.image_build",
     )
     what = parser.add_mutually_exclusive_group(required=True)
     for name in ("--output", "--release", "--files"):

@@ -1,0 +1,3 @@
+from scripts.reference_docs import write
+
+write()
