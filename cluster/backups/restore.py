@@ -1,8 +1,9 @@
-"""A new cluster from a backup store: what `raftkv restore`, `raftkv up --restore-from` and `raftkv snapshot
-drill` share."""
+"""Creates a new cluster from a backup store or an etcd snapshot, for `raftkv restore`, `raftkv up
+--restore-from` and `raftkv snapshot drill`."""
 
 from __future__ import annotations
 
+import hashlib
 import os
 import re
 import time
@@ -11,6 +12,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+from cluster.backups.etcd_snapshot import read_snapshot, snapshot_path
 from cluster.backups.progress import ProgressBar
 from cluster.local import LocalCluster
 from raftkv.backup import restore_plan
@@ -62,6 +64,11 @@ def restore_from(
         refuse_unless_empty(directory, alone=len(directories) == 1)
     if not directories:
         raise Fatal("no member to restore")
+    if (path := snapshot_path(url)) is not None:
+        with ProgressBar(say) as bar:
+            recovered = read_snapshot(path, target, bar.say)
+            cluster = new_cluster and _id_for_state(new_cluster, recovered)
+            return recovered, _write(recovered, directories, members, bar, cluster=cluster, disk_keys=keys)
     with open_store(url, keys.keys) as remote, ProgressBar(say) as bar:
         if not new_cluster:
             recovered = _read(remote, target, bar)
@@ -76,6 +83,12 @@ def restore_from(
         return recovered, _write(
             recovered, directories, members, bar, cluster=new_cluster, disk_keys=keys, claim=claim
         )
+
+
+def _id_for_state(new_cluster: str, recovered: Recovered) -> str:
+    """A file can't hold a restore plan. With this id, members that were restored from different files reject
+    each other."""
+    return hashlib.sha256(new_cluster.encode() + recovered.machine.state_hash).hexdigest()[:32]
 
 
 def _read_as_planned(

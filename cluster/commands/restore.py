@@ -46,6 +46,7 @@ def _use_config(ctx: click.Context, option: click.Parameter, path: Path | None) 
 @click.command(
     epilog="""\b
 Examples: for `raftkv up`, for three machines at once, and on each of three machines:
+  raftkv restore --from snapshot.db --data-dir raftkv-data
   raftkv restore --from rados://raftkv/prod --data-dir raftkv-data
   raftkv restore --from rados://raftkv/prod --data-dir restored \\
     --member n1=10.0.0.1:8401,http://10.0.0.1:8400 --member n2=… --member n3=…
@@ -105,6 +106,8 @@ def restore(
     new_cluster_id: str,
 ) -> None:
     """Restore a backup into the data directories of a new cluster.
+
+    --from names a backup store, or a file of `etcdctl snapshot save`, from etcd or from raftkv.
 
     Everything is verified first. Directories must be empty. The new cluster has a new id, so it refuses
     members of the old one.

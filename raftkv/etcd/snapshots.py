@@ -1,0 +1,31 @@
+"""The `Snapshot` method, which `etcdctl snapshot save` and most backup jobs call."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncGenerator
+from contextlib import closing
+
+from raftkv.api.request import Call
+from raftkv.etcd.answers import header
+from raftkv.etcd.messages_pb2 import SnapshotRequest, SnapshotResponse
+from raftkv.etcd.snapshot_file import SnapshotFile
+
+
+async def save(call: Call, request: SnapshotRequest) -> AsyncGenerator[SnapshotResponse, None]:
+    """Streams this node's state. As in etcd it needs no quorum, so a last survivor can still be saved."""
+    service = call.service
+    with (
+        service.exports.slot(call.connection.who, call.connection),
+        closing(SnapshotFile(service.machine)) as file,
+    ):
+        for _ in file.prepare():
+            await asyncio.sleep(0)
+        remaining = file.database_bytes
+        for chunk in file.chunks():
+            call.admission.still(call.caller)
+            remaining = max(0, remaining - len(chunk))
+            yield SnapshotResponse(
+                header=header(service, file.revision), remaining_bytes=remaining, blob=chunk
+            )
+            await asyncio.sleep(0)

@@ -1,0 +1,173 @@
+"""etcd's snapshot format: round trips, damaged files, and real etcd at either end."""
+
+import asyncio
+import os
+import subprocess
+from contextlib import closing
+
+import pytest
+from click.testing import CliRunner
+from hypothesis import given
+from hypothesis import strategies as st
+
+from cluster.cli import cli
+from cluster.local import LocalCluster, find_base_port
+from raftkv.etcd import bbolt, snapshot_file
+from raftkv.etcd import messages_pb2 as pb
+from raftkv.etcd.snapshot_file import SnapshotFile
+from raftkv.kv.history import Window
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Delete, Put
+from tests.etcd.peers import ETCD, Caller, real_etcd
+
+KV, LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
+EVERYTHING = pb.RangeRequest(key=b"\0", range_end=b"\0")
+
+
+def database(buckets):
+    writer = bbolt.Writer(
+        {name: lambda pairs=pairs: sorted(pairs.items()) for name, pairs in buckets.items()}
+    )
+    list(writer.measure())
+    return b"".join(writer.pages())
+
+
+def machine_of(commands):
+    machine = Machine()
+    machine.keep_history(Window(1000, 1 << 20, 1000), 0)
+    for index, command in enumerate(commands, 2):
+        machine.apply(index, 0, command)
+    return machine
+
+
+def saved(machine, meanwhile=lambda: None):
+    with closing(SnapshotFile(machine)) as file:
+        meanwhile()
+        list(file.prepare())
+        data = b"".join(file.chunks())
+    assert len(data) == file.database_bytes + 32
+    return data
+
+
+sized = st.tuples(st.binary(min_size=1, max_size=4), st.sampled_from([1, 1, 50, 700, 5000]))
+blobs = sized.map(lambda each: each[0] * each[1])
+
+
+@given(
+    st.dictionaries(st.binary(min_size=1, max_size=8), st.dictionaries(blobs, blobs, max_size=40), max_size=3)
+)
+def test_database_round_trips(buckets):
+    reader = bbolt.Reader(database(buckets))
+    for name, pairs in buckets.items():
+        assert list(reader.items(name)) == sorted(pairs.items())
+
+
+keys = st.binary(min_size=1, max_size=1)
+
+
+@given(st.lists(st.builds(Put, keys, blobs) | st.builds(Delete, keys), max_size=30))
+def test_snapshot_has_the_state_at_its_start(commands):
+    machine = machine_of(commands)
+    expected = machine.revision, machine.scan(b"", None, 1000)
+    data = saved(machine, meanwhile=lambda: machine.apply(1000, 0, Put(b"later", b"x")))
+    loaded = snapshot_file.load(data).machine
+    assert (loaded.revision, loaded.scan(b"", None, 1000)) == expected
+
+
+def test_damage_anywhere_is_rejected():
+    data = saved(machine_of(Put(b"%d" % number, b"x" * 500) for number in range(30)))
+    for at in range(0, len(data), 97):
+        with pytest.raises(ValueError, match=r"bbolt|hash|page|truncated"):
+            snapshot_file.load(data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :])
+    for size in (*range(0, len(data) - 32, 512), len(data) - 1):
+        with pytest.raises(ValueError, match=r"bbolt|hash|truncated"):
+            snapshot_file.load(data[:size])
+
+
+@pytest.mark.parametrize(
+    ("content", "options", "exit_code", "message"),
+    [
+        (None, [], 2, "there is no snapshot file"),
+        (b"", [], 1, "not a usable etcd snapshot"),
+        (b'{"kvs": []}', [], 1, "not a bbolt database"),
+        (database({b"other": {}}), [], 1, "not one of etcd"),
+        (saved(Machine()), ["--to-revision", "3"], 2, "holds one state"),
+    ],
+    ids=["missing", "empty", "json", "other database", "target"],
+)
+def test_restore_names_what_is_wrong_with_a_file(tmp_path, content, options, exit_code, message):
+    if content is not None:
+        (tmp_path / "db").write_bytes(content)
+    words = ["restore", "--from", str(tmp_path / "db"), "--data-dir", str(tmp_path / "data"), *options]
+    result = CliRunner().invoke(cli, [*words, "--member", "n1=h:1,http://h:2"])
+    assert (result.exit_code, message in result.output) == (exit_code, True), result.output
+    assert not (tmp_path / "data").exists()
+
+
+def test_members_restored_from_different_files_are_different_clusters(tmp_path):
+    def cluster_id(name, value):
+        (tmp_path / "db").write_bytes(saved(machine_of([Put(b"key", value)])))
+        members = [f"--member=n{n}=h{n}:1,http://h{n}:2" for n in (1, 2, 3)]
+        words = ["restore", "--from", str(tmp_path / "db"), "--data-dir", str(tmp_path / name), *members]
+        result = CliRunner().invoke(cli, [*words, "--only", name, "--new-cluster-id", "ab" * 16])
+        return result.output.split(": cluster ")[1].split()[0]
+
+    assert cluster_id("n1", b"same") == cluster_id("n2", b"same") != cluster_id("n3", b"other")
+
+
+async def etcdctl(*words):
+    environment = {**os.environ, "ETCDCTL_API": "3"}
+    command = ["etcdctl", "--dial-timeout=60s", "--command-timeout=60s", *map(str, words)]
+    done = await asyncio.to_thread(subprocess.run, command, env=environment, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+
+
+async def contents(port):
+    caller = Caller(port)
+    try:
+        found = await caller.ask(KV + "Range", EVERYTHING, pb.RangeResponse)
+        request = pb.LeaseTimeToLiveRequest(ID=77, keys=True)
+        lease = await caller.ask(LEASE + "LeaseTimeToLive", request, pb.LeaseTimeToLiveResponse)
+        put = await caller.ask(KV + "Put", pb.PutRequest(key=b"new"), pb.PutResponse)
+        assert put.header.revision > found.header.revision
+        await caller.ask(KV + "DeleteRange", pb.DeleteRangeRequest(key=b"new"), pb.DeleteRangeResponse)
+        return found.header.revision, (list(found.kvs), lease.grantedTTL, sorted(lease.keys))
+    finally:
+        await caller.close()
+
+
+@pytest.mark.skipif(ETCD is None, reason="needs the packages etcd-server and etcd-client")
+async def test_data_moves_from_etcd_to_raftkv_and_back(tmp_path):
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+    async with real_etcd(tmp_path / "first") as port:
+        caller = Caller(port)
+        await caller.ask(LEASE + "LeaseGrant", pb.LeaseGrantRequest(ID=77, TTL=3600), pb.LeaseGrantResponse)
+        for batch in range(12):
+            puts = [
+                pb.PutRequest(key=b"\xff%d" % (n * batch), value=os.urandom(n * 40), lease=77 * (n % 9 == 0))
+                for n in range(1, 100)
+            ]
+            unique = {put.key: pb.RequestOp(request_put=put) for put in puts}.values()
+            await caller.ask(KV + "Txn", pb.TxnRequest(success=unique), pb.TxnResponse)
+        await caller.close()
+        first_revision, expected = await contents(port)
+        assert len(expected[0]) > 300
+        await etcdctl("--endpoints", f"127.0.0.1:{port}", "snapshot", "save", tmp_path / "etcd.db")
+
+    port = find_base_port(1)
+    words = ["restore", f"--from={tmp_path}/etcd.db", f"--data-dir={tmp_path}/raftkv", f"--base-port={port}"]
+    result = CliRunner().invoke(cli, [*words, "--nodes=1"])
+    assert result.exit_code == 0, result.output
+    with LocalCluster(tmp_path / "raftkv", nodes=1, base_port=port) as cluster:
+        cluster.start_all()
+        await asyncio.to_thread(cluster.wait_ready)
+        revision, found = await contents(port)
+        assert found == expected
+        assert revision >= first_revision + 2
+        await etcdctl("--endpoints", f"127.0.0.1:{port}", "snapshot", "save", tmp_path / "raftkv.db")
+
+    await etcdctl("snapshot", "status", tmp_path / "raftkv.db")
+    await etcdctl("snapshot", "restore", tmp_path / "raftkv.db", "--data-dir", tmp_path / "second" / "etcd")
+    async with real_etcd(tmp_path / "second") as port:
+        assert await contents(port) == (revision + 2, expected)
