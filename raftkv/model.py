@@ -83,6 +83,11 @@ class Member:
     peer: str
     client_url: str
 
+    @property
+    def is_placeholder(self) -> bool:
+        """Whether only its address is known, because it was added through etcd's API and has not started."""
+        return not self.client_url
+
 
 @dataclass(frozen=True, slots=True)
 class Identity:
@@ -109,6 +114,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
       up.
     - `level` is the protocol that every member speaks. Nothing newer may be written.
     - `store` is the store for backups, or None.
+    - `placeholders` maps members that began as a placeholder to its name, from which their etcd id derives.
     - (`term`, `index`) of its log entry orders the memberships of one cluster.
     """
 
@@ -121,6 +127,7 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
     term: int = 0
     index: int = 1
     store: StoreIdentity | None = None
+    placeholders: tuple[tuple[str, str], ...] = ()
 
     @property
     def names(self) -> tuple[str, ...]:

@@ -16,7 +16,8 @@ API uses, and their result into etcd's message. Before and after it, its call go
     keys.py       puts, deletes, transactions, compaction
     watching.py   all watches of one stream
     leases.py     leases; `locks.py`: locks and elections
-    cluster.py    members, status, alarms, hashes, sign-in
+    members.py    membership; `snapshots.py`: snapshots in etcd's format (`snapshot_file.py`, `bbolt.py`)
+    cluster.py    status, alarms, hashes, sign-in
     answers.py    what answers are made of: headers, items, ids
     encoding.py   stored records as protobuf, for lists and watches
     errors.py     our errors in etcd's words

@@ -11,20 +11,24 @@ from raftkv.kv.machine import Machine
 from raftkv.model import Item
 from raftkv.service.kv_service import KVService
 
+Placeholders = tuple[tuple[str, str], ...]
+
 
 def header(service: KVService, revision: int | None = None) -> ResponseHeader:
     """`revision`: the one that the answer is about; by default the store's. Don't change it."""
     machine = service.machine
     if revision is None:
         revision = machine.revision
-    return _header(machine.open_history.cluster, service.name, revision, service.leadership.term)
+    leadership = service.leadership
+    cluster = machine.open_history.cluster
+    return _header(cluster, service.name, leadership.placeholders, revision, leadership.term)
 
 
 @lru_cache(maxsize=16)
-def _header(cluster: str, name: str, revision: int, term: int) -> ResponseHeader:
+def _header(cluster: str, name: str, placeholders: Placeholders, revision: int, term: int) -> ResponseHeader:
     return ResponseHeader(
         cluster_id=cluster_id(cluster),
-        member_id=member_id(cluster, name),
+        member_id=_member_id(cluster, name, placeholders),
         revision=revision,
         raft_term=term,
     )
@@ -35,9 +39,14 @@ def cluster_id(cluster: str) -> int:
     return _number(cluster)
 
 
+def member_id(service: KVService, name: str) -> int:
+    return _member_id(service.machine.open_history.cluster, name, service.leadership.placeholders)
+
+
 @lru_cache
-def member_id(cluster: str, name: str) -> int:
-    return _number(f"{cluster}/{name}")
+def _member_id(cluster: str, name: str, placeholders: Placeholders) -> int:
+    """A member keeps the id that it had as a placeholder."""
+    return _number(f"{cluster}/{dict(placeholders).get(name, name)}")
 
 
 def _number(text: str) -> int:

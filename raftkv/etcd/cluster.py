@@ -1,4 +1,4 @@
-"""Members, the node's state and health, alarms, hashes, and sign-in."""
+"""The node's state and health, alarms, hashes, and sign-in."""
 
 from __future__ import annotations
 
@@ -11,10 +11,8 @@ from raftkv.api.request import Call
 from raftkv.errors import Compacted, Unauthenticated
 from raftkv.etcd.answers import compacted, header, member_id
 from raftkv.etcd.errors import (
-    BAD_TRANSFEREE,
     FUTURE_REVISION,
     NO_AUTH,
-    NO_MEMBER,
     NO_SERVICE,
     WRONG_PASSWORD,
     Refused,
@@ -39,19 +37,9 @@ from raftkv.etcd.messages_pb2 import (
     HashResponse,
     HealthCheckRequest,
     HealthCheckResponse,
-    Member,
-    MemberListRequest,
-    MemberListResponse,
-    MemberPromoteRequest,
-    MemberPromoteResponse,
-    MemberRemoveRequest,
-    MemberRemoveResponse,
-    MoveLeaderRequest,
-    MoveLeaderResponse,
     StatusRequest,
     StatusResponse,
 )
-from raftkv.raft.membership import Change, Promote, Remove
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import everything_then
 from raftkv.service.reads import LINEARIZABLE
@@ -60,59 +48,6 @@ from raftkv.service.reads import LINEARIZABLE
 VERSION: Final = "3.5.24"
 ALL: Final = 1 << 62
 HASHED_AT_ONCE: Final = 1_000  # keys
-
-
-# --- members ---------------------------------------------------------------------------------------------
-
-
-async def list_members(call: Call, asked: MemberListRequest) -> MemberListResponse:
-    if asked.linearizable:
-        await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    return MemberListResponse(header=header(call.service), members=_members(call.service))
-
-
-def _members(service: KVService) -> list[Member]:
-    cluster = service.machine.open_history.cluster
-    return [
-        Member(
-            ID=member_id(cluster, peer.name),
-            name=peer.name,
-            peerURLs=[f"http://{peer.peer}"],
-            clientURLs=[peer.client_url],
-            isLearner=peer.role == "learner",
-        )
-        for peer in service.consensus.status().peers
-    ]
-
-
-def _name_of(service: KVService, member: int) -> str:
-    for each in _members(service):
-        if member == each.ID:
-            return each.name
-    raise Refused(NO_MEMBER)
-
-
-async def remove_member(call: Call, asked: MemberRemoveRequest) -> MemberRemoveResponse:
-    await _change(call, Remove(_name_of(call.service, asked.ID)))
-    return MemberRemoveResponse(header=header(call.service), members=_members(call.service))
-
-
-async def promote_member(call: Call, asked: MemberPromoteRequest) -> MemberPromoteResponse:
-    await _change(call, Promote(_name_of(call.service, asked.ID)))
-    return MemberPromoteResponse(header=header(call.service), members=_members(call.service))
-
-
-async def _change(call: Call, change: Change) -> None:
-    await call.service.change_membership(change, dry_run=False, timeout_s=call.timeout_s)
-
-
-async def move_leader(call: Call, asked: MoveLeaderRequest) -> MoveLeaderResponse:
-    try:
-        name = _name_of(call.service, asked.targetID)
-    except Refused as error:
-        raise Refused(BAD_TRANSFEREE) from error
-    await call.service.transfer_leadership(name)
-    return MoveLeaderResponse(header=header(call.service))
 
 
 # --- the node --------------------------------------------------------------------------------------------
@@ -126,7 +61,7 @@ async def status(call: Call, asked: StatusRequest) -> StatusResponse:
         version=VERSION,
         dbSize=known.journal.bytes + known.snapshot.bytes,
         dbSizeInUse=machine.bytes,
-        leader=0 if known.leader is None else member_id(machine.open_history.cluster, known.leader),
+        leader=0 if known.leader is None else member_id(service, known.leader),
         raftIndex=known.commit_index,
         raftTerm=known.term,
         raftAppliedIndex=known.applied_index,
@@ -209,7 +144,7 @@ class Alarms:
 
 def _own(service: KVService) -> list[tuple[int, AlarmType]]:
     machine = service.machine
-    member = member_id(machine.open_history.cluster, service.name)
+    member = member_id(service, service.name)
     found = []
     if service.capacity.refusing(machine.bytes):
         found.append((member, NOSPACE))

@@ -70,6 +70,11 @@ DUPLICATE_KEY: Final = "etcdserver: duplicate key given in txn request"
 INVALID_SORT: Final = "etcdserver: invalid sort option"
 FUTURE_REVISION: Final = "etcdserver: mvcc: required revision is a future revision"
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
+BAD_PEER_URLS: Final = "etcdserver: given member URLs are invalid"
+PEER_URL_EXISTS: Final = "etcdserver: Peer URLs already exists"
+NOT_A_LEARNER: Final = "etcdserver: can only promote a learner member"
+LEARNER_NOT_READY: Final = "etcdserver: can only promote a learner member which is in sync with leader"
+TOO_FEW_STARTED: Final = "etcdserver: re-configuration failed due to not enough started members"
 NO_MEMBER: Final = "etcdserver: member not found"
 BAD_TRANSFEREE: Final = "etcdserver: bad leader transferee"
 NO_SERVICE: Final = "unknown service"
@@ -89,6 +94,10 @@ _REFUSALS: Final[dict[str, Code]] = {
     TTL_TOO_LARGE: Code.OUT_OF_RANGE,
     STALE_MEMBER: Code.UNAVAILABLE,
     NO_MEMBER: Code.NOT_FOUND,
+    PEER_URL_EXISTS: Code.FAILED_PRECONDITION,
+    NOT_A_LEARNER: Code.FAILED_PRECONDITION,
+    LEARNER_NOT_READY: Code.FAILED_PRECONDITION,
+    TOO_FEW_STARTED: Code.FAILED_PRECONDITION,
     NO_SERVICE: Code.NOT_FOUND,
     NO_AUTH: Code.FAILED_PRECONDITION,
     BAD_TRANSFEREE: Code.FAILED_PRECONDITION,

@@ -2,7 +2,7 @@
 
 Over gRPC a method's path is `/SERVICE/NAME`. The JSON gateway has a path of its own for it, below `/v3`, and
 for older clients below `/v3beta` and `/v3alpha`. Methods that the table does not name are not implemented:
-users and roles, since there are tokens; adding members, since ours join by names; and etcd's file format.
+users and roles, since there are tokens.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from raftkv.api.request import Call, Lookup, Write
 from raftkv.api.routes import Access, Effect
-from raftkv.etcd import cluster, keys, leases, locks, ranges
+from raftkv.etcd import cluster, keys, leases, locks, members, ranges, snapshots
 from raftkv.etcd import messages_pb2 as messages
 from raftkv.etcd.responses import LargeMessage
 
@@ -227,15 +227,33 @@ def methods() -> tuple[Method, ...]:
             "MemberList",
             ("/cluster/member/list",),
             messages.MemberListRequest,
-            cluster.list_members,
+            members.list_members,
             access="token",
+        ),
+        Method(
+            CLUSTER,
+            "MemberAdd",
+            ("/cluster/member/add",),
+            messages.MemberAddRequest,
+            members.add,
+            "write",
+            "operator",
+        ),
+        Method(
+            CLUSTER,
+            "MemberUpdate",
+            ("/cluster/member/update",),
+            messages.MemberUpdateRequest,
+            members.update,
+            "write",
+            "operator",
         ),
         Method(
             CLUSTER,
             "MemberRemove",
             ("/cluster/member/remove",),
             messages.MemberRemoveRequest,
-            cluster.remove_member,
+            members.remove,
             "write",
             "operator",
         ),
@@ -244,7 +262,7 @@ def methods() -> tuple[Method, ...]:
             "MemberPromote",
             ("/cluster/member/promote",),
             messages.MemberPromoteRequest,
-            cluster.promote_member,
+            members.promote,
             "write",
             "operator",
         ),
@@ -294,10 +312,20 @@ def methods() -> tuple[Method, ...]:
         ),
         Method(
             MAINTENANCE,
+            "Snapshot",
+            ("/maintenance/snapshot",),
+            messages.SnapshotRequest,
+            None,
+            "node",
+            "cluster",
+            responses=snapshots.save,
+        ),
+        Method(
+            MAINTENANCE,
             "MoveLeader",
             ("/maintenance/transfer-leadership",),
             messages.MoveLeaderRequest,
-            cluster.move_leader,
+            members.move_leader,
             "write",
             "operator",
         ),

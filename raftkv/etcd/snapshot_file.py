@@ -31,7 +31,7 @@ from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.kv import record
 from raftkv.kv.history import Window, is_gone
 from raftkv.kv.image import PAGE_RECORDS, MachineState, Page, Section
-from raftkv.kv.leases import Lease, decode_lease
+from raftkv.kv.leases import LeaseTable
 from raftkv.kv.machine import Machine
 from raftkv.kv.state_hash import HASH_BYTES
 from raftkv.model import DEFAULT_CONTENT_TYPE
@@ -74,7 +74,7 @@ class SnapshotFile:
         history = machine.history
         self._last_changes = history.after(self.revision - 1) if history.has(self.revision - 1) else iter(())
         self._runs: list[tuple[tuple[bytes, ...], tuple[bytes, ...]]] = []  # records and keys, by revision
-        self._leases: list[Lease] = []
+        self._leases = LeaseTable()
         self._deleted: list[bytes] = []  # in the last revision
         compaction = _REVISION.pack(self.revision, b"_", 0)
         self._writer = bbolt.Writer(
@@ -98,7 +98,7 @@ class SnapshotFile:
             self._runs.append((tuple(map(itemgetter(0), run)), tuple(map(itemgetter(1), run))))
             yield
         while (page := self._lease_view.read(PAGE_RECORDS))[0]:
-            self._leases += map(decode_lease, *page)
+            self._leases.leases.extend(*page)
             yield
         for segment in self._last_changes:
             self._deleted += (

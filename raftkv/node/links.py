@@ -195,8 +195,9 @@ class Links:
         waiting = self._joining and self.engine is None  # not added yet: that is what it waits for
         before = self.known.refusals.get(peer)
         if before is None or before.refusal != refusal:
+            member = self.known.member(peer)
             log.log(
-                logging.INFO if waiting else logging.ERROR,
+                logging.INFO if waiting or (member is not None and member.is_placeholder) else logging.ERROR,
                 "refused_by_peer node=%s peer=%s code=%s reason=%s",
                 self._name,
                 peer,

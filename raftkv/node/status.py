@@ -52,7 +52,7 @@ def leadership_of(engine: Engine, links: Links) -> Leadership:
     leader = None if core.leader is None else links.known.member(core.leader)
     role: Role = core.role if core.is_voter or core.role != "follower" else "learner"
     url = None if leader is None else leader.client_url
-    return Leadership(role, core.term, core.leader, url, core.membership.level)
+    return Leadership(role, core.term, core.leader, url, core.membership.level, core.membership.placeholders)
 
 
 def peer_statuses(name: str, leadership: Leadership, links: Links) -> tuple[PeerStatus, ...]:

@@ -22,7 +22,7 @@ from __future__ import annotations
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.handshake import Hello, Refused, Standing
 from raftkv.raft import protocol
-from raftkv.raft.membership import Bind, Move
+from raftkv.raft.membership import Bind, Change, Introduce, Move
 from raftkv.raft.quorum import majority
 
 # These refusals are permanent: this disk is not the one that the cluster knows under this name.
@@ -39,6 +39,8 @@ class KnownMembers:
         self._joining = joining
         self._inbound: dict[str, Hello] = {}  # the latest Hello from each peer that dialed us
         self._outbound: dict[str, Hello] = {}  # the Hello of each peer that we are connected to
+        # Peers whose latest Hello has matched the membership. A later difference is an operator's `Redirect`.
+        self._settled: set[str] = set()
         self.refusals: dict[str, Refused] = {}  # from the members that we dialed
 
     # --- events ---------------------------------------------------------------------------------------------
@@ -60,6 +62,7 @@ class KnownMembers:
         A newer membership that names this peer may have been reported earlier, by another peer.
         """
         self._inbound[hello.name] = hello
+        self._settled.discard(hello.name)
         return bool(self._reported)
 
     def linked(self, hello: Hello) -> bool:
@@ -163,18 +166,25 @@ class KnownMembers:
             return 0
         return min((protocol.PROTOCOL, *(self._outbound[name].protocol for name in peers)))
 
-    def change_due(self, name: str) -> Bind | Move | None:
+    def change_due(self, name: str) -> Change | None:
         """Returns the change that is needed if `name` has a disk or an address that the membership lacks."""
         membership = self.effective or self.committed
         member = membership.member(name) if membership is not None else None
         if membership is None or member is None:
             return None
+        if member.is_placeholder:
+            # The node at its address rejects a call for another name, but introduces itself.
+            refused = self.refusals.get(name)
+            me = refused.peer.me if refused is not None and refused.peer.joining else None
+            return None if me is None else Introduce(name, Member(me.name, member.peer, me.client_url))
         instance = membership.instance(name)
         if instance == "":
             # Only a live connection counts, because an earlier Hello may name a disk that is gone.
             hello = self._outbound.get(name)
             return None if hello is None else Bind(name, hello.instance)
         hello = self._inbound.get(name)
-        if hello is None or hello.instance != instance or hello.me is None or hello.me == member:
+        if hello is None or hello.instance != instance or hello.me is None:
             return None
-        return Move(hello.me)
+        if self.committed is not None and self.committed.member(name) == hello.me:
+            self._settled.add(name)
+        return None if hello.me == member or name in self._settled else Move(hello.me)

@@ -9,6 +9,9 @@ connected. The disk is either empty or the one that the member had before it was
 other disk is rejected in the handshake (`handshake.admit`); to reuse the name, remove the member and add it
 again.
 
+etcd's API adds a member by its address alone. `Reserve` adds a placeholder for it, and `Introduce` replaces
+that with the node that responds there.
+
 `membership_changes.py` decides when a change may begin.
 """
 
@@ -23,6 +26,7 @@ from msgspec.structs import replace
 from raftkv.errors import BadRequest, MemberExists, NoSuchMember, NotCaughtUp, QuorumAtRisk
 from raftkv.model import Member, Membership, StoreIdentity
 from raftkv.raft.entries import MEMBERSHIP
+from raftkv.raft.protocol import WITH_PLACEHOLDERS
 from raftkv.raft.quorum import quorum_of
 
 MEMBERS_MAX = 9  # more than five voters only add latency; nine leaves room for learners
@@ -34,6 +38,22 @@ class Add:
 
     member: Member
     promote: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Reserve:
+    """Like `Add`, for a member of which only the Raft address is known."""
+
+    peer: str
+    promote: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Introduce:
+    """Replaces a placeholder with the member that was found at its address."""
+
+    placeholder: str
+    member: Member
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +84,14 @@ class Move:
 
 
 @dataclass(frozen=True, slots=True)
+class Redirect:
+    """Announces a member's next Raft address. The member is unreachable until it has restarted there."""
+
+    name: str
+    peer: str
+
+
+@dataclass(frozen=True, slots=True)
 class Raise:
     """Raises the cluster's protocol level; see `protocol.py`."""
 
@@ -77,7 +105,7 @@ class Remember:
     store: StoreIdentity
 
 
-Change = Add | Bind | Promote | Remove | Move | Raise | Remember
+Change = Add | Reserve | Introduce | Bind | Promote | Remove | Move | Redirect | Raise | Remember
 
 
 def changed(before: Membership, change: Change, *, term: int, index: int) -> Membership:
@@ -88,6 +116,16 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
     match change:
         case Add():
             after = _added(before, change)
+        case Reserve():
+            if before.level < WITH_PLACEHOLDERS:
+                raise BadRequest("until all nodes are upgraded, use `raftkv member add`")
+            after = _added(before, Add(Member(f"unstarted-{index}", change.peer, ""), change.promote))
+        case Introduce():
+            promote = change.placeholder in before.promoting
+            after = _added(_removed(before, change.placeholder), Add(change.member, promote))
+            after = replace(
+                after, placeholders=(*after.placeholders, (change.member.name, change.placeholder))
+            )
         case Bind():
             assert before.instance(change.name) == ""
             instances = {**dict(before.instances), change.name: change.instance}
@@ -98,10 +136,10 @@ def changed(before: Membership, change: Change, *, term: int, index: int) -> Mem
         case Remove():
             after = _removed(before, change.name)
         case Move():
-            _check_known(before, change.member.name)
-            _check_addresses(before, change.member)
-            others = [member for member in before.members if member.name != change.member.name]
-            after = replace(before, members=_sorted_by_name([*others, change.member]))
+            after = _moved(before, change.member)
+        case Redirect():
+            member = _check_known(before, change.name)
+            after = _moved(before, Member(member.name, change.peer, member.client_url))
         case Raise():
             assert change.level > before.level
             after = replace(before, level=change.level)
@@ -128,6 +166,13 @@ def _added(before: Membership, change: Add) -> Membership:
     )
 
 
+def _moved(before: Membership, member: Member) -> Membership:
+    _check_known(before, member.name)
+    _check_addresses(before, member)
+    others = [each for each in before.members if each.name != member.name]
+    return replace(before, members=_sorted_by_name([*others, member]))
+
+
 def _removed(before: Membership, name: str) -> Membership:
     _check_known(before, name)
     if before.voters == (name,):
@@ -136,6 +181,7 @@ def _removed(before: Membership, name: str) -> Membership:
         _without_learner_status(before, name),
         members=tuple(member for member in before.members if member.name != name),
         instances=tuple(pair for pair in before.instances if pair[0] != name),
+        placeholders=tuple(pair for pair in before.placeholders if pair[0] != name),
     )
 
 
@@ -147,9 +193,11 @@ def _without_learner_status(before: Membership, name: str) -> Membership:
     )
 
 
-def _check_known(membership: Membership, name: str) -> None:
-    if membership.member(name) is None:
+def _check_known(membership: Membership, name: str) -> Member:
+    member = membership.member(name)
+    if member is None:
         raise NoSuchMember(f"the cluster has no member {name}; it has {', '.join(membership.names)}")
+    return member
 
 
 def _check_learner(membership: Membership, name: str) -> None:
@@ -164,7 +212,7 @@ def _check_addresses(membership: Membership, member: Member) -> None:
     for other in membership.members:
         if other.name != member.name and member.peer == other.peer:
             raise BadRequest(f"peer: {member.peer} is the raft address of {other.name}")
-        if other.name != member.name and member.client_url == other.client_url:
+        if other.name != member.name and member.client_url == other.client_url != "":
             raise BadRequest(f"client_url: {member.client_url} is the URL of {other.name}")
 
 
@@ -175,10 +223,14 @@ def _sorted_by_name(members: Collection[Member]) -> tuple[Member, ...]:
 # --- safety ----------------------------------------------------------------------------------------------
 
 
-def check_quorum(before: Membership, after: Membership, reachable: Collection[str]) -> None:
-    """Raises QuorumAtRisk if too few of the new voters are reachable to commit anything."""
+def check_quorum(
+    before: Membership, after: Membership, reachable: Collection[str], cut_off: str = ""
+) -> None:
+    """Raises QuorumAtRisk if too few of the new voters are reachable to commit anything. `cut_off` is a
+    member that the change makes unreachable."""
+    reachable = [name for name in reachable if name != cut_off]
     quorum = quorum_of(after.voters, after.learners, reachable)
-    if after.voters == before.voters or quorum.tolerance >= 0:
+    if (after.voters == before.voters and not cut_off) or quorum.tolerance >= 0:
         return
     silent = [name for name in after.voters if name not in reachable]
     raise QuorumAtRisk(

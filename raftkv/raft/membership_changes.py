@@ -15,11 +15,10 @@ from raftkv.errors import ChangeInFlight, NoLeader, NotCaughtUp, RaftkvError
 from raftkv.model import Membership, StoreIdentity
 from raftkv.raft.core import Core
 from raftkv.raft.membership import (
-    Bind,
     Change,
-    Move,
     Promote,
     Raise,
+    Redirect,
     Remember,
     changed,
     check_quorum,
@@ -54,7 +53,8 @@ class MembershipChanges:
                 "the last change of membership is not committed yet; one at a time, so try again shortly"
             )
         after = changed(core.membership, change, term=core.term, index=core.last_index + 1)
-        check_quorum(core.membership, after, core.reachable)
+        cut_off = change.name if isinstance(change, Redirect) and len(after.voters) > 1 else ""
+        check_quorum(core.membership, after, core.reachable, cut_off)
         if isinstance(change, Promote):
             self._check_caught_up(change.name)
         return after
@@ -90,7 +90,7 @@ class MembershipChanges:
     # --- automatic changes --------------------------------------------------------------------------------
 
     def begin_due(
-        self, change_due: Callable[[str], Bind | Move | None], level: int, store: StoreIdentity | None
+        self, change_due: Callable[[str], Change | None], level: int, store: StoreIdentity | None
     ) -> bool:
         """Begins the first automatic change that is due, and returns whether there was one.
 

@@ -16,6 +16,7 @@ refuse a release that speaks less.
         lease renewals are logged, and lock claims name their request (`kv.leases`)
         transactions and leases may have any number of keys (`Machine.level`)
         the history lasts longer for etcd's clients (`kv.history`)
+        members that are added by their address alone (`raft.membership`)
 
 The version in the handshake's greeting (`handshake.VERSION`) is another matter: it changes only when two
 releases can't even tell each other what they speak.
@@ -35,6 +36,7 @@ WITH_OWNED_KEYS = 3
 WITH_ROLES = 4
 WITH_FORWARDING = 5
 WITH_LOGGED_LEASES = 5
+WITH_PLACEHOLDERS = 5
 
 
 def check_level(membership: Membership, where: str) -> None:

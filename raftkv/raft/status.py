@@ -26,6 +26,7 @@ class Leadership:
     leader: str | None
     leader_url: str | None
     level: int = 1
+    placeholders: tuple[tuple[str, str], ...] = ()  # as in that membership
 
 
 @dataclass(frozen=True, slots=True)

@@ -6,7 +6,7 @@ Callers share the places (`raftkv/budget.py`), so slow exports of one caller don
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 
 from raftkv.budget import Budget, Holder, Part
 from raftkv.errors import Overloaded
@@ -41,15 +41,19 @@ class Exports:
         return place
 
     @contextmanager
+    def slot(self, caller: str, holder: Holder) -> Iterator[None]:
+        """Counts as one export for the duration of the block. Raises Overloaded."""
+        place = self._place(caller, holder)
+        try:
+            yield
+        finally:
+            place.release()
+
+    @contextmanager
     def image(self, prefix: bytes, caller: str, holder: Holder) -> Iterator[Image]:
         """The items whose keys begin with `prefix`, as they are now. Raises Overloaded."""
-        place = self._place(caller, holder)
-        image = self._machine().image_of_items(prefix)
-        try:
+        with self.slot(caller, holder), closing(self._machine().image_of_items(prefix)) as image:
             yield image
-        finally:
-            image.close()
-            place.release()
 
     @contextmanager
     def view(

@@ -64,7 +64,7 @@ def _result(kind: str, function: str, value: str) -> object:
 
 
 @pytest.mark.skipif(not HISTORIES.is_dir(), reason="needs Porcupine's test data in ../shared/histories")
-def test_agrees_with_the_recorded_verdicts() -> None:
+def test_agrees_with_the_recorded_verdict() -> None:
     verdicts = dict(
         line.split("\t") for line in (HISTORIES / "verdicts.tsv").read_text().splitlines() if line
     )

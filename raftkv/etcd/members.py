@@ -1,0 +1,122 @@
+"""etcd's `Cluster` service and `MoveLeader`, on top of raftkv's membership changes.
+
+A new member is always a learner first. If it was added as a voter, it is promoted once it has caught up.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from urllib.parse import urlsplit
+
+from raftkv.api.request import Call
+from raftkv.errors import NotCaughtUp, QuorumAtRisk
+from raftkv.etcd import errors
+from raftkv.etcd import messages_pb2 as messages
+from raftkv.etcd.answers import header, member_id
+from raftkv.etcd.errors import Refused
+from raftkv.net.addresses import parse_peer
+from raftkv.raft.membership import Change, Promote, Redirect, Remove, Reserve
+from raftkv.raft.status import PeerStatus
+from raftkv.service.kv_service import KVService
+from raftkv.service.reads import LINEARIZABLE
+
+
+async def list_members(call: Call, request: messages.MemberListRequest) -> messages.MemberListResponse:
+    if request.linearizable:
+        await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    return messages.MemberListResponse(header=header(call.service), members=_members(call.service))
+
+
+async def add(call: Call, request: messages.MemberAddRequest) -> messages.MemberAddResponse:
+    service = call.service
+    service.check_leads()
+    peer = _free_address(service, request.peerURLs)
+    await _change(call, Reserve(peer, promote=not request.isLearner))
+    added = next((each for each in service.consensus.status().peers if each.peer == peer), None)
+    if added is None:  # another request has removed it already
+        raise Refused(errors.NO_MEMBER)
+    return messages.MemberAddResponse(
+        header=header(service), member=_member(service, added), members=_members(service)
+    )
+
+
+async def update(call: Call, request: messages.MemberUpdateRequest) -> messages.MemberUpdateResponse:
+    service = call.service
+    member = _find_at_leader(service, request.ID)
+    peer = _free_address(service, request.peerURLs, owner=member.name)
+    if peer != member.peer:
+        change = Redirect(member.name, peer)
+        voters = sum(each.role != "learner" for each in service.consensus.status().peers)
+        if member.name == service.name and voters > 1:
+            await _change(call, change, dry_run=True)
+            await service.transfer_leadership(None)  # followers could not respond at its new address
+        await _change(call, change)
+    return messages.MemberUpdateResponse(header=header(service), members=_members(service))
+
+
+async def remove(call: Call, request: messages.MemberRemoveRequest) -> messages.MemberRemoveResponse:
+    await _change(call, Remove(_find_at_leader(call.service, request.ID).name))
+    return messages.MemberRemoveResponse(header=header(call.service), members=_members(call.service))
+
+
+async def promote(call: Call, request: messages.MemberPromoteRequest) -> messages.MemberPromoteResponse:
+    member = _find_at_leader(call.service, request.ID)
+    if member.role != "learner":
+        raise Refused(errors.NOT_A_LEARNER)
+    await _change(call, Promote(member.name))
+    return messages.MemberPromoteResponse(header=header(call.service), members=_members(call.service))
+
+
+async def move_leader(call: Call, request: messages.MoveLeaderRequest) -> messages.MoveLeaderResponse:
+    member = _find_at_leader(call.service, request.targetID, errors.BAD_TRANSFEREE)
+    if member.role == "learner":
+        raise Refused(errors.BAD_TRANSFEREE)
+    await call.service.transfer_leadership(member.name)
+    return messages.MoveLeaderResponse(header=header(call.service))
+
+
+async def _change(call: Call, change: Change, *, dry_run: bool = False) -> None:
+    try:
+        await call.service.change_membership(change, dry_run=dry_run, timeout_s=call.timeout_s)
+    except NotCaughtUp as error:
+        raise Refused(errors.LEARNER_NOT_READY) from error
+    except QuorumAtRisk as error:
+        raise Refused(errors.TOO_FEW_STARTED) from error
+
+
+def _members(service: KVService) -> list[messages.Member]:
+    return sorted((_member(service, each) for each in service.consensus.status().peers), key=lambda m: m.ID)
+
+
+def _member(service: KVService, peer: PeerStatus) -> messages.Member:
+    """As in etcd, a member that has not started has neither a name nor a client URL."""
+    return messages.Member(
+        ID=member_id(service, peer.name),
+        name=peer.name if peer.client_url else "",
+        peerURLs=[f"http://{peer.peer}"],
+        clientURLs=[peer.client_url] if peer.client_url else [],
+        isLearner=peer.role == "learner",
+    )
+
+
+def _find_at_leader(service: KVService, member: int, missing: str = errors.NO_MEMBER) -> PeerStatus:
+    """Only the leader looks, because a follower may not know a new member yet."""
+    service.check_leads()
+    for each in service.consensus.status().peers:
+        if member_id(service, each.name) == member:
+            return each
+    raise Refused(missing)
+
+
+def _free_address(service: KVService, urls: Sequence[str], owner: str = "") -> str:
+    """Returns the Raft address in `urls`, unless a member other than `owner` has it."""
+    try:
+        (url,) = map(urlsplit, urls)
+        peer = parse_peer(url.netloc)
+    except ValueError:
+        raise Refused(errors.BAD_PEER_URLS) from None
+    if url.scheme not in ("http", "https") or url.path:
+        raise Refused(errors.BAD_PEER_URLS)
+    if any(each.peer == peer and each.name != owner for each in service.consensus.status().peers):
+        raise Refused(errors.PEER_URL_EXISTS)
+    return peer
