@@ -1,10 +1,9 @@
 """The listeners and connections of the API port.
 
-**The problem.** One thread serves every client, so each microsecond of a request counts. A plain request for
-one key gets no task of its own.
-
-    app.py               the server: its listeners, and a request's way to its handler and back
-    http1_connection.py  one HTTP/1.1 connection: pipelining, timeouts and backpressure
+    app.py               the server: builds the pipeline, and owns what connections share
+    listeners.py         the listening sockets
+    connection.py        what both versions of HTTP have in common; `response_heads.py` has their headers
+    http1_connection.py  one HTTP/1.1 connection, with `http1_states.py` and `http1_socket.py`
     http2_connection.py  one HTTP/2 connection, and the limits on what it may cost
     http2_requests.py    an ordinary HTTP request on an HTTP/2 stream
 

@@ -25,7 +25,8 @@ from raftkv.api.telemetry.samples import access_samples, http_samples, tls_sampl
 from raftkv.budget import Budget
 from raftkv.config.limits import Limits
 from raftkv.errors import NotReady
-from raftkv.http.http1_connection import AnyConnection, Connection
+from raftkv.http.connection import AnyConnection
+from raftkv.http.http1_connection import Connection
 from raftkv.http.http2_connection import Http2Connection
 from raftkv.http.listeners import Listeners, address_named, connections_within, raise_open_files_limit
 from raftkv.http.response_heads import ResponseHeads
@@ -281,7 +282,7 @@ class ApiServer:
         self.presence.stay()
         self._look_handle = asyncio.get_running_loop().call_later(LOOK_S, self.check_timeouts)
         for connection in list(self.connections):
-            connection.look(now)
+            connection.check_timeouts(now)
 
     def _returned(self, away_s: float) -> None:
         """This process was paused for `away_s` seconds: drops all earlier requests and their connections."""
@@ -299,7 +300,7 @@ class ApiServer:
             asyncio.get_running_loop().call_soon(self._flush)
         self._flushes[connection] = None
 
-    def answered_at_once(self, connection: AnyConnection) -> None:
+    def flush_immediate_response(self, connection: AnyConnection) -> None:
         """Flushes what waited for nothing, such as a stale read. If several clients ask, all requests that
         have come are read first: so each takes a quarter less time. One client alone is answered at once."""
         before, self._last_at_once = self._last_at_once, id(connection)

@@ -1,61 +1,46 @@
-"""One client's connection: reads requests from its bytes, and writes the answers in the same order.
+"""One HTTP/1.1 connection: parses requests from its bytes, and writes the responses in the same order.
 
-A connection is always in one state. The state says what happens with new bytes, and one event ends it:
+`http1_states.py` has its states, and `http1_socket.py` its backpressure. A request that has to wait is kept
+as bytes, and parsed afterwards as if it had just arrived. Nothing more is read meanwhile, which bounds them.
 
-    state      what it does with bytes                                  ends with
-    READY      takes the requests in them; keeps an incomplete one
-    TAKING     the same, right now: answers wait until all are taken    the last of these bytes
-    WAITING    keeps them: the next request may not start yet           earlier answers are written and taken
-    RESTING    keeps them: the client asked too often                   REST_S later
-    TASK       they are the body of the request that a task answers;    its answer
-               bytes after the body are kept
-    SKIPPING   throws them away: the answer came before the whole body  the body's end, LINGER_S at most
-    CLOSING    ignores them: a request was malformed or refused         the answer that says so
-    LENT       gets none: the node has the connection (`workers/`)      the node has answered everything
-    CLOSED     the connection is lost, closed, or has another protocol
+Complete requests for one key overlap if all of them are reads or all are writes (RFC 9112 §9.3.2). So writes
+reach the log in their order, and a read sees the writes before it. Any other request runs alone.
 
-Requests that have to wait are kept as bytes. After the wait, the connection handles these bytes as if they
-had just arrived, so it needn't remember why it was waiting. It reads nothing more from the client meanwhile,
-which limits the bytes.
-
-Complete requests for one key run together, without a task (`Pipeline.start`), if all of them are reads or
-all are writes (RFC 9112 §9.3.2). Writes reach the log in their order, and a read after a write on the same
-connection sees it. Any other request runs alone.
-
-A connection that begins with HTTP/2's preface, or that has agreed on HTTP/2 in the TLS handshake, is handed
+A connection that begins with HTTP/2's preface, or that has negotiated HTTP/2 in the TLS handshake, is handed
 over to `http2_connection.py` at once.
 
-A connection takes up a place, and memory for what its client has not finished or not received yet. Both come
-from budgets that all callers share (`raftkv/budget.py`), and it may have to give way to another one.
-
-Requests have no timers of their own. The engine keeps the deadlines, and the server checks every connection
+Requests have no timers of their own. The engine keeps their deadlines, and the server checks every connection
 once a second.
 """
 
 from __future__ import annotations
 
 import asyncio
-import logging
 import re
 from collections import deque
-from collections.abc import AsyncGenerator, Callable
-from contextlib import aclosing
-from enum import Enum
-from ipaddress import IPv6Address
 from time import monotonic, time
-from typing import Final, Protocol, cast
+from typing import Final, cast
 
-from raftkv.access.caller import ANYONE
-from raftkv.access.certificates import Certificate
-from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Call, Endpoint, Streamed
-from raftkv.budget import Budget, Part
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
-from raftkv.http.response_heads import ResponseHeads
-from raftkv.net.tls.port import bytes_taken, chosen_protocol, client_certificate, secured, unsent_mark
-from raftkv.wire.body import PATIENCE_S, Body, BodyServer, no_room
+from raftkv.http.connection import EVICTION_S, LINGER_S, Server, address_of, certificate_of, chunks_of
+from raftkv.http.http1_socket import JOINED_BYTES_MAX, ClientSocket
+from raftkv.http.http1_states import (
+    CLOSED,
+    CLOSING,
+    MAY_FOLLOW,
+    READY,
+    SKIPPING,
+    TAKING,
+    TASK,
+    THROTTLED,
+    WAITING,
+    State,
+)
+from raftkv.net.tls.port import bytes_taken, chosen_protocol, secured
+from raftkv.wire.body import PATIENCE_S, Body
 from raftkv.wire.http2.frames import PREFACE
-from raftkv.wire.pause_detector import Presence, reset, waited_s
+from raftkv.wire.pause_detector import reset, waited_s
 from raftkv.wire.problems import RequestTimeout
 from raftkv.wire.request_head import (
     CLOSES,
@@ -64,12 +49,9 @@ from raftkv.wire.request_head import (
     NO_LINE,
     REQUEST_LINE,
     Head,
-    Heads,
     check_unfinished,
 )
 from raftkv.wire.responses import Answer, fields_of
-
-log = logging.getLogger("raftkv.http")
 
 # Enough for one pipelining client to fill a batch, and not enough to crowd out the others.
 UNANSWERED_MAX: Final = 64
@@ -79,119 +61,36 @@ PLAIN_BYTES_MAX: Final = 48 << 10
 UNFINISHED_S = 1.0
 # How long the server does not read from a client that asks too often, whatever Retry-After says. Short,
 # because others may share the connection.
-REST_S = 0.1
+THROTTLE_S = 0.1
 # Memory that a connection need not ask for: enough for the head of a usual request.
 FREE_BYTES: Final = 4 << 10
-# How long a connection that gives way may take to close. With TLS, both ends have to: a client that doesn't
-# would keep its socket from the next one for a minute.
-GIVES_WAY_S: Final = 0.1
-LINGER_S: Final = 5.0  # to read the rest of a refused body; a reset could destroy the answer
-JOINED_BYTES_MAX: Final = 64 << 10  # answers that are joined into one write
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
-class State(Enum):
-    READY = "ready"
-    TAKING = "taking"
-    WAITING = "waiting"
-    RESTING = "resting"
-    TASK = "task"
-    SKIPPING = "skipping"
-    CLOSING = "closing"
-    LENT = "lent"
-    CLOSED = "closed"
-
-
-READY, TAKING, WAITING, RESTING = State.READY, State.TAKING, State.WAITING, State.RESTING
-TASK, SKIPPING, CLOSING, CLOSED = State.TASK, State.SKIPPING, State.CLOSING, State.CLOSED
-LENT = State.LENT
-
-MAY_FOLLOW: dict[State, frozenset[State]] = {
-    READY: frozenset({TAKING, RESTING, LENT, CLOSING, CLOSED}),
-    TAKING: frozenset({READY, WAITING, RESTING, TASK, LENT, CLOSING, CLOSED}),
-    WAITING: frozenset({TAKING, RESTING, CLOSED}),
-    RESTING: frozenset({WAITING, CLOSED}),
-    TASK: frozenset({WAITING, SKIPPING, CLOSED}),
-    SKIPPING: frozenset({WAITING, CLOSED}),
-    CLOSING: frozenset({CLOSED}),
-    LENT: frozenset({READY, CLOSED}),
-    CLOSED: frozenset(),
-}
-
-
-class AnyConnection(Protocol):
-    """What the server does with a connection, whether it speaks HTTP/1.1 or HTTP/2."""
-
-    def look(self, now: float) -> None: ...
-    def flush(self) -> None: ...
-    def close_if_idle(self) -> None: ...
-    def abort(self) -> None: ...
-    def drop(self) -> None: ...
-
-
-class Server(BodyServer, Protocol):
-    """What connections need of `app.ApiServer`, and what they count there."""
-
-    pipeline: Pipeline
-    response_heads: ResponseHeads
-    connections: set[AnyConnection]
-    places: Budget
-    ops_places: Budget  # for probes and metrics: otherwise a flood of clients would have the node restarted
-    requests_in_flight: int
-    asked: str | None
-    bytes_received: int
-    bytes_sent: int
-    closing: bool
-    presence: Presence
-    heads: Heads
-    planned: dict[tuple[bytes, bytes | None], Endpoint]
-    new_request_id: Callable[[], str]
-
-    def flush_soon(self, connection: AnyConnection) -> None: ...
-    def answered_at_once(self, connection: AnyConnection) -> None: ...
-    def speak_http2(self, *, ops: bool) -> asyncio.Protocol: ...
-
-
-class Connection(asyncio.Protocol):
-    __slots__ = (  # without them a plain request takes a tenth longer
-        "_active_at",
+class Connection(ClientSocket):
+    __slots__ = (  # without them a small request takes a tenth longer
         "_begun",
         "_body",
         "_client_ended",
-        "_drained",
         "_find_head",
         "_flushing",
         "_head_bytes_max",
-        "_held",
         "_held_since",
         "_idle_seconds_max",
-        "_kept",
-        "_loop",
-        "_memory",
         "_ops",
         "_pipeline",
-        "_place",
         "_planned",
-        "_sent_much",
-        "_stalled",
         "_stay",
-        "_taken",
         "_task",
-        "_transport",
-        "_unread",
         "_wanted_bytes",
-        "caller",
-        "certificate",
-        "server",
         "state",
         "unanswered",
-        "who",
     )
 
     def __init__(self, server: Server, *, ops: bool = False) -> None:
-        """`ops`: it came to the listener for probes and metrics."""
+        """`ops`: the client has connected to the listener for probes and metrics."""
+        super().__init__(server)
         limits = server.limits
-        self.server = server
         self.state = READY
         self.unanswered: deque[Call] = deque()
         self._ops = ops
@@ -200,29 +99,14 @@ class Connection(asyncio.Protocol):
         self._find_head = server.heads.find
         self._head_bytes_max = min(limits.request_line_bytes_max, limits.header_bytes_max)
         self._idle_seconds_max = limits.idle_seconds_max
-        self._loop = asyncio.get_running_loop()
-        self._transport: asyncio.Transport
         self._stay = server.presence.stay()
-        self._active_at = monotonic()  # when the last bytes came, or the last answer left
-        self._held = b""  # bytes of requests that were not taken yet
         self._held_since = 0.0
-        self._begun = False  # a request has come
-        self._flushing = False  # it is in the middle of `flush`
-        self._wanted_bytes = 0  # how many bytes `_held` needs before the next look
+        self._begun = False  # a request has arrived
+        self._flushing = False
+        self._wanted_bytes = 0  # how long `_held` must be before it is parsed again
         self._client_ended = False  # it will send nothing more
-        self._body: Body | None = None  # of the request that a task answers
+        self._body: Body | None = None  # of the request that a task serves
         self._task: asyncio.Task[None] | None = None
-        self._stalled: tuple[float, object] | None = None  # since when, with how much unsent
-        self._drained: asyncio.Future[None] | None = None  # a stream waits until its client has taken more
-        self._taken = 0  # how much of the answers the client had at the last look; only with TLS
-        self._sent_much = 0  # the length of a long answer that the client may not have yet; only with TLS
-        self._unread = 0  # bytes of answers in this process that the client does not take
-        self._kept = 0  # bytes that the rest of a streamed answer is made from
-        self._place: Part | None = None
-        self._memory: Part | None = None
-        self.certificate: Certificate | None = None
-        self.caller = ANYONE  # of the last request whose token was checked
-        self.who = ""  # its id, or the client's address
 
     def _enter(self, state: State) -> None:
         assert state in MAY_FOLLOW[self.state], f"{self.state} -> {state}"
@@ -259,13 +143,8 @@ class Connection(asyncio.Protocol):
         self._leave()
 
     def _leave(self) -> None:
-        """Call this only once nothing is left to send: an answer that the client does not take uses memory,
-        so its connection still counts."""
         self.server.connections.discard(self)
-        self._unread = 0
-        for part in (self._place, self._memory):
-            if part is not None:
-                part.release()
+        self._release_shares()
 
     def _end(self) -> None:
         if self.state is CLOSED:
@@ -306,20 +185,7 @@ class Connection(asyncio.Protocol):
         self._end()
         self._stalled = monotonic(), None
 
-    def abort(self) -> None:
-        self._transport.abort()
-
-    # --- the share of its caller -------------------------------------------------------------------
-
-    def identified(self, call: Call) -> None:
-        """It belongs to the call's token from now on. But a node that passes on the requests of many callers
-        keeps its own share."""
-        self.caller = call.caller
-        if "Raftkv-Forwarded-By" not in call.headers and call.caller.id != self.who:
-            self.who = call.caller.id
-            for part in (self._place, self._memory):
-                if part is not None:
-                    part.move(self.who)
+    # --- eviction and timeouts ---------------------------------------------------------------------
 
     @property
     def is_idle(self) -> bool:
@@ -341,21 +207,8 @@ class Connection(asyncio.Protocol):
                 self._close()
         else:
             self.abort()
-        self._loop.call_later(GIVES_WAY_S, self._transport.abort)
+        self._loop.call_later(EVICTION_S, self._transport.abort)
         return True
-
-    def no_room(self) -> Overloaded:
-        return no_room(self.server)
-
-    def _weigh(self) -> None:
-        """Counts the memory that this connection takes up. If there is no room, it ends."""
-        size = len(self._held) + self._unread
-        if self._memory is None:
-            self._memory = Part(self.server.memory, self.who, self)
-        if not self._memory.resize(size):
-            self.give_way()
-        elif not size:
-            self._memory = None
 
     def drop(self) -> None:
         """Resets the connection. Its requests may be too old to be carried out: see `pause_detector.py`."""
@@ -365,18 +218,11 @@ class Connection(asyncio.Protocol):
             self._task = None
         reset(self._transport)
 
-    def look(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Called once a second. Closes the connection if something is overdue."""
-        if self._sent_much:
-            self._look_at_long_answer()
-        if self._stalled is not None:
-            since, mark = self._stalled
-            unsent = unsent_mark(self._transport)
-            if unsent != mark:
-                self._stalled = (now, unsent)
-            elif now - since > self.server.limits.write_stall_seconds_max:
-                self.abort()
-        elif self.state is READY and self._held:
+        if self._check_stall(now):
+            return
+        if self.state is READY and self._held:
             self._take(self._held)
         elif self.state is SKIPPING and now - self._held_since > LINGER_S:
             self._close()
@@ -390,12 +236,7 @@ class Connection(asyncio.Protocol):
         """Compares times, since the check each second may come late."""
         if now - self._active_at <= self._idle_seconds_max or self.unanswered or self._held:
             return False
-        taken = bytes_taken(self._transport)
-        if taken is None or taken == self._taken:
-            return True
-        self._taken = taken  # it is still receiving its answer
-        self._active_at = now
-        return False
+        return not self._is_still_receiving(now)
 
     # --- incoming data -----------------------------------------------------------------------------
 
@@ -425,7 +266,7 @@ class Connection(asyncio.Protocol):
             data = body.feed(data)
         if data:
             self._held += data
-            self._weigh()
+            self._account_memory()
         if data or (body is not None and body.is_full):
             self._transport.pause_reading()
         if self.state is SKIPPING:
@@ -453,10 +294,10 @@ class Connection(asyncio.Protocol):
         if self._held and self.state is not READY:
             self._transport.pause_reading()
         if len(self._held) > FREE_BYTES or self._memory is not None:
-            self._weigh()
+            self._account_memory()
         if self.unanswered and self.unanswered[0].answer is not None:
             if self.state is READY:
-                self.server.answered_at_once(self)
+                self.server.flush_immediate_response(self)
             else:
                 self.flush()
 
@@ -607,12 +448,12 @@ class Connection(asyncio.Protocol):
     def throttle(self) -> None:
         """Reads nothing for a moment from a client that sends too many requests."""
         if self.state in (READY, TAKING, WAITING):
-            self._enter(RESTING)
+            self._enter(THROTTLED)
             self._transport.pause_reading()
-            self._loop.call_later(REST_S, self.rested)
+            self._loop.call_later(THROTTLE_S, self.unthrottle)
 
-    def rested(self) -> None:
-        if self.state is RESTING:
+    def unthrottle(self) -> None:
+        if self.state is THROTTLED:
             self._enter(WAITING)
             self._go_on()
 
@@ -686,7 +527,7 @@ class Connection(asyncio.Protocol):
             server.requests_in_flight -= count
             self._transport.write(joined)
             if size >= JOINED_BYTES_MAX:
-                self._note_long_answer(size)
+                self._note_long_response(size)
             if ending is CLOSES:
                 self._finish()
             elif self.state is TASK:
@@ -758,14 +599,12 @@ class Connection(asyncio.Protocol):
             call.stream = call.head.refusal = self._task = None
 
     async def _stream(self, call: Call, made: Streamed, *, chunked: bool) -> None:
-        """Sends a body of unknown length. If its chunks raise, the connection is cut without an end, so that
-        no client takes a part for the whole. With `then`, that protocol takes over the connection afterwards
-        and sends the rest of the body."""
+        """Sends a body of unknown length. With `then`, that protocol takes the connection over afterwards."""
         if made.then is not None or not chunked or self._ends():
             call.ending = CLOSES
         self._kept = made.holds
         try:
-            async with aclosing(cast(AsyncGenerator[bytes, None], made.chunks)) as chunks:
+            async with chunks_of(self._pipeline, call, made) as chunks:
                 self._write(self._stream_head(call, made.answer, chunked=chunked))
                 await self._drain()  # the next protocol would not learn that writing is paused
                 if call.method != "HEAD":
@@ -776,17 +615,8 @@ class Connection(asyncio.Protocol):
                             await self._drain()
                     if chunked and made.then is None:
                         self._write(b"0\r\n\r\n")
-        except ConnectionError:
-            raise
-        except RaftkvError as error:  # too late for a problem: all that is left is to cut the stream
-            log.warning("stream_cut request_id=%s code=%s detail=%s", call.request_id, error.code, error)
-            raise ConnectionResetError("the stream was cut") from error
-        except Exception as error:
-            log.error("internal_error request_id=%s stream=cut", call.request_id, exc_info=error)
-            raise ConnectionResetError("the stream was cut") from error
         finally:
             self._kept = 0
-            self._pipeline.measure(call, made.answer, monotonic(), streamed=True)
         if self.state is CLOSED:
             return
         self.unanswered.popleft()
@@ -803,52 +633,11 @@ class Connection(asyncio.Protocol):
         fields = fields_of(answer, chunked=chunked)
         return self.server.response_heads.http1(call, answer, fields, call.ending, monotonic())
 
-    def _write(self, *parts: bytes) -> None:
-        if self.gone:
-            raise ConnectionResetError("the client is gone")
-        size = sum(map(len, parts))
-        self.server.bytes_sent += size
-        self._transport.writelines(parts)
-        if size >= JOINED_BYTES_MAX:
-            self._note_long_answer(size)
-
-    async def _drain(self) -> None:
-        """Returns once the client has received enough to continue. `look` closes the connection if it
-        receives nothing."""
-        while self._stalled is not None and not self.gone:
-            self._drained = self._loop.create_future()
-            await self._drained
-
-    def pause_writing(self) -> None:
-        self._stalled = monotonic(), unsent_mark(self._transport)
-        self._unread = self._transport.get_write_buffer_size() + self._kept
-        self._loop.call_soon(self._weigh)  # not now: the transport is in the middle of a write
-
     def resume_writing(self) -> None:
         if self.state is CLOSED:
-            return  # `look` watches until the client has taken everything
-        self._stalled = None
-        self._unread = 0
-        if self._memory is not None:
-            self._weigh()
-        self._active_at = monotonic()
-        self._wake_stream()
+            return  # `check_timeouts` watches until the client has taken everything
+        super().resume_writing()
         self.flush()
-
-    def _note_long_answer(self, size: int) -> None:
-        """With TLS, `pause_writing` comes only with the next answer: this one waits in the layer below."""
-        if secured(self._transport):
-            self._sent_much = size
-
-    def _look_at_long_answer(self) -> None:
-        self._unread = 0 if bytes_taken(self._transport) is None else self._sent_much + self._kept
-        self._weigh()
-        if not self._unread:
-            self._sent_much = 0
-
-    def _wake_stream(self) -> None:
-        if self._drained is not None and not self._drained.done():
-            self._drained.set_result(None)
 
     def _leave_to(self, protocol: asyncio.Protocol) -> None:
         """Hands the connection over to `protocol`."""
@@ -881,19 +670,3 @@ def _framed(chunk: bytes) -> tuple[bytes, ...]:
     if len(chunk) < JOINED_BYTES_MAX:
         return (b"%x\r\n%b\r\n" % (len(chunk), chunk),)
     return b"%x\r\n" % len(chunk), chunk, b"\r\n"
-
-
-def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:
-    """What the client has shown, if it is from a CA that it had to be from."""
-    found = client_certificate(transport)
-    return None if found is None else Certificate(*found)
-
-
-def address_of(transport: asyncio.BaseTransport) -> str:
-    """The client's address. Of IPv6 only the first half, since a client has all addresses of its network."""
-    peer = transport.get_extra_info("peername")
-    host = peer[0].partition("%")[0] if isinstance(peer, tuple) else ""
-    if ":" not in host:
-        return host
-    address = IPv6Address(host)
-    return str(address.ipv4_mapped or IPv6Address(int(address) >> 64 << 64))

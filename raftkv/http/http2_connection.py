@@ -23,7 +23,7 @@ from typing import Any, Final, Protocol, cast
 
 from raftkv.access.certificates import Certificate
 from raftkv.budget import Part
-from raftkv.http import http1_connection as http1
+from raftkv.http import connection
 from raftkv.http.http2_requests import RequestStream
 from raftkv.net.tls.port import unsent_mark
 from raftkv.wire.body import PATIENCE_S
@@ -72,7 +72,7 @@ FIRST_WINDOW: Final = 65_535  # until either side says otherwise
 ENDED_MAX: Final = 256  # streams that are remembered, for frames that come late
 
 
-class Server(http1.Server, Protocol):
+class Server(connection.Server, Protocol):
     """What these connections need of `app.ApiServer`."""
 
     grpc: Grpc
@@ -125,8 +125,8 @@ class Http2Connection(asyncio.Protocol):
         self._transport = cast(asyncio.Transport, transport)
         server = self.server
         server.connections.add(self)
-        self.who = http1.address_of(transport)
-        self.certificate = http1.certificate_of(transport)
+        self.who = connection.address_of(transport)
+        self.certificate = connection.certificate_of(transport)
         self._place = self._places.take(self.who, self)
         said = {
             frames.STREAMS_MAX: STREAMS_MAX,
@@ -176,7 +176,7 @@ class Http2Connection(asyncio.Protocol):
         """Makes room for another caller."""
         if self._is_idle and self._stalled is None:
             self.close_if_idle()
-            asyncio.get_running_loop().call_later(http1.GIVES_WAY_S, self._transport.abort)
+            asyncio.get_running_loop().call_later(connection.EVICTION_S, self._transport.abort)
         else:
             self.abort()
         return True
@@ -184,7 +184,7 @@ class Http2Connection(asyncio.Protocol):
     def _close(self) -> None:
         self._end()
         self.flush()
-        if not self._transport.is_closing():  # as in `http1.Connection._close`
+        if not self._transport.is_closing():  # as in `http1_connection.py`
             self._transport.close()
         self._stalled = monotonic(), None
 
@@ -205,7 +205,7 @@ class Http2Connection(asyncio.Protocol):
         self._end()
         reset_transport(self._transport)
 
-    def look(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Called once a second. Ends what is overdue."""
         limits = self.server.limits
         self.control_credit = min(max(self.control_credit, CONTROL_FRAMES_PER_SECOND), CREDIT_MAX)
@@ -232,8 +232,8 @@ class Http2Connection(asyncio.Protocol):
             self.leave()  # now, since some streams never end
         for stream in list(self._streams.values()):
             if not stream.ended:
-                stream.look(now, limits)
-            elif now - stream.moved_at > http1.LINGER_S:
+                stream.check_timeouts(now, limits)
+            elif now - stream.moved_at > connection.LINGER_S:
                 self.reset(stream.number, NO_ERROR)  # its answer is complete, and nobody needs the rest
 
     def _is_overdue(self, now: float) -> bool:
@@ -688,7 +688,7 @@ class Http2Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.paused = False
         if self._closed:
-            return  # `look` watches until the client has taken everything
+            return  # `check_timeouts` watches until the client has taken everything
         self._stalled = None
         self._transport.resume_reading()
         self._push_waiting()

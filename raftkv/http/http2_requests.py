@@ -7,27 +7,23 @@ in one place only.
 from __future__ import annotations
 
 import asyncio
-import logging
 import math
 import re
-from collections.abc import AsyncGenerator, Coroutine
-from contextlib import aclosing
+from collections.abc import Coroutine
 from functools import lru_cache
 from time import monotonic
-from typing import Any, cast
+from typing import Any
 
 from raftkv.access.caller import ANYONE
 from raftkv.api.request import Call, Streamed
 from raftkv.errors import Overloaded, RaftkvError
-from raftkv.http.http1_connection import Server
+from raftkv.http.connection import Server, chunks_of
 from raftkv.wire.body import PATIENCE_S, Body, no_room
 from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Broken, header_frames
 from raftkv.wire.http2.header_blocks import Request, encoded, encoded_once
 from raftkv.wire.http2.streams import Link, Stream
 from raftkv.wire.request_head import NO_HEAD, NO_LINE, REQUEST_LINE, Head, check_unfinished
 from raftkv.wire.responses import Answer, fields_of
-
-log = logging.getLogger("raftkv.http")
 
 
 class RequestStream(Stream):
@@ -112,27 +108,17 @@ class RequestStream(Stream):
         self.link.send(header_frames(self.number, block, ends=ends))
 
     async def _stream(self, call: Call, made: Streamed) -> None:
-        """Sends a body of unknown length. If its chunks raise, the stream is reset, so that no client takes a
-        part for the whole. With `then`, that protocol sends the rest of the body."""
+        """Sends a body of unknown length. With `then`, that protocol sends the rest of the body."""
         self.holds = made.holds
         try:
-            async with aclosing(cast(AsyncGenerator[bytes, None], made.chunks)) as chunks:
+            async with chunks_of(self.server.pipeline, call, made) as chunks:
                 self._begin(call, made.answer, fields_of(made.answer, chunked=False), ends=False)
                 if call.method != "HEAD":
                     async for chunk in chunks:
                         self.holds = max(0, self.holds - len(chunk))
                         await self.write(chunk)
-        except ConnectionError:
-            raise
-        except RaftkvError as error:
-            log.warning("stream_cut request_id=%s code=%s detail=%s", call.request_id, error.code, error)
-            raise ConnectionResetError("the stream was cut") from error
-        except Exception as error:
-            log.error("internal_error request_id=%s stream=cut", call.request_id, exc_info=error)
-            raise ConnectionResetError("the stream was cut") from error
         finally:
             self.holds = 0
-            self.server.pipeline.measure(call, made.answer, monotonic(), streamed=True)
         if made.then is None or call.method == "HEAD":
             self.end()
         elif not self.ended:
@@ -192,7 +178,7 @@ class RequestStream(Stream):
         self.link.taken(self, untaken)
 
     def identified(self, call: Call) -> None:
-        """See `http1_connection.py`. Each stream of a connection may have another token."""
+        """See `http1_socket.py`. Each stream of a connection may have another token."""
         self.caller = call.caller
         if "Raftkv-Forwarded-By" not in call.headers:
             self.who = call.caller.id

@@ -367,7 +367,7 @@ class Link:
 
     # --- as one of the server's connections --------------------------------------------------------
 
-    def look(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """Nothing here depends on a client."""
 
     def flush(self) -> None:

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 from typing import Any, cast
 
-from raftkv.http.http1_connection import READY, Connection, Server
+from raftkv.http.connection import Server
+from raftkv.http.http1_connection import Connection
+from raftkv.http.http1_states import READY
 from raftkv.rest.watch import WatchStream
 from raftkv.workers.frames import COUNT, END, HOLD, IDLE, Client, Watch, data_frames, encode, frame
 

@@ -31,15 +31,10 @@ from raftkv.api.telemetry.samples import http_samples, tls_samples
 from raftkv.api.writes import fenced
 from raftkv.errors import RaftkvError, Unauthenticated
 from raftkv.http.app import ApiServer
-from raftkv.http.http1_connection import (
-    JOINED_BYTES_MAX,
-    LENT,
-    READY,
-    WAITING,
-    Connection,
-    address_of,
-    certificate_of,
-)
+from raftkv.http.connection import address_of, certificate_of
+from raftkv.http.http1_connection import Connection
+from raftkv.http.http1_socket import JOINED_BYTES_MAX
+from raftkv.http.http1_states import LENT, READY, WAITING
 from raftkv.kv.record import Record
 from raftkv.metrics import Sample
 from raftkv.net.tls.port import secured
@@ -183,7 +178,7 @@ class FrontConnection(Connection):
         self._enter(READY)
         self._active_at = monotonic()
         if sent >= JOINED_BYTES_MAX:
-            self._note_long_answer(sent)
+            self._note_long_response(sent)
 
     def ended(self) -> None:
         self._transport.set_protocol(self)
@@ -209,10 +204,10 @@ class FrontConnection(Connection):
         if self.state is not LENT:
             super().close_if_idle()
 
-    def look(self, now: float) -> None:
+    def check_timeouts(self, now: float) -> None:
         """The same."""
         if self.state is not LENT:
-            super().look(now)
+            super().check_timeouts(now)
 
 
 class ToldAudit(Audit):

@@ -25,7 +25,7 @@ from raftkv.api.request import Call, Streamed
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotLeader, Overloaded, RaftkvError
 from raftkv.http import http1_connection as connections
-from raftkv.http.http1_connection import MAY_FOLLOW, State
+from raftkv.http.http1_states import MAY_FOLLOW, State
 from raftkv.kv.operations import Append, Command, Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
@@ -409,13 +409,13 @@ def state_of(node: Node) -> State | None:
 async def test_a_connection_that_meets_a_full_queue_rests_a_moment(monkeypatch: pytest.MonkeyPatch) -> None:
     """So a client that asks again at once can't keep a full node busy with refusals."""
     node = await start_node(replace(Limits(), writes_in_flight_max=10))
-    monkeypatch.setattr(connections, "REST_S", 3600.0)
+    monkeypatch.setattr(connections, "THROTTLE_S", 3600.0)
     node.consensus.hold()
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v") * 15)
         await until(lambda: node.api.requests_in_flight == 11)
         (served,) = node.api.connections
-        assert served.state is State.RESTING
+        assert served.state is State.THROTTLED
         node.consensus.release()
         statuses = [(await connection.reply("PUT")).status for _ in range(11)]
         assert statuses == [201] + [200] * 9 + [429]
@@ -423,7 +423,7 @@ async def test_a_connection_that_meets_a_full_queue_rests_a_moment(monkeypatch: 
         for _ in range(100):
             await asyncio.sleep(0)
         assert (len(node.consensus.proposed), node.api.requests_in_flight) == (10, 0)
-        served.rested()
+        served.unthrottle()
         assert [(await connection.reply("PUT")).status for _ in range(5)] == [200] * 5
     await until(lambda: node.api.connections_open == 0)
     await node.api.close()
@@ -434,7 +434,7 @@ async def test_a_refusal_holds_up_none_of_the_others_that_a_member_passes_on(
 ) -> None:
     """A member's connection to the leader carries what many clients sent."""
     node = await start_node(replace(Limits(), writes_in_flight_max=10))
-    monkeypatch.setattr(connections, "REST_S", 3600.0)
+    monkeypatch.setattr(connections, "THROTTLE_S", 3600.0)
     node.consensus.hold()
     async with node.http.connect() as connection:
         passed_on = request("PUT", "/v1/kv/a", [("Raftkv-Forwarded-By", "n2")], b"v")
@@ -526,8 +526,8 @@ async def live(node: Node, rng: random.Random) -> None:
         served.pause_writing: 5,
         served.resume_writing: 10,
         served.throttle: 2,
-        served.rested: 4,
-        lambda: served.look(monotonic() + 6): 2,
+        served.unthrottle: 4,
+        lambda: served.check_timeouts(monotonic() + 6): 2,
         node.consensus.release: 4,
     }
     for event in rng.choices([*events], [*events.values()], k=60):
@@ -540,7 +540,7 @@ async def live(node: Node, rng: random.Random) -> None:
         rng.choice([served.eof_received, served.close_if_idle, served.drop, served.abort])()
     node.consensus.release()
     served.resume_writing()
-    served.rested()
+    served.unthrottle()
     await until(lambda: not served.unanswered)
     wire.close()
     await until(lambda: node.api.connections_open == node.api.requests_in_flight == 0)

@@ -214,7 +214,7 @@ async def read_frames(client: Client, kind: int, flags: int, count: int) -> None
 @pytest.fixture
 def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
     """A connection gets no credit from the passing of time, so a slow machine hides nothing."""
-    monkeypatch.setattr(Http2Connection, "look", lambda self, now: None)
+    monkeypatch.setattr(Http2Connection, "check_timeouts", lambda self, now: None)
 
 
 @pytest.mark.usefixtures("no_refill")
@@ -300,9 +300,9 @@ async def test_what_begins_and_does_not_end_is_cut_off(node: Node, client: Clien
     served = await served_by(node)
     client.writer.write(begun)
     await until(lambda: bool(served._held or served._block_of))
-    served.look(monotonic() + 5)
+    served.check_timeouts(monotonic() + 5)
     assert not served._closed
-    served.look(monotonic() + LATE)
+    served.check_timeouts(monotonic() + LATE)
     assert await client.closed() == CALM
 
 
@@ -311,7 +311,7 @@ async def test_a_unary_call_whose_body_does_not_end_is_reset(node: Node, client:
     stream = client.open(grpc_headers("/t/Never"))
     await client.send(stream, b"x" * 10_000)
     await until(lambda: node.api.memory.taken == 10_000)
-    (await served_by(node)).look(monotonic() + LATE)
+    (await served_by(node)).check_timeouts(monotonic() + LATE)
     with pytest.raises(ConnectionResetError):
         await client.answer(stream)
     assert (node.api.memory.taken, node.api.requests_in_flight) == (0, 0)
@@ -323,9 +323,9 @@ async def test_an_answer_that_the_window_never_lets_go_is_reset(node: Node, clie
     stream = client.open(grpc_headers("/t/Large"), ends=True)
     await client.event(DataReceived, stream)
     served = await served_by(node)
-    served.look(monotonic())
+    served.check_timeouts(monotonic())
     assert len(served._streams) == 1
-    served.look(monotonic() + LATE)
+    served.check_timeouts(monotonic() + LATE)
     with pytest.raises(ConnectionResetError):
         await client.answer(stream)
 
@@ -343,11 +343,11 @@ async def test_an_answer_before_the_end_of_the_body_comes_whole(client: Client) 
 
 async def test_an_idle_connection_is_told_to_go_and_closed(node: Node, client: Client) -> None:
     served = await served_by(node)
-    served.look(monotonic() + LATE)
+    served.check_timeouts(monotonic() + LATE)
     client.open(request_headers("PUT", "/v1/kv/a"))  # before the client knows
     assert (await client.event(ConnectionTerminated)).last_stream_id == 0  # so it may ask another node
     await until(lambda: served._newest == 1)
-    served.look(monotonic())
+    served.check_timeouts(monotonic())
     assert await client.closed() is None
     assert node.consensus.proposed == []
 
@@ -369,7 +369,7 @@ async def test_a_stream_without_an_end_is_told_that_the_node_closes(node: Node, 
     client.open(request_headers("GET", "/v1/watch"), ends=True)
     await client.event(DataReceived)
     node.api.retire()
-    (await served_by(node)).look(monotonic())
+    (await served_by(node)).check_timeouts(monotonic())
     seen = b""
     while frames.goaway(1, frames.NO_ERROR, "") not in seen:
         seen += await client.reader.read(1 << 16)
@@ -391,7 +391,7 @@ async def test_a_grpc_request_that_nobody_serves_is_unimplemented(client: Client
     assert (answer.status, answer.trailers) == (200, {"grpc-status": "12"})
 
 
-async def test_a_unary_call_is_answered_at_once_or_later(node: Node, client: Client) -> None:
+async def test_a_unary_call_is_flush_immediate_response_or_later(node: Node, client: Client) -> None:
     waiting: list[Stream] = []
     node.api.grpc = Grpc(
         {

@@ -276,7 +276,7 @@ async def happen(world: World, served: Http2Connection, event: str) -> None:
     elif event == "resume":
         served.resume_writing()
     elif event == "look":
-        served.look(monotonic())
+        served.check_timeouts(monotonic())
     elif event == "settle":
         await world.settle()
     else:

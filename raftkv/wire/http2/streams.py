@@ -369,7 +369,7 @@ class Stream:
         if self.on_lost is not None:
             self.on_lost()
 
-    def look(self, now: float, limits: Limits) -> None:
+    def check_timeouts(self, now: float, limits: Limits) -> None:
         """Called once a second. Ends the stream if something is overdue."""
         if self._unsent and now - self.moved_at > limits.write_stall_seconds_max:
             self.cut(CANCEL)
@@ -438,12 +438,12 @@ class UnaryStream(Stream):
         self._server.requests_in_flight -= 1
         super()._over()
 
-    def look(self, now: float, limits: Limits) -> None:
+    def check_timeouts(self, now: float, limits: Limits) -> None:
         if not self.client_ended:
             allowed_s = limits.header_seconds_max + self._size / limits.body_bytes_per_second_min
             if now - self.began > allowed_s:
                 self.cut(CANCEL)
-        super().look(now, limits)
+        super().check_timeouts(now, limits)
 
 
 def _wake(waiting: asyncio.Future[None] | None) -> None:

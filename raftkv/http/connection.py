@@ -1,0 +1,104 @@
+"""What HTTP/1.1 and HTTP/2 connections have in common."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import AsyncGenerator, AsyncIterator, Callable
+from contextlib import aclosing, asynccontextmanager
+from ipaddress import IPv6Address
+from time import monotonic
+from typing import Final, Protocol, cast
+
+from raftkv.access.certificates import Certificate
+from raftkv.api.pipeline import Pipeline
+from raftkv.api.request import Call, Endpoint, Streamed
+from raftkv.budget import Budget
+from raftkv.errors import RaftkvError
+from raftkv.http.response_heads import ResponseHeads
+from raftkv.net.tls.port import client_certificate
+from raftkv.wire.body import BodyServer
+from raftkv.wire.pause_detector import Presence
+from raftkv.wire.request_head import (
+    Heads,
+)
+
+log = logging.getLogger("raftkv.http")
+
+# How long an evicted connection may take to close. With TLS both ends have to, and a client that doesn't
+# would keep its socket from the next one for a minute.
+EVICTION_S: Final = 0.1
+LINGER_S: Final = 5.0  # to read the rest of a rejected body, since a reset could destroy the response
+
+
+class AnyConnection(Protocol):
+    """What the server does with a connection, whether it speaks HTTP/1.1 or HTTP/2."""
+
+    def check_timeouts(self, now: float) -> None: ...
+    def flush(self) -> None: ...
+    def close_if_idle(self) -> None: ...
+    def abort(self) -> None: ...
+    def drop(self) -> None: ...
+
+
+class Server(BodyServer, Protocol):
+    """What connections need of `app.ApiServer`, and what they count there."""
+
+    pipeline: Pipeline
+    response_heads: ResponseHeads
+    connections: set[AnyConnection]
+    places: Budget
+    ops_places: Budget  # for probes and metrics: otherwise a flood of clients would have the node restarted
+    requests_in_flight: int
+    asked: str | None
+    bytes_received: int
+    bytes_sent: int
+    closing: bool
+    presence: Presence
+    heads: Heads
+    planned: dict[tuple[bytes, bytes | None], Endpoint]
+    new_request_id: Callable[[], str]
+
+    def flush_soon(self, connection: AnyConnection) -> None: ...
+    def flush_immediate_response(self, connection: AnyConnection) -> None: ...
+    def speak_http2(self, *, ops: bool) -> asyncio.Protocol: ...
+
+
+@asynccontextmanager
+async def chunks_of(
+    pipeline: Pipeline, call: Call, response: Streamed
+) -> AsyncIterator[AsyncIterator[bytes]]:
+    """Yields the chunks of a streamed response, and measures it at the end.
+
+    It is too late for a problem document by then, so any error becomes ConnectionResetError. The response
+    must then be cut off without an end, so that the client can't take a part of it for the whole.
+    """
+    try:
+        async with aclosing(cast(AsyncGenerator[bytes, None], response.chunks)) as chunks:
+            yield chunks
+    except ConnectionError:
+        raise
+    except RaftkvError as error:
+        log.warning("stream_cut request_id=%s code=%s detail=%s", call.request_id, error.code, error)
+        raise ConnectionResetError("the stream was cut") from error
+    except Exception as error:
+        log.error("internal_error request_id=%s stream=cut", call.request_id, exc_info=error)
+        raise ConnectionResetError("the stream was cut") from error
+    finally:
+        pipeline.measure(call, response.answer, monotonic(), streamed=True)
+
+
+def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:
+    """Returns the client's certificate, if it has presented one and that was verified."""
+    found = client_certificate(transport)
+    return None if found is None else Certificate(*found)
+
+
+def address_of(transport: asyncio.BaseTransport) -> str:
+    """Returns the client's address. For IPv6 that is the /64, since a client can use all addresses in it."""
+    peer = transport.get_extra_info("peername")
+    host = peer[0].partition("%")[0] if isinstance(peer, tuple) else ""
+    if ":" not in host:
+        return host
+    address = IPv6Address(host)
+    return str(address.ipv4_mapped or IPv6Address(int(address) >> 64 << 64))

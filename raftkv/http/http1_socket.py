@@ -1,0 +1,172 @@
+"""The socket below an HTTP/1.1 connection: backpressure, and its share of the server's limits.
+
+A connection takes up a slot, and memory for unfinished requests and for responses that the client has not
+read. Both come from budgets that all callers share (`raftkv/budget.py`), so it may be evicted for another.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from time import monotonic
+from typing import Final
+
+from raftkv.access.caller import ANYONE
+from raftkv.access.certificates import Certificate
+from raftkv.api.request import Call
+from raftkv.budget import Part
+from raftkv.errors import Overloaded
+from raftkv.http.connection import Server
+from raftkv.net.tls.port import bytes_taken, secured, unsent_mark
+from raftkv.wire.body import no_room
+
+JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one write
+
+
+class ClientSocket(asyncio.Protocol):
+    __slots__ = (
+        "_active_at",
+        "_drained",
+        "_held",
+        "_kept",
+        "_loop",
+        "_memory",
+        "_place",
+        "_sent_much",
+        "_stalled",
+        "_taken",
+        "_transport",
+        "_unread",
+        "caller",
+        "certificate",
+        "server",
+        "who",
+    )
+
+    def __init__(self, server: Server) -> None:
+        self.server = server
+        self.certificate: Certificate | None = None
+        self.caller = ANYONE  # of the last request whose token was checked
+        self.who = ""  # that token's id, or the client's address
+        self._loop = asyncio.get_running_loop()
+        self._transport: asyncio.Transport
+        self._active_at = monotonic()  # when the last bytes arrived, or the last response left
+        self._place: Part | None = None
+        self._memory: Part | None = None
+        self._held = b""  # received bytes that have not been parsed yet
+        self._unread = 0  # bytes of responses in this process that the client doesn't read
+        self._kept = 0  # bytes that the rest of a streamed response is made from
+        self._stalled: tuple[float, object] | None = None  # since when, and with how much unsent
+        self._drained: asyncio.Future[None] | None = None  # a streamed response waits for the client
+        self._taken = 0  # with TLS: how much the client had received at the last check
+        self._sent_much = 0  # with TLS: the length of a long response that the client may not have yet
+
+    @property
+    def gone(self) -> bool:
+        """Whether the client no longer waits for responses."""
+        raise NotImplementedError
+
+    @property
+    def is_idle(self) -> bool:
+        raise NotImplementedError
+
+    def give_way(self) -> bool:
+        raise NotImplementedError
+
+    def abort(self) -> None:
+        self._transport.abort()
+
+    # --- its share of the limits -------------------------------------------------------------------
+
+    def identified(self, call: Call) -> None:
+        """Charges the connection to the call's token from now on, unless it is a node's that relays the
+        requests of many callers."""
+        self.caller = call.caller
+        if "Raftkv-Forwarded-By" not in call.headers and call.caller.id != self.who:
+            self.who = call.caller.id
+            for part in (self._place, self._memory):
+                if part is not None:
+                    part.move(self.who)
+
+    def no_room(self) -> Overloaded:
+        return no_room(self.server)
+
+    def _account_memory(self) -> None:
+        """Updates the memory that this connection is charged for, and evicts it if there is no room."""
+        size = len(self._held) + self._unread
+        if self._memory is None:
+            self._memory = Part(self.server.memory, self.who, self)
+        if not self._memory.resize(size):
+            self.give_way()
+        elif not size:
+            self._memory = None
+
+    def _release_shares(self) -> None:
+        """Call this only once nothing is left to send, since an unread response still takes up memory."""
+        self._unread = 0
+        for part in (self._place, self._memory):
+            if part is not None:
+                part.release()
+
+    # --- backpressure ------------------------------------------------------------------------------
+
+    def _write(self, *parts: bytes) -> None:
+        if self.gone:
+            raise ConnectionResetError("the client is gone")
+        size = sum(map(len, parts))
+        self.server.bytes_sent += size
+        self._transport.writelines(parts)
+        if size >= JOINED_BYTES_MAX:
+            self._note_long_response(size)
+
+    async def _drain(self) -> None:
+        """Returns once the client has read enough to continue, or is gone."""
+        while self._stalled is not None and not self.gone:
+            self._drained = self._loop.create_future()
+            await self._drained
+
+    def _wake_stream(self) -> None:
+        if self._drained is not None and not self._drained.done():
+            self._drained.set_result(None)
+
+    def pause_writing(self) -> None:
+        self._stalled = monotonic(), unsent_mark(self._transport)
+        self._unread = self._transport.get_write_buffer_size() + self._kept
+        self._loop.call_soon(self._account_memory)  # not now, since the transport is in the middle of a write
+
+    def resume_writing(self) -> None:
+        self._stalled = None
+        self._unread = 0
+        if self._memory is not None:
+            self._account_memory()
+        self._active_at = monotonic()
+        self._wake_stream()
+
+    def _note_long_response(self, size: int) -> None:
+        """With TLS, a long response waits in the layer below. Only the next one causes `pause_writing`."""
+        if secured(self._transport):
+            self._sent_much = size
+
+    def _check_stall(self, now: float) -> bool:
+        """Returns whether writing is stalled. Aborts the connection if that lasts too long."""
+        if self._sent_much:
+            self._unread = 0 if bytes_taken(self._transport) is None else self._sent_much + self._kept
+            self._account_memory()
+            if not self._unread:
+                self._sent_much = 0
+        if self._stalled is None:
+            return False
+        since, mark = self._stalled
+        unsent = unsent_mark(self._transport)
+        if unsent != mark:
+            self._stalled = now, unsent
+        elif now - since > self.server.limits.write_stall_seconds_max:
+            self.abort()
+        return True
+
+    def _is_still_receiving(self, now: float) -> bool:
+        """Whether a client with TLS has read more of its response since the last check."""
+        taken = bytes_taken(self._transport)
+        if taken is None or taken == self._taken:
+            return False
+        self._taken, self._active_at = taken, now
+        return True

@@ -1,0 +1,47 @@
+"""The states of an HTTP/1.1 connection. The state says what happens to incoming bytes.
+
+state       incoming bytes are                                  until
+READY       parsed into requests; an incomplete one is kept
+TAKING      being parsed; responses are written afterwards      the last of these bytes
+WAITING     kept, since the next request may not start yet      earlier responses have been read
+THROTTLED   kept, since the client sends too many requests      THROTTLE_S has passed
+TASK        the body of the request that a task serves; any     its response
+            after the body are kept
+SKIPPING    discarded, since the response preceded the body     the body ends, or LINGER_S has passed
+CLOSING     ignored, since a request was malformed or rejected  the response that says so
+LENT        not received: the node has the connection           the node has responded to everything
+CLOSED      not received: it is closed or has another protocol
+"""
+
+from __future__ import annotations
+
+from enum import Enum
+
+
+class State(Enum):
+    READY = "ready"
+    TAKING = "taking"
+    WAITING = "waiting"
+    THROTTLED = "throttled"
+    TASK = "task"
+    SKIPPING = "skipping"
+    CLOSING = "closing"
+    LENT = "lent"
+    CLOSED = "closed"
+
+
+READY, TAKING, WAITING, THROTTLED = State.READY, State.TAKING, State.WAITING, State.THROTTLED
+TASK, SKIPPING, CLOSING, CLOSED = State.TASK, State.SKIPPING, State.CLOSING, State.CLOSED
+LENT = State.LENT
+
+MAY_FOLLOW: dict[State, frozenset[State]] = {
+    READY: frozenset({TAKING, THROTTLED, LENT, CLOSING, CLOSED}),
+    TAKING: frozenset({READY, WAITING, THROTTLED, TASK, LENT, CLOSING, CLOSED}),
+    WAITING: frozenset({TAKING, THROTTLED, CLOSED}),
+    THROTTLED: frozenset({WAITING, CLOSED}),
+    TASK: frozenset({WAITING, SKIPPING, CLOSED}),
+    SKIPPING: frozenset({WAITING, CLOSED}),
+    CLOSING: frozenset({CLOSED}),
+    LENT: frozenset({READY, CLOSED}),
+    CLOSED: frozenset(),
+}
