@@ -56,6 +56,7 @@ nav:
       - Web console: console.md
   - Guarantees: guarantees.md
   - Operate:
+      - A production cluster: production.md
       - Operations: operations.md
       - Members: membership.md
       - Upgrading: upgrading.md

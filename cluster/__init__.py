@@ -7,5 +7,6 @@ backups/                    a new cluster from a backup store, also for practice
 diagnosis/                  what nodes say, and what it means: `health.py` has the verdict
 monitoring/                 alert rules, and a dashboard for Grafana
 images/                     images of Ceph and Prometheus for the compose file; `Dockerfile` builds raftkv's
-certificate_authority.py    certificates for development
+deployment/                 the files that `raftkv init` generates for several machines
+certificate_authority.py    a CA for `raftkv init` and for development
 """

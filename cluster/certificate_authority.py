@@ -1,4 +1,4 @@
-"""A small certificate authority: for development, for trials, and for the tests.
+"""A small certificate authority: for `raftkv init`, `raftkv certs dev` and the tests.
 
 One CA signs for everybody. A node's certificate is good for both of its ports and for both ends of a
 connection: clients find the hosts in it, other members the member's name. A client's is good for calling
@@ -109,6 +109,14 @@ def write_private(path: Path, content: bytes) -> None:
         file.write(content)
 
 
+def replace_private(path: Path, content: bytes) -> None:
+    """Like `write_private`, but atomically replaces an existing file."""
+    aside = path.with_name(f"{path.name}.new")
+    aside.unlink(missing_ok=True)
+    write_private(aside, content)
+    os.replace(aside, path)
+
+
 def make_all(
     directory: Path, members: Sequence[tuple[str, Sequence[str]]], *, days: float = DAYS
 ) -> list[Path]:
@@ -150,10 +158,7 @@ def renew(directory: Path) -> list[str]:
         pair = authority.client() if path.stem == "client" else authority.node(path.stem)
         # The certificate last: if this is interrupted, the next time begins again.
         for target, content in ((path.with_suffix(".key"), pair.key), (path, pair.certificate)):
-            aside = target.with_name(f"{target.name}.new")
-            aside.unlink(missing_ok=True)
-            write_private(aside, content)
-            os.replace(aside, target)
+            replace_private(target, content)
         renewed.append(path.stem)
     return renewed
 

@@ -18,6 +18,7 @@ from cluster.commands.group import Group
 
 _COMMANDS = {
     "up": "cluster.commands.up:up",
+    "init": "cluster.commands.init:init",
     "serve": "cluster.commands.serve:serve",
     "status": "cluster.commands.status:status",
     "kv": "cluster.commands.kv:kv",

@@ -14,7 +14,7 @@ from raftkv.net.addresses import parse_name
 
 @click.group(epilog="Example: raftkv certs dev --out certs --member n1 --member n2 --member n3")
 def certs() -> None:
-    """Make certificates for development. In production, use your own authority."""
+    """Make certificates for development. For production, use `raftkv init` or your own CA."""
 
 
 def _members(

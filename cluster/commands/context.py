@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from typing import Any, TypeVar
 
 import click
@@ -62,9 +62,7 @@ def add(name: str, endpoints: str, **files: str | None) -> None:
         urls = parse_endpoints(endpoints, "https" if secure else "http")
     except ValueError as error:
         raise click.UsageError(f"--endpoints: {error}") from None
-    known = _stored()
-    by_name = {**known.by_name, name: {"RAFTKV_ENDPOINTS": ",".join(urls), **given}}
-    _store(Contexts(known.current or name, by_name))
+    store_context(name, {"RAFTKV_ENDPOINTS": ",".join(urls), **given})
 
 
 @context.command(epilog="Example: raftkv context use prod")
@@ -102,6 +100,17 @@ def remove(name: str) -> None:
 
 
 # --- the file ----------------------------------------------------------------------------------------------
+
+
+def stored_context(name: str) -> Mapping[str, str] | None:
+    return _stored().by_name.get(name)
+
+
+def store_context(name: str, variables: Mapping[str, str]) -> bool:
+    """Adds or replaces a context, and uses it if no other is in use. Returns whether it is in use."""
+    known = _stored()
+    _store(Contexts(known.current or name, {**known.by_name, name: variables}))
+    return known.current in ("", name)
 
 
 def _stored() -> Contexts:

@@ -14,8 +14,15 @@ DOCS = Path(__file__).parents[2] / "docs"
 # The trial of a Ceph needs a checkout: test_readme.py walks through it in a fresh clone. That of Patroni
 # needs PostgreSQL, and a user for it: tests/etcd/test_patroni.py. Those that start etcd or Kubernetes need
 # the usual ports: tests/etcd/test_moving.py and test_kubernetes.py. Embedded nodes need no cluster:
-# tests/embedded/test_page.py.
-ELSEWHERE = {"ceph.md", "embedded.md", "kubernetes-on-raftkv.md", "moving-from-etcd.md", "patroni.md"}
+# tests/embedded/test_page.py. The page about production needs hosts: test_init.py.
+ELSEWHERE = {
+    "ceph.md",
+    "embedded.md",
+    "kubernetes-on-raftkv.md",
+    "moving-from-etcd.md",
+    "patroni.md",
+    "production.md",
+}
 PAGES = [
     page
     for page in sorted(DOCS.glob("*.md"))
