@@ -35,6 +35,7 @@ from raftkv.errors import (
     SnapshotMissing,
     StoreUnavailable,
 )
+from raftkv.snapshot.codec import cluster_of
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -137,7 +138,11 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
         to_index: int | None,
         **options: Any,
     ) -> None:
-        command(*args, target=Target(snapshot, cluster, to_revision, to_time, to_index), **options)
+        command(
+            *args,
+            target=Target(snapshot, cluster or cluster_of(snapshot), to_revision, to_time, to_index),
+            **options,
+        )
 
     number = click.IntRange(min=1)
     help = "Exactly this snapshot; `latest` is the newest state, with the log after the last snapshot."
