@@ -1,0 +1,131 @@
+"""A real cluster of an earlier release is upgraded, rolled back and upgraded again, under load."""
+
+from __future__ import annotations
+
+import asyncio
+import re
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from raftkv.client import ClientError, SyncClient
+from tests.campaigns.rolling import Rolling
+from tests.ceph import Ceph
+from tests.releases.history import RELEASES, TODAY, Build, MixedCluster, Release, checkout
+from tests.waiting import wait_until
+
+# A whole disk sector of zeros needs journal frame version 2, which the first release cannot read.
+VALUE = b"<" + bytes(2000) + b">"
+
+
+class Upgrade:
+    def __init__(self, cluster: MixedCluster, store: str) -> None:
+        self.cluster = cluster
+        self.store = store
+        self.rolling = Rolling(cluster, seed=1, clients=2)
+        self.written: dict[str, int] = {}  # keys with their revisions
+
+    async def restart(self, build: Build, *names: str) -> None:
+        for name in names:
+            self.cluster.builds[name] = build
+            await self.rolling.restart(name, led=name == await asyncio.to_thread(self.cluster.wait_leader))
+
+    def back_up_with_leader(self, leader: str) -> None:
+        """Makes this node take a snapshot and ship the log after it, with writes through every node."""
+        with SyncClient(self.cluster.api_urls(), timeout_s=100) as client:
+            wait_until(lambda: self._try_to_elect(leader, client))
+            self._write_through_every_node()
+            snapshot = client.create_snapshot()["id"]
+            self._write_through_every_node()
+            for url in self.cluster.api_urls():
+                assert snapshot in [each["id"] for each in client.snapshots(url)]
+            index = client.status(self.cluster.api_url(leader))["applied_index"]
+            wait_until(lambda: client.status(client.leader)["log_archive"]["index"] >= index)
+        for name, status in self.cluster.statuses().items():
+            assert (status["archive"]["error"], status["log_archive"]["error"]) == ("", ""), name
+            assert "state_diverged" not in [alarm["name"] for alarm in status["alarms"]], name
+
+    def _try_to_elect(self, leader: str, client: SyncClient) -> bool:
+        with suppress(ClientError):  # A transfer can time out on a busy machine.
+            client.transfer_leadership(leader)
+        return self.cluster.leader() == leader
+
+    def _write_through_every_node(self) -> None:
+        for url in self.cluster.api_urls():
+            key = f"marker/{len(self.written)}"
+            with SyncClient(url, timeout_s=100) as client:
+                self.written[key] = client.put(key, VALUE).revision
+
+    def assert_restores(self, build: Build, directory: Path, last_key: str) -> None:
+        """Restores the revision of `last_key` with this build, which needs a snapshot and the log."""
+        revision = self.written[last_key]
+        with MixedCluster(directory, build, nodes=1) as restored:
+            place = ("--data-dir", str(directory), "--nodes", "1", "--base-port", str(restored.base_port))
+            build.raftkv("restore", "--from", self.store, "--to-revision", str(revision), *place)
+            restored.start_all()
+            restored.wait_ready()
+            with SyncClient(restored.api_urls(), timeout_s=100) as client:
+                found = {item.key: (item.value, item.mod_revision) for item in client.list("marker/")}
+        assert found == {key: (VALUE, at) for key, at in self.written.items() if at <= revision}
+
+
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+async def test_upgrade_and_rollback_fail_no_request_and_no_backup(release: Release, tmp_path: Path) -> None:
+    await upgrade_and_roll_back(checkout(release), tmp_path, f"file://{tmp_path}/store")
+
+
+@pytest.mark.soak
+async def test_the_same_with_a_store_in_ceph(tmp_path: Path, ceph: Ceph) -> None:
+    await upgrade_and_roll_back(checkout(RELEASES[0]), tmp_path, ceph.url(ceph.new_location()))
+
+
+async def upgrade_and_roll_back(old: Build, directory: Path, store: str) -> None:
+    blocking = asyncio.to_thread
+    settings = ["--snapshots", store, "--archive-interval", "100ms"]
+    with MixedCluster(directory / "nodes", old, extra_args=settings) as cluster:
+        cluster.start_all()
+        cluster.wait_ready()
+        cluster.wait_level()
+        upgrade = Upgrade(cluster, store)
+        async with upgrade.rolling.under_load():
+            await upgrade.restart(TODAY, "n1", "n2")
+            for leader in ("n1", "n3", "n2"):
+                await blocking(upgrade.back_up_with_leader, leader)
+            shipped_by_new_leader = list(upgrade.written)[-1]
+            assert await blocking(cluster.levels) == {old.level}
+
+            await upgrade.restart(old, "n1", "n2")
+            await blocking(upgrade.back_up_with_leader, "n1")
+            await blocking(upgrade.assert_restores, old, directory / "old", shipped_by_new_leader)
+
+            await upgrade.restart(TODAY, "n1", "n2", "n3")
+            await blocking(cluster.wait_level)
+            await blocking(upgrade.back_up_with_leader, "n1")
+        report = await upgrade.rolling.verdict()
+        assert (report.failed, report.violations) == ([], [])
+        assert report.operations > 0
+        upgrade.assert_restores(TODAY, directory / "before", shipped_by_new_leader)
+        upgrade.assert_restores(TODAY, directory / "after", list(upgrade.written)[-1])
+
+        cluster.stop("n3")
+        cluster.builds["n3"] = old
+        cluster.start("n3")
+        assert cluster.wait_stopped("n3") == 1, "there is no way back once the level has risen"
+        assert re.search(
+            "release_too_old|written by a newer release", "\n".join(cluster.last_log_lines("n3"))
+        )
+
+
+@pytest.mark.soak
+def test_a_mixed_cluster_can_begin_a_store_with_a_new_leader(tmp_path: Path) -> None:
+    old, store = checkout(RELEASES[0]), f"file://{tmp_path}/store"
+    # The older member never times out first, so today's build finds the store empty.
+    slow = ["--election-timeout-ms-min", "60000", "--election-timeout-ms-max", "61000"]
+    with MixedCluster(tmp_path / "nodes", TODAY, extra_args=["--snapshots", store]) as cluster:
+        cluster.builds["n3"], cluster.own_args["n3"] = old, slow
+        cluster.start_all()
+        cluster.wait_ready()
+        upgrade = Upgrade(cluster, store)
+        upgrade.back_up_with_leader("n1")
+    upgrade.assert_restores(old, tmp_path / "old", list(upgrade.written)[-1])

@@ -1,0 +1,46 @@
+"""The README of each release works with today's nodes, except for the differences in docs/upgrading.md."""
+
+from __future__ import annotations
+
+import re
+import shutil
+import sys
+from pathlib import Path
+
+import pytest
+
+from cluster.local import find_base_port
+from tests.documentation.walk import Walk
+from tests.releases.history import RELEASES, ROOT, Release, checkout
+
+LEFT_OUT = {
+    r"^scripts/test\b": "this test is part of it",
+    r"^(docker|helm) ": "the image and the chart have their own tests",
+    r"ceph-dev\.sh": "a directory stands in for Ceph",
+}
+
+
+def with_documented_differences(readme: str, release: Release) -> str:
+    if release.commit == "e1de67b":
+        # An empty store is at revision 1, so every revision is one higher.
+        revision = r'(revision":|revision |If-Match: ")(\d+)'
+        readme = re.sub(revision, lambda match: f"{match[1]}{int(match[2]) + 1}", readme)
+        # Output for people may be reworded.
+        readme = readme.replace("3 of 3 voters ready", "3 of 3 voters …")
+    return readme
+
+
+@pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
+@pytest.mark.parametrize(
+    "release", [RELEASES[0], *(pytest.param(each, marks=pytest.mark.soak) for each in RELEASES[1:])], ids=str
+)
+def test_every_example_prints_what_the_readme_says(release: Release, tmp_path: Path) -> None:
+    readme = with_documented_differences((checkout(release).root / "README.md").read_text(), release)
+    readme = readme.replace("\nscripts/up\n", "\n.venv/bin/raftkv up\n")
+    readme = re.sub(r"(?m)^STORE=.*", f"STORE=file://{tmp_path}/store", readme)
+    (tmp_path / ".venv").symlink_to(sys.prefix)
+    (tmp_path / "store").mkdir()
+    shutil.copytree(ROOT / "raftkv" / "kv", tmp_path / "raftkv" / "kv", ignore=shutil.ignore_patterns("__*"))
+
+    with Walk(tmp_path, left_out=LEFT_OUT, base_port=find_base_port()) as walk:
+        assert walk.through(readme) - len(walk.left_out) >= 10
