@@ -32,8 +32,8 @@ RUN python3 -m scripts.image_build $PACKAGES --files /image
 FROM scratch
 COPY --from=build /image /
 
-# A test holds VERSION against pyproject.toml. scripts/image sets the other two.
-ARG VERSION=0.1.0
+# scripts/image sets these.
+ARG VERSION=
 ARG REVISION=
 ARG CREATED=
 LABEL org.opencontainers.image.title="raftkv" \

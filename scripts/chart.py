@@ -6,7 +6,7 @@ scripts/chart.py --check    says which are not what this file makes
 
     files/                the alert rules and the dashboard: a chart can hold only what lies in it
     values.schema.json    what `config` may hold, from the settings of `raftkv serve`
-    Chart.yaml            the icon, from icon.svg
+    Chart.yaml            the icon, from icon.svg, and the version, from pyproject.toml
     README.md             the table of values, from values.yaml: a value's comment is what stands above it
 """
 
@@ -17,6 +17,7 @@ import inspect
 import json
 import re
 import sys
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -80,6 +81,8 @@ def made() -> Iterator[tuple[Path, str]]:
         yield CHART / "files" / name, (ROOT / "cluster" / "monitoring" / name).read_text()
     icon = base64.b64encode((CHART / "icon.svg").read_bytes()).decode()
     chart = (CHART / "Chart.yaml").read_text()
+    version = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+    chart = re.sub(r'(?m)(^version: |^appVersion: "|image: raftkv:)[^"\n]+', rf"\g<1>{version}", chart)
     yield CHART / "Chart.yaml", re.sub(r"(?<=;base64,).*", icon, chart)
     schema = (CHART / "values.schema.json").read_text()
     yield (

@@ -314,7 +314,7 @@ STATUS: Json = {
     "revision": 64235,
     "keys": 63666,
     "bytes": 52000000,
-    "version": "0.1.0",
+    "version": "1.2.3",
     "acknowledged_means": "fsynced on a majority of the members, the leader among them",
 }
 

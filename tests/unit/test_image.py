@@ -33,7 +33,7 @@ DOCKERFILE = (ROOT / "cluster" / "Dockerfile").read_text()
 
 def test_the_image_is_labelled_with_the_version_of_the_package() -> None:
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert f"ARG VERSION={project['version']}\n" in DOCKERFILE
+    assert 'image.version="$VERSION"' in DOCKERFILE
     assert f'image.description="{project["description"]}"' in DOCKERFILE
 
 
