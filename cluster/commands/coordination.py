@@ -28,7 +28,7 @@ from cluster.commands.connection import (
 )
 from cluster.commands.duration import Duration
 from cluster.commands.group import Group
-from cluster.commands.output import preview, print_json, print_table, print_text
+from cluster.commands.output import preview, print_json, print_row, print_table, print_text
 from raftkv.client import Lock, LockLost, SyncClient
 from raftkv.client.answers import fields_of_key, fields_of_value
 
@@ -93,7 +93,7 @@ def watch(
                 print_json(told)
             else:
                 text = change.cause if value is None else preview(value)
-                print_text(f"{change.revision}\t{change.type}\t{change.key}\t{text}")
+                print_row((change.revision, change.type, change.key, text))
             sys.stdout.flush()
 
 

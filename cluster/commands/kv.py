@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import os
 import sys
-from pathlib import Path
 from typing import Any
 
 import click
 import msgspec
 
-from cluster.commands import import_etcd, import_export
 from cluster.commands.connection import (
     EXIT_CODES_HELP,
     EXIT_PRECONDITION,
     confirm,
-    connection_options,
     output_option,
     with_client,
     yes_option,
@@ -23,11 +20,14 @@ from cluster.commands.connection import (
 from cluster.commands.duration import Duration
 from cluster.commands.edit import diff, edit
 from cluster.commands.group import Group
-from cluster.commands.output import preview, print_bytes, print_done, print_json, print_table
+from cluster.commands.kv_export import export
+from cluster.commands.kv_import import import_
+from cluster.commands.output import preview, print_bytes, print_done, print_json, print_row, print_table
 from cluster.commands.tree import tree
 from cluster.commands.value import VALUE, bytes_of
 from raftkv.client import ClientError, HeldLock, Item, SyncClient
-from raftkv.client.answers import fields_of_key, fields_of_value, key_bytes, to_json
+from raftkv.client.answers import fields_of_key, fields_of_value, key_text, to_json
+from raftkv.text_files import NotText, decode_text, strip_json_comments
 
 
 @click.group(
@@ -120,7 +120,7 @@ def get(
             if output == "json":
                 print_json(_envelope(item))
             else:
-                print_bytes(key_bytes(item.key) + b"\t" + (item.value or b"") + b"\n")
+                print_row((item.key, key_text(item.value or b"")))
     elif output == "json":
         item = client.get_item(key, stale=stale, min_revision=min_revision, revision=revision)
         print_json(_envelope(item))
@@ -394,10 +394,10 @@ def txn(document: Any, lock: HeldLock | None, client: SyncClient) -> None:
         sys.exit(EXIT_PRECONDITION)
 
 
-def _transaction(text: bytes) -> dict[str, Any]:
+def _transaction(data: bytes) -> dict[str, Any]:
     try:
-        body = msgspec.json.decode(text)
-    except msgspec.MsgspecError as error:
+        body = msgspec.json.decode(strip_json_comments(decode_text(data)))
+    except (msgspec.MsgspecError, NotText, RecursionError) as error:
         raise click.UsageError(f"the transaction is not JSON: {error}") from None
     if not isinstance(body, dict):
         raise click.UsageError("the transaction is not a JSON object")
@@ -408,80 +408,7 @@ def _transaction(text: bytes) -> dict[str, Any]:
     return body
 
 
-@kv.command(
-    name="import",
-    epilog="""\b
-Examples:
-  raftkv kv import backup.ndjson
-  zcat backup.ndjson.gz | raftkv kv import -
-  raftkv kv import --from-etcd 10.0.0.1:2379,10.0.0.2:2379""",
-)
-@click.argument("file", type=click.File("rb"), required=False)
-@click.option("--from-etcd", metavar="URL[,URL…]", help="Copy this running etcd, and follow it until Ctrl+C.")
-@click.option("--prefix", help="Copy only etcd's keys with this prefix.")
-@click.option("--once", is_flag=True, help="Copy etcd as it is now, and don't follow it.")
-@click.option("-y", "--yes", is_flag=True, help="Delete raftkv's keys that etcd lacks, without asking.")
-@output_option
-@connection_options
-def import_(
-    file: Any,
-    from_etcd: str | None,
-    prefix: str | None,
-    once: bool,
-    yes: bool,
-    output: str,
-    endpoints: tuple[str, ...],
-    timeout_s: float,
-) -> None:
-    """Write every line of the NDJSON FILE (- for stdin): {"key": …, "value": … or "base64": …}.
-
-    Each line is written exactly once and in order, even while nodes die. A line can name another operation,
-    as in POST /v1/batch ("op": "delete"). Refused lines are counted and shown on stderr. An import that fails
-    says how many lines were written. Keys that had a lease when they were exported no longer expire.
-
-    --from-etcd copies keys and leases, then writes each change as it comes. Ctrl+C compares both stores a
-    last time. ETCDCTL_USER, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY mean what they mean to etcdctl.
-    """
-    if (file is None) == (from_etcd is None):
-        raise click.UsageError("give either a FILE or --from-etcd")
-    if from_etcd is not None:
-        import_etcd.copy(
-            from_etcd,
-            prefix or "",
-            endpoints,
-            timeout_s=timeout_s,
-            once=once,
-            yes=yes,
-            as_json=output == "json",
-        )
-    elif prefix is not None or once or yes:
-        raise click.UsageError("--prefix, --once and --yes need --from-etcd")
-    else:
-        sys.exit(import_export.load(file, endpoints, timeout_s=timeout_s, as_json=output == "json"))
-
-
-@kv.command(
-    epilog="""\b
-Examples:
-  raftkv kv export > backup.ndjson
-  raftkv kv export --prefix app/ --file app.ndjson"""
-)
-@click.option("--prefix", default="", help="Only keys with this prefix.")
-@click.option(
-    "--file", "path", type=click.Path(path_type=Path, dir_okay=False), help="Write here, not to stdout."
-)
-@click.option("--with-end", is_flag=True, help="Keep the last line, with count, revision and checksum.")
-@with_client
-def export(prefix: str, path: Path | None, with_end: bool, client: SyncClient) -> None:
-    """Write every key as NDJSON, one item a line in key order, all of one revision.
-
-    Count and checksum are verified. If the export fails, the exit code is not 0 and --file keeps its old
-    content.
-    """
-    import_export.save(client.export_lines(prefix), path, with_end=with_end)
-
-
-for _command in (edit, diff, tree):
+for _command in (import_, export, edit, diff, tree):
     kv.add_command(_command)
 
 

@@ -1,5 +1,5 @@
-"""What commands print. Keys and values never reach a terminal as control characters, which it would obey. A
-pipe gets them as they are."""
+"""What commands print. A terminal never gets the control characters of keys and values, which it would obey.
+A pipe gets them unchanged, except where they would be mistaken for the end of a column or a row."""
 
 from __future__ import annotations
 
@@ -16,6 +16,7 @@ from raftkv.client.answers import key_bytes
 PREVIEW_CHARACTERS = 60
 # Also those of direction, and bytes of a key that are not UTF-8.
 _CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2066-\u2069\udc80-\udcff]")
+_NEEDS_QUOTES = re.compile(r"[\t\n\r]|\A\$'")
 _SHORT = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
 
 
@@ -56,11 +57,23 @@ def print_done(output: str, **fields: object) -> None:
         click.echo("  ".join(f"{name} {str(value).lower()}" for name, value in fields.items()))
 
 
+def print_row(cells: Iterable[object]) -> None:
+    """Prints one line with tabs between the cells."""
+    print_text("\t".join(_unambiguous(str(cell)) for cell in cells))
+
+
+def _unambiguous(cell: str) -> str:
+    """Quotes a cell that contains a separator as the shell's `$'a\\tb'`. Other cells keep their bytes."""
+    if not _NEEDS_QUOTES.search(cell):
+        return cell
+    return "$'" + re.sub(r"[\\'\t\n\r]", lambda found: _SHORT.get(found[0], "\\" + found[0]), cell) + "'"
+
+
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
     """Aligned on a terminal, with tabs elsewhere. Cells are never wrapped, so that an id can be copied."""
     if not sys.stdout.isatty():
         for row in (columns, *rows):
-            print_text("\t".join(map(str, row)))
+            print_row(row)
         return
     lines = [[escaped(str(cell)) for cell in row] for row in (columns, *rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]

@@ -40,8 +40,9 @@ from cluster.commands.connection import (
     output_option,
     yes_option,
 )
-from cluster.commands.import_export import Progress, save
+from cluster.commands.kv_export import save
 from cluster.commands.output import escaped, preview, print_done, print_json, print_table, print_text
+from cluster.commands.progress import Progress
 from cluster.commands.store import cluster_option, moment, opened, store_option, target_options
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.moments import NotRestorable, text_of

@@ -1,0 +1,91 @@
+"""What `raftkv kv import --dry-run` shows: how each record would change its key."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Mapping
+from itertools import takewhile
+from typing import Any, NamedTuple
+
+import click
+
+from cluster.commands.output import PREVIEW_CHARACTERS, preview, print_json, print_table
+from cluster.formats.records import FormatError, Record, as_text, decode_base64
+from raftkv.client.answers import bytes_of, fields_of_key, fields_of_value, json_bytes
+from raftkv.model import DEFAULT_CONTENT_TYPE
+
+
+class _Value(NamedTuple):
+    data: bytes
+    content_type: str
+
+
+class _Change(NamedTuple):
+    kind: str
+    key: str
+    old: _Value | None
+    new: _Value | None
+
+
+class Plan:
+    """Operations other than put and delete are listed by name, and conditions are not evaluated."""
+
+    def __init__(self) -> None:
+        self._changes: list[_Change] = []
+        self._planned: dict[str, _Value | None] = {}
+        self._counts = Counter(created=0, changed=0, unchanged=0)
+
+    def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
+        """`stored` is the key's current item, or None if it doesn't exist."""
+        key, kind, new = record.key, str(record.operation.get("op", "put")), None
+        old = self._planned.get(key, _Value(stored["value"], stored["content_type"]) if stored else None)
+        if kind in ("put", "delete"):
+            new = _new_value(record) if kind == "put" else None
+            kind = "unchanged" if new == old else "created" if not old else "changed" if new else "deleted"
+        self._counts[kind] += 1
+        if kind in ("created", "changed", "deleted"):
+            self._planned[key] = new
+        if kind not in ("unchanged", "get"):
+            self._changes.append(_Change(kind, key, old, new))
+
+    def show(self, *, as_json: bool) -> None:
+        if as_json:
+            for kind, key, old, new in self._changes:
+                print_json({"change": kind, **fields_of_key(key), "old": _fields(old), "new": _fields(new)})
+        elif self._changes:
+            print_table(("change", "key", "old", "new"), map(_row, self._changes))
+        counts = ", ".join(f"{count} {kind}" for kind, count in self._counts.items())
+        click.echo(f"dry run, nothing was written: {counts}", err=True)
+
+
+def _new_value(record: Record) -> _Value:
+    """Raises FormatError."""
+    operation, content_type = record.operation, DEFAULT_CONTENT_TYPE
+    if "value" in operation:
+        data = bytes_of(operation["value"])
+    elif "json" in operation:
+        data, content_type = json_bytes(operation["json"]), "application/json"
+    elif "base64" in operation:
+        data = decode_base64(operation["base64"], f"the value in {record.place}")
+    else:
+        raise FormatError(f"{record.place} has no value")
+    return _Value(data, operation.get("content_type") or content_type)
+
+
+def _fields(value: _Value | None) -> dict[str, Any] | None:
+    return None if value is None else {**fields_of_value(value.data), "content_type": value.content_type}
+
+
+def _row(change: _Change) -> tuple[str, ...]:
+    """Shows the part of a long value where it begins to differ."""
+    kind, key, old, new = change
+    if old is None or new is None:
+        return kind, key, *(preview(each.data if each else None) for each in (old, new))
+    if old.data == new.data:
+        return kind, key, f"<{old.content_type}>", f"<{new.content_type}>"
+    before, after = as_text(old.data) or "", as_text(new.data) or ""
+    same = sum(1 for _ in takewhile(bool, map(str.__eq__, before, after)))
+    start = same - PREVIEW_CHARACTERS // 3
+    if start < PREVIEW_CHARACTERS // 3:
+        return kind, key, preview(old.data), preview(new.data)
+    return kind, key, *(preview(f"…{text[start:]}".encode()) for text in (before, after))

@@ -1,0 +1,229 @@
+"""`raftkv kv import`. The formats are in `cluster/formats/`."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import os
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator
+from concurrent.futures import Future
+from pathlib import Path
+from typing import Any, BinaryIO
+
+import click
+
+from cluster.commands import import_etcd
+from cluster.commands.connection import (
+    EXIT_OTHER,
+    EXIT_USAGE,
+    client_settings,
+    connection_options,
+    describe,
+    exit_code_of,
+    output_option,
+    retries_shown,
+)
+from cluster.commands.import_plan import Plan
+from cluster.commands.output import escaped, print_json
+from cluster.commands.progress import Progress
+from cluster.formats import IMPORT_FORMATS
+from cluster.formats.records import Damaged, FormatError, Record, is_claim
+from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
+
+MESSAGES_MAX = 20  # This many warnings are shown, and this many rejected records.
+
+
+@click.command(
+    name="import",
+    epilog="""\b
+Examples:
+  raftkv kv import backup.ndjson.gz
+  raftkv kv import config.yaml --prefix app/ --dry-run
+  consul kv export | raftkv kv import -
+  raftkv kv import --from-etcd 10.0.0.1:2379,10.0.0.2:2379""",
+)
+@click.argument("file", type=click.Path(exists=True, allow_dash=True), required=False)
+@click.option("--format", type=click.Choice(IMPORT_FORMATS), help="The format of FILE. [default: detect it]")
+@click.option("--prefix", help="Put this in front of every key. With --from-etcd: copy only these keys.")
+@click.option("--dry-run", is_flag=True, help="Show what would change, and write nothing.")
+@click.option("--from-etcd", metavar="URL[,URL…]", help="Copy this running etcd, and follow it until Ctrl+C.")
+@click.option("--once", is_flag=True, help="Copy etcd as it is now, and don't follow it.")
+@click.option("-y", "--yes", is_flag=True, help="Delete raftkv's keys that etcd lacks, without asking.")
+@output_option
+@connection_options
+def import_(
+    file: str | None,
+    format: str | None,
+    prefix: str | None,
+    dry_run: bool,
+    from_etcd: str | None,
+    once: bool,
+    yes: bool,
+    output: str,
+    endpoints: tuple[str, ...],
+    timeout_s: float,
+) -> None:
+    """Write the keys in FILE (- for stdin), which may be gzipped, or the files of a directory.
+
+    FILE is NDJSON as for POST /v1/batch, nested JSON, YAML or TOML, .env, CSV, or the output of `consul kv
+    export` or `etcdctl get -w json`. A malformed or ambiguous file writes nothing; only NDJSON from a pipe is
+    written as it arrives. Each key is written exactly once, even while nodes fail. Leases are not imported.
+
+    --from-etcd copies keys and leases, then writes each change as it comes. Ctrl+C compares both stores a
+    last time. ETCDCTL_USER, ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY mean what they mean to etcdctl.
+    """
+    as_json = output == "json"
+    if file is None and from_etcd is not None:
+        if format or dry_run:
+            raise click.UsageError("--format and --dry-run need a FILE")
+        import_etcd.copy(
+            from_etcd, prefix or "", endpoints, timeout_s=timeout_s, once=once, yes=yes, as_json=as_json
+        )
+        return
+    if file is None or from_etcd is not None:
+        raise click.UsageError("give either a FILE or --from-etcd")
+    if once or yes:
+        raise click.UsageError("--once and --yes need --from-etcd")
+    settings = client_settings()
+    with _opened(file) as source:
+        job = _Import(prefix or "", Plan() if dry_run else None)
+        code = job.run(source, file, format, lambda: Client(endpoints, timeout_s=timeout_s, **settings))
+    job.report(as_json=as_json, failed=code != 0)
+    sys.exit(code or (EXIT_USAGE if job.counts["refused"] else 0))
+
+
+def _opened(file: str) -> contextlib.AbstractContextManager[Path | BinaryIO]:
+    if file == "-":
+        return contextlib.nullcontext(sys.stdin.buffer)
+    try:
+        return contextlib.nullcontext(Path(file)) if os.path.isdir(file) else open(file, "rb")
+    except OSError as error:
+        raise click.BadParameter(f"{file}: {error.strerror}", param_hint="FILE") from None
+
+
+class _Stopped(Exception):
+    """A record failed in a way that the following ones would too."""
+
+    def __init__(self, reason: str, exit_code: int) -> None:
+        super().__init__(reason)
+        self.exit_code = exit_code
+
+
+class _Import:
+    """Sends records as one batch. With a plan it is a dry run, which reads each key instead."""
+
+    def __init__(self, prefix: str, plan: Plan | None) -> None:
+        self.counts = Counter[str]()
+        self._prefix = prefix
+        self._plan = plan
+        self._in_flight: dict[int, Record] = {}
+        self._progress = Progress("import")
+        self._began = time.monotonic()
+
+    def run(
+        self, source: Path | BinaryIO, name: str, format: str | None, connect: Callable[[], Client]
+    ) -> int:
+        """Returns an exit code, after explaining any failure on stderr."""
+        # Imported here, so that other commands don't pay for loading the parsers.
+        from cluster.formats.source import read
+
+        try:
+            with self._progress, retries_shown():
+                asyncio.run(self._send(read(source, name, format, self._warn), connect))
+        except FormatError as error:
+            reason, code = str(error), EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE
+        except ClientError as error:
+            reason, code = describe(error), exit_code_of(error)
+        except _Stopped as error:
+            reason, code = str(error), error.exit_code
+        except KeyboardInterrupt:
+            reason, code = "interrupted", EXIT_OTHER
+        else:
+            return 0
+        if self._plan is not None:
+            message = f"the dry run failed: {reason}"
+        elif name != "-" and not self.counts["sent"]:
+            message = f"cannot import {name}: {reason}. Nothing was written"
+        else:
+            message = f"the import failed after {self.counts['written']} lines were written: {reason}"
+            if self._in_flight:
+                message += ". Later lines may have been written; importing the same puts again is safe"
+        click.echo(escaped(f"raftkv: {message}"), err=True)
+        return code
+
+    async def _send(self, batches: Iterator[Iterable[Record]], connect: Callable[[], Client]) -> None:
+        async with connect() as client:
+            await client.batch(self._operations(batches), self._on_result)
+
+    async def _operations(self, batches: Iterator[Iterable[Record]]) -> AsyncIterator[dict[str, Any]]:
+        while (batch := await _next_in_thread(batches)) is not None:
+            for record in batch:
+                if self._prefix:
+                    record = record.with_key(self._prefix + record.key)
+                if record.lease is not None:
+                    claim = is_claim(record.key, record.lease)
+                    self.counts["claims" if claim else "leased"] += 1
+                    if claim:
+                        continue
+                self.counts["sent"] += 1
+                self._in_flight[self.counts["sent"]] = record
+                yield record.operation if self._plan is None else {"op": "get", "key": record.key}
+
+    def _on_result(self, result: LineResult) -> None:
+        record, error = self._in_flight[result.number], result.error
+        if self._plan is not None and (error is None or isinstance(error, NotFound)):
+            self._plan.add(record, None if error else result.answer)
+        elif error is None:
+            self.counts["written"] += 1
+        elif isinstance(error, BadRequest | PreconditionFailed):
+            self._show("refused", f"{record.place}: {describe(error)}")
+        else:
+            raise _Stopped(f"{record.place}: {describe(error)}", exit_code_of(error))
+        del self._in_flight[result.number]
+        self._progress.show(result.number)
+
+    def _warn(self, warning: str) -> None:
+        self._show("warnings", f"raftkv: {warning}")
+
+    def _show(self, kind: str, message: str) -> None:
+        self.counts[kind] += 1
+        if self.counts[kind] <= MESSAGES_MAX:
+            self._progress.tell(escaped(message))
+
+    def report(self, *, as_json: bool, failed: bool) -> None:
+        written, refused, seconds = (
+            self.counts["written"],
+            self.counts["refused"],
+            time.monotonic() - self._began,
+        )
+        if self._plan is not None:
+            if not failed:
+                self._plan.show(as_json=as_json)
+        elif as_json:
+            print_json({"written": written, "refused": refused, "seconds": round(seconds, 3)})
+        else:
+            also = f", {refused} refused" if refused else ""
+            click.echo(f"{written} written{also} in {seconds:.1f} s ({written / seconds:.0f}/s)")
+        if leased := self.counts["leased"]:
+            click.echo(f"{leased} keys had a lease where they were exported; now they stay", err=True)
+        if claims := self.counts["claims"]:
+            click.echo(f"skipped {claims} claims on locks and queue jobs, which are free again", err=True)
+
+
+async def _next_in_thread(batches: Iterator[Iterable[Record]]) -> Iterable[Record] | None:
+    """Uses a daemon thread, because an executor's would keep a failed import waiting for a silent pipe."""
+    future: Future[Iterable[Record] | None] = Future()
+    future.set_running_or_notify_cancel()
+
+    def advance() -> None:
+        try:
+            future.set_result(next(batches, None))
+        except Exception as error:  # noqa: BLE001 (the awaiting task raises it)
+            future.set_exception(error)
+
+    threading.Thread(target=advance, name="raftkv-import", daemon=True).start()
+    return await asyncio.wrap_future(future)

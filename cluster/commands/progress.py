@@ -1,0 +1,44 @@
+"""A running count on stderr, for commands that handle many keys."""
+
+from __future__ import annotations
+
+import sys
+import time
+from typing import Self
+
+import click
+
+PLAIN_PROGRESS_SECONDS = 5.0
+
+
+class Progress:
+    """Updates one line on a terminal, and prints a line every few seconds anywhere else."""
+
+    def __init__(self, what: str, unit: str = "lines") -> None:
+        self._what = what
+        self._unit = unit
+        self._began = self._shown_at = time.monotonic()
+        self._live = sys.stderr.isatty()
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._clear()
+
+    def show(self, count: int) -> None:
+        now = time.monotonic()
+        if now - self._shown_at < (0.2 if self._live else PLAIN_PROGRESS_SECONDS):
+            return
+        self._shown_at = now
+        self._clear()
+        text = f"{self._what}: {count} {self._unit}, {count / (now - self._began):.0f}/s"
+        click.echo(text, err=True, nl=not self._live)
+
+    def tell(self, text: str) -> None:
+        self._clear()
+        click.echo(text, err=True)
+
+    def _clear(self) -> None:
+        if self._live:
+            click.echo("\r\x1b[K", err=True, nl=False)

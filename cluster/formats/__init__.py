@@ -1,0 +1,39 @@
+"""The file formats of `raftkv kv import` and `raftkv kv export`. Nothing here talks to a cluster.
+
+A reader turns a file into `Record`s, and a writer turns `Entry`s into a file that reads back the same.
+Readers keep values as they were written (`no`, `1.10` and `007` stay text), and reject a file that has two
+possible meanings. NDJSON is streamed; the other formats are parsed in memory.
+
+    records.py       what all readers and writers share
+    source.py        opens a file, a pipe or a directory, and detects its format
+    streams.py       gzip, encodings and lines
+    ndjson.py        raftkv's own format, with its checksum
+    other_stores.py  the records of Consul and etcd
+    nested.py        trees as keys: shared by json_file.py, yaml_file.py and toml_file.py
+    env_file.py, csv_file.py, directory.py
+"""
+
+from pathlib import Path
+
+IMPORT_FORMATS = ("ndjson", "json", "yaml", "toml", "env", "csv", "consul", "etcd")
+EXPORT_FORMATS = ("ndjson", "json", "yaml", "env", "csv", "dir")
+
+_SUFFIXES = {
+    ".ndjson": "ndjson",
+    ".jsonl": "ndjson",
+    ".json": "json",
+    ".jsonc": "json",
+    ".yaml": "yaml",
+    ".yml": "yaml",
+    ".toml": "toml",
+    ".env": "env",
+    ".csv": "csv",
+    ".tsv": "csv",
+}
+
+
+def format_of_name(name: str) -> str | None:
+    """Recognizes names such as `app.yaml.gz`, `.env` and `.env.local`."""
+    name = Path(name).name.lower().removesuffix(".gz")
+    found = _SUFFIXES.get("." + name.rpartition(".")[2]) if "." in name else None
+    return found or ("env" if name.startswith(".env.") else None)

@@ -1,0 +1,143 @@
+"""CSV with a header row that names a `key` and a `value` column, as spreadsheets save it.
+
+The delimiter is the one that splits the header row. Titles above the header and empty rows are skipped.
+
+An export has the columns of `_EXPORT_HEADER`. `encoding` is `base64` if the value is binary, and `base64-key`
+if both the key and the value are encoded. A cell that a spreadsheet would evaluate or reformat (`=1+1`,
+`007`, `1/2`) begins with an apostrophe. An import removes it only from files with that header.
+"""
+
+from __future__ import annotations
+
+import base64
+import csv
+import io
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from itertools import islice
+
+from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, decode_base64, put
+from cluster.formats.streams import DOCUMENT_BYTES_MAX
+from raftkv.client.answers import key_bytes, key_text
+
+HEADER_LINES_MAX = 20  # How far down the header row may be.
+
+_EXPORT_HEADER = ["key", "value", "content_type", "encoding"]
+_KEY_COLUMNS = ("key", "name", "path", "variable", "setting", "parameter")
+_CONTROL = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f]")
+_MONTH = "(jan|feb|mar|apr|may|jun|jul|aug|sep|oct|nov|dec)[a-z]*"
+_REFORMATTED = re.compile(
+    rf"[-+=@'#\s＝＋－＠]|(true|false)\s*\Z|(?=\D*\d)([-+.,:/%$€£()\s\deTZ]|[ap]m|{_MONTH})*+\Z",
+    re.IGNORECASE,
+)
+_SAFE_INTEGER = re.compile(r"0|[1-9][0-9]{0,10}")
+
+
+@dataclass(frozen=True, slots=True)
+class Header:
+    line: int
+    delimiter: str
+    columns: list[str]
+    key_column: str
+    padded: bool  # The file has a space after each delimiter.
+
+
+def find_header(text: str) -> Header | None:
+    for number, line in enumerate(islice(io.StringIO(text, newline=""), HEADER_LINES_MAX), 1):
+        for delimiter in ",;\t|":
+            cells = line.split(delimiter)
+            columns = [re.sub("[ -]", "_", cell.strip().strip('"').strip().lower()) for cell in cells]
+            key_column = next((name for name in _KEY_COLUMNS if name in columns), None)
+            if key_column and "value" in columns:
+                return Header(number, delimiter, columns, key_column, f"{delimiter} " in line)
+    return None
+
+
+def read(text: str, warn: Warn) -> Iterator[Record]:
+    header = find_header(text)
+    if header is None:
+        raise FormatError(
+            'the CSV file has no header row; add one that names the columns, such as "key,value"'
+        )
+    named = [name for name in header.columns if name]
+    used = [name for name in named if name in (header.key_column, *_EXPORT_HEADER)]
+    if len(set(used)) < len(used):
+        raise FormatError(f"the CSV header in line {header.line} names a column twice")
+    if ignored := [name for name in named if name not in used]:
+        warn(f"these CSV columns are not imported: {', '.join(ignored)}")
+    exported = set(named) >= set(_EXPORT_HEADER)
+    for place, cells in _rows(text, header):
+        row = dict(zip(header.columns, cells, strict=False))
+        if exported:
+            row = {name: cell.removeprefix("'") for name, cell in row.items()}
+        yield _record(place, row[header.key_column], row)
+
+
+def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:
+    csv.field_size_limit(DOCUMENT_BYTES_MAX)
+    lines = islice(io.StringIO(text, newline=""), header.line, None)
+    reader = csv.reader(lines, delimiter=header.delimiter, skipinitialspace=header.padded, strict=True)
+    key_at, value_at = header.columns.index(header.key_column), header.columns.index("value")
+    width = max(number for number, name in enumerate(header.columns, 1) if name)
+    while True:
+        place = f"line {header.line + reader.line_num + 1}"
+        try:
+            cells = next(reader, None)
+        except csv.Error as error:
+            raise FormatError(
+                f"{place} is not CSV: {error}; is a quote missing, or the file cut off?"
+            ) from None
+        if cells is None:
+            return
+        names = [cell.strip().lower() for cell in cells]
+        if not any(names) or names == header.columns or (len(cells) == 1 and names[0].startswith("#")):
+            continue
+        if len(cells) <= max(key_at, value_at):
+            raise FormatError(f"{place} has fewer cells than the CSV header")
+        if any(names[width:]):
+            raise FormatError(
+                f"{place} has more cells than the CSV header; quote values that contain {header.delimiter!r}"
+            )
+        yield place, cells
+
+
+def _record(place: str, key: str, row: dict[str, str]) -> Record:
+    value: str | bytes = row["value"]
+    encoding = row.get("encoding", "").lower()
+    if encoding not in ("", "utf-8", "base64", "base64-key"):
+        raise FormatError(f"the encoding in {place} must be empty, base64 or base64-key, not {encoding!r}")
+    if encoding.startswith("base64"):
+        value = decode_base64(value, f"the value in {place}")
+    if encoding == "base64-key":
+        key = key_text(decode_base64(key, f"the key in {place}"))
+    return put(place, key, value, row.get("content_type"))
+
+
+def write(entries: Sequence[Entry]) -> str:
+    """Begins with a byte order mark unless it is all ASCII. Excel needs one to recognize UTF-8."""
+    output = io.StringIO(newline="")
+    output.write(",".join(_EXPORT_HEADER) + "\r\n")
+    # Quoting every cell keeps it whole in a spreadsheet that expects another delimiter.
+    csv.writer(output, quoting=csv.QUOTE_ALL).writerows(map(_protect, _row(entry)) for entry in entries)
+    text = output.getvalue()
+    return text if text.isascii() else "\ufeff" + text
+
+
+def _row(entry: Entry) -> list[str]:
+    key, value = key_bytes(entry.key), entry.value
+    encoding = "base64-key" if _is_binary(key) else "base64" if _is_binary(value) else ""
+    if encoding:
+        value = base64.b64encode(value)
+    if encoding == "base64-key":
+        key = base64.b64encode(key)
+    return [key.decode(), value.decode(), entry.content_type, encoding]
+
+
+def _is_binary(data: bytes) -> bool:
+    text = as_text(data)
+    return text is None or _CONTROL.search(text) is not None
+
+
+def _protect(cell: str) -> str:
+    return "'" + cell if _REFORMATTED.match(cell) and not _SAFE_INTEGER.fullmatch(cell) else cell

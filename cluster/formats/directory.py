@@ -1,0 +1,146 @@
+"""A directory: each file is a key, and its bytes are the value.
+
+Not every key is a safe path: consider `../x`, `/etc/x`, `a` beside `a/b`, or `A` beside `a` on macOS. An
+export gives such a file another name, and records its key in a manifest, along with content types. Neither
+an export nor an import ever leaves the directory.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+import shutil
+import tempfile
+import unicodedata
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import msgspec
+
+from cluster.formats.records import Entry, FormatError, Record, Warn, put
+from raftkv.client.answers import key_bytes, key_text
+from raftkv.config.limits import LIMIT_BY_NAME
+from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.text_files import read_text
+
+MANIFEST = ".raftkv-export.json"
+FILE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].most
+NAME_BYTES_MAX = 200  # Leaves room for a suffix below the usual limit of 255.
+PATH_BYTES_MAX = 600  # Leaves room for the directory's own path below macOS's limit of 1,024.
+DEPTH_MAX = 32
+
+_METADATA = {".git", ".hg", ".svn", ".ds_store", MANIFEST}
+_UNSAFE = re.compile("[\x00-\x1f\x7f/\\\\\ud800-\udfff]")
+
+
+class _Original(msgspec.Struct):
+    key: str
+    content_type: str = DEFAULT_CONTENT_TYPE
+
+
+def read(root: Path, warn: Warn) -> Iterator[Record]:
+    """Reads one file at a time. Raises OSError or FormatError."""
+    root = root.resolve()
+    manifest = _read_manifest(root / MANIFEST)
+    for path in _files(root, root, (root,), warn):
+        name = key_text(os.fsencode(path.relative_to(root)))
+        if path.stat().st_size > FILE_BYTES_MAX:
+            raise FormatError(
+                f"the file {name!r} is larger than {FILE_BYTES_MAX >> 20} MiB, which no value can be"
+            )
+        original = manifest.get(name) or _Original(name)
+        yield put(f"file {name!r}", original.key, path.read_bytes(), original.content_type)
+
+
+def _read_manifest(path: Path) -> dict[str, _Original]:
+    try:
+        return msgspec.convert(json.loads(read_text(path)), dict[str, _Original])
+    except FileNotFoundError:
+        return {}
+    except (ValueError, msgspec.MsgspecError) as error:
+        raise FormatError(f"{MANIFEST} is damaged: {error}") from None
+
+
+def _files(root: Path, folder: Path, ancestors: tuple[Path, ...], warn: Warn) -> Iterator[Path]:
+    for path in sorted(folder.iterdir()):
+        name = str(path.relative_to(root))
+        if _is_metadata(path.name):
+            if path.name != MANIFEST:
+                warn(f"skipped {name!r}")
+            continue
+        target = Path(os.path.realpath(path))
+        if not target.is_relative_to(root):
+            raise FormatError(f"{name!r} is a symbolic link that leaves the directory; copy or remove it")
+        if target in ancestors or not path.exists():
+            raise FormatError(f"{name!r} is a broken or circular symbolic link")
+        if path.is_dir():
+            yield from _files(root, path, (*ancestors, target), warn)
+        elif path.is_file():
+            yield path
+        else:
+            warn(f"skipped {name!r}, which is not a regular file")
+
+
+def _is_metadata(name: str) -> bool:
+    """Kubernetes keeps the files of a mounted ConfigMap in `..data`, and links to them."""
+    return name.lower() in _METADATA or name.startswith("..")
+
+
+def write(entries: Sequence[Entry], root: Path) -> None:
+    """Creates the directory completely or not at all. Raises OSError or FormatError."""
+    root = root.resolve()
+    if root.exists() and (not root.is_dir() or any(root.iterdir())):
+        raise FormatError(f"{root} exists and is not an empty directory")
+    partial = Path(tempfile.mkdtemp(prefix=f"{root.name}.partial-", dir=root.parent))
+    try:
+        manifest = {}
+        for entry, name in zip(entries, _paths([entry.key for entry in entries]), strict=True):
+            path = partial / os.fsdecode(name.encode())
+            path.parent.mkdir(parents=True, exist_ok=True)
+            with path.open("xb") as file:
+                file.write(entry.value)
+            if name != entry.key or entry.content_type != DEFAULT_CONTENT_TYPE:
+                manifest[name] = {"key": entry.key, "content_type": entry.content_type}
+        if manifest:
+            (partial / MANIFEST).write_text(json.dumps(manifest, indent=2) + "\n")
+        partial.replace(root)
+    finally:
+        shutil.rmtree(partial, ignore_errors=True)
+
+
+def _paths(keys: Sequence[str]) -> list[str]:
+    """Returns a distinct relative path for each key. Folders get their names first, then files."""
+    taken: set[str] = set()
+    suffixes = Counter[str]()
+    folders: dict[tuple[str, ...], str] = {(): ""}
+
+    def allocate(parent: str, segment: str) -> str:
+        path = wanted = parent + _safe_name(segment)
+        while _fold(path) in taken:
+            suffixes[wanted] += 1
+            path = f"{wanted}~{suffixes[wanted]}"
+        taken.add(_fold(path))
+        return path
+
+    split = [
+        tuple(key.split("/", DEPTH_MAX)) if len(key_bytes(key)) <= PATH_BYTES_MAX else (key,) for key in keys
+    ]
+    for segments in split:
+        for depth in range(1, len(segments)):
+            if segments[:depth] not in folders:
+                folders[segments[:depth]] = (
+                    allocate(folders[segments[: depth - 1]], segments[depth - 1]) + "/"
+                )
+    return [allocate(folders[segments[:-1]], segments[-1]) for segments in split]
+
+
+def _safe_name(segment: str) -> str:
+    name = _UNSAFE.sub("_", segment).encode()[:NAME_BYTES_MAX].decode(errors="ignore")
+    return "_" + name if name in ("", ".") or _is_metadata(name) else name
+
+
+def _fold(path: str) -> str:
+    """Returns the same string for paths that a case-insensitive file system treats as one."""
+    return unicodedata.normalize("NFD", path).casefold()

@@ -1,0 +1,108 @@
+"""JSON documents: a nested object, an array of records, or the output of Consul or etcdctl."""
+
+from __future__ import annotations
+
+import base64
+import json
+import re
+from collections.abc import Iterator, Sequence
+
+from cluster.formats import ndjson, other_stores
+from cluster.formats.nested import BINARY, Tree, Unquoted, compact_json, flatten, nest
+from cluster.formats.records import Entry, FormatError, Record, Warn, decode_base64
+from raftkv.text_files import strip_json_comments
+
+_WHITESPACE = re.compile(r"\s*")
+_SURROGATE = re.compile("[\ud800-\udfff]")
+
+
+def read(text: str, warn: Warn, requested: str | None = None) -> Iterator[Record]:
+    """`requested` is the format that the user named, if any: "json", "consul" or "etcd"."""
+    documents = list(_parse(strip_json_comments(text)))
+    store = None if requested == "json" else requested
+    if all(map(other_stores.is_etcd_response, documents)):
+        return read_records(list(_etcd_records(documents, checked=store != "etcd")), "etcd", warn)
+    match documents:
+        case [dict() as tree] if store is None and not _is_exported_record(tree):
+            if requested is None and tree.keys() == {"key", "value"}:
+                raise FormatError(
+                    'this is either one record or the two keys "key" and "value"; put a record on a single '
+                    "line, or pass --format json for two keys"
+                )
+            return flatten(tree)
+    items = [item for each in documents for item in (each if isinstance(each, list) else [each])]
+    return read_records(items, store, warn)
+
+
+def read_records(items: Sequence[Tree], store: str | None, warn: Warn) -> Iterator[Record]:
+    """Reads a list whose items are what NDJSON has on each line. Values may also be numbers or booleans."""
+    parser = ndjson.Parser(store, warn)
+    for number, item in enumerate(items, 1):
+        if isinstance(item, dict):
+            item = {name: str(each) if _is_text(name, each) else each for name, each in item.items()}
+        record = parser.parse(compact_json(item).encode(errors="surrogatepass"), f"item {number}")
+        if record is not None:
+            yield record
+    parser.finish()
+
+
+def write(entries: Sequence[Entry]) -> str:
+    def binary(value: bytes) -> dict[str, str]:
+        return {BINARY: base64.b64encode(value).decode()}
+
+    text = json.dumps(nest(entries), indent=2, ensure_ascii=False, default=binary)
+    return _SURROGATE.sub(lambda found: f"\\u{ord(found[0]):04x}", text) + "\n"
+
+
+def _is_text(name: str, value: Tree) -> bool:
+    return name in ("key", "value") and isinstance(value, Unquoted)
+
+
+def _is_exported_record(tree: dict[str, Tree]) -> bool:
+    return ndjson.is_record(tree) and isinstance(tree.get("mod_revision"), Unquoted)
+
+
+def _etcd_records(responses: list[Tree], *, checked: bool) -> Iterator[Tree]:
+    for response in responses:
+        assert isinstance(response, dict)
+        if checked:
+            other_stores.check_etcd_response(response)
+        kvs = response.get("kvs")
+        yield from kvs if isinstance(kvs, list) else ()
+
+
+def _parse(text: str) -> Iterator[Tree]:
+    """Yields each document. There can be several in a row, as jq prints them."""
+    decoder = json.JSONDecoder(
+        object_pairs_hook=_object, parse_int=Unquoted, parse_float=Unquoted, parse_constant=Unquoted
+    )
+    end = 0
+    while (space := _WHITESPACE.match(text, end)) and space.end() < len(text):
+        try:
+            document, end = decoder.raw_decode(text, space.end())
+        except json.JSONDecodeError as error:
+            truncated = error.pos >= len(text.rstrip()) or error.msg.startswith("Unterminated")
+            cause = "the file is truncated" if truncated else error.msg.removesuffix(" at")
+            raise FormatError(f"line {error.lineno}, column {error.colno} is not JSON: {cause}") from None
+        yield document if isinstance(document, dict) else _scalar(document)
+
+
+def _object(pairs: list[tuple[str, Tree]]) -> Tree:
+    members: dict[str, Tree] = {}
+    for name, value in pairs:
+        if name in members:
+            raise FormatError(f"a JSON object has the duplicate name {name!r}; remove one")
+        members[name] = _scalar(value)
+    return members
+
+
+def _scalar(value: Tree | bool) -> Tree:
+    """Converts what the decoder has no hook for: booleans, and the objects that stand for bytes."""
+    match value:
+        case bool():
+            return Unquoted(json.dumps(value))
+        case list():
+            return [_scalar(each) for each in value]
+        case dict() if value.keys() == {BINARY}:
+            return decode_base64(value[BINARY], f'the value of "{BINARY}"')
+    return value

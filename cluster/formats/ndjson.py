@@ -1,0 +1,147 @@
+"""NDJSON, raftkv's own format: one line of `POST /v1/batch` for each key.
+
+    {"key":"db/host","value":"db.example.org","content_type":"text/plain","mod_revision":7,…}
+    {"_end":true,"count":1,"revision":7,"sha256":"…"}
+
+The end line is optional. It covers the records since the previous one, so exports can be concatenated. The
+checksum is computed over UTF-8 lines that end with a newline, so re-saving the file doesn't invalidate it.
+"""
+
+from __future__ import annotations
+
+import codecs
+import hashlib
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import msgspec
+
+from cluster.formats import other_stores
+from cluster.formats.records import Damaged, FormatError, Record, Warn, decode_base64
+from raftkv.client.answers import fields_of_key, key_bytes, key_of, key_text
+
+END_PREFIX = b'{"_end"'
+_COMMENT = (b"#", b"//")
+
+
+def content(line: bytes) -> bytes:
+    """Returns the line without padding, or nothing if it is blank or a comment."""
+    line = line.removeprefix(codecs.BOM_UTF8).strip()  # `cat` leaves marks in the middle of a file.
+    return b"" if line.startswith(_COMMENT) else line
+
+
+def is_record(document: object) -> bool:
+    return isinstance(document, dict) and (
+        not document.keys().isdisjoint(("key", "key_base64", "_end"))
+        or other_stores.is_consul_record(document)
+    )
+
+
+def read(chunks: Iterable[bytes], store: str | None, warn: Warn) -> Iterator[Iterator[Record]]:
+    """Yields the records of each chunk of whole lines. Each batch must be consumed before the next."""
+    parser = Parser(store, warn)
+    for chunk in chunks:
+        yield parser.parse_lines(chunk)
+    parser.finish()
+
+
+class Parser:
+    """Parses records and verifies end lines.
+
+    `store` is "raftkv", "consul" or "etcd". If it is None, the first record decides for the whole file.
+    """
+
+    def __init__(self, store: str | None, warn: Warn) -> None:
+        self._store = store
+        self._warn = warn
+        self._line = 0
+        self._count = 0
+        self._checksum = hashlib.sha256()
+        self._unverified = False
+        self._flagged = 0
+
+    def parse_lines(self, chunk: bytes) -> Iterator[Record]:
+        for raw in chunk.splitlines(keepends=True):
+            self._line += 1
+            if line := content(raw):
+                record = self.parse(line, f"line {self._line}", terminated=raw.endswith((b"\n", b"\r")))
+                if record is not None:
+                    yield record
+
+    def parse(self, line: bytes, place: str, *, terminated: bool = True) -> Record | None:
+        """Returns None for an end line. Raises FormatError."""
+        try:
+            document = msgspec.json.decode(line)
+        except UnicodeDecodeError:
+            raise FormatError(f"{place} is not valid UTF-8; save the file as UTF-8") from None
+        except (msgspec.MsgspecError, RecursionError) as error:
+            cut = "" if terminated else " and has no line ending, so the file may be truncated"
+            raise FormatError(f"{place} is not JSON{cut} ({error})") from None
+        if not isinstance(document, dict):
+            raise FormatError(f'{place} is not an object with a "key"')
+        if "_end" in document:
+            self._verify(document, place)
+            return None
+        self._count += 1
+        self._checksum.update(line + b"\n")
+        self._store = self._store or _store_of(document)
+        if self._store == "etcd":
+            return other_stores.etcd_record(document, place)
+        if self._store == "consul":
+            self._flagged += bool(document.get("flags") or document.get("Flags"))
+            return other_stores.consul_record(document, place)
+        return self._own_record(document, place)
+
+    def finish(self) -> None:
+        if self._flagged:
+            self._warn(f"Consul's flags are not imported; {self._flagged} keys have some")
+        if self._unverified:
+            self._warn(
+                "the export has no end line with a checksum: either it was made without --with-end, or it is "
+                "truncated"
+            )
+
+    def _own_record(self, document: dict[str, Any], place: str) -> Record:
+        if not isinstance(document.get("key", document.get("key_base64")), str):
+            raise FormatError(f'{place} is not an object with a "key"')
+        if not isinstance(document.get("value", ""), str):
+            raise FormatError(f'{place} has a "value" that is not text; use "json" for a document')
+        if "key_base64" in document:
+            decode_base64(document["key_base64"], f"the key in {place}")
+        if "mod_revision" not in document:
+            return Record(place, document)
+        self._unverified = True
+        return Record(place, document, document.get("lease"))
+
+    def _verify(self, end: dict[str, Any], place: str) -> None:
+        count, checksum = end.get("count", self._count), self._checksum.hexdigest()
+        if not isinstance(count, int):
+            raise Damaged(f"the count in {place} is not a number")
+        advice = f"if the export was edited on purpose, remove {place}"
+        if count > self._count:
+            raise Damaged(f"the file lacks {count - self._count} lines that its end line counts; {advice}")
+        if end.get("sha256", checksum) != checksum:
+            raise Damaged(f"the checksum differs from the one in {place}, so the file is damaged; {advice}")
+        self._count, self._checksum, self._unverified = 0, hashlib.sha256(), False
+
+
+def _store_of(document: dict[str, Any]) -> str:
+    if other_stores.is_consul_record(document):
+        return "consul"
+    return "etcd" if other_stores.is_etcd_record(document) else "raftkv"
+
+
+def strip_prefix(lines: Iterable[bytes], prefix_bytes: int) -> Iterator[bytes]:
+    """Removes the start of each key from the lines of an export, and updates the checksum."""
+    checksum = hashlib.sha256()
+    for line in lines:
+        document = msgspec.json.decode(line)
+        if "_end" in document:
+            document["sha256"] = checksum.hexdigest()
+        else:
+            key = key_text(key_bytes(key_of(document))[prefix_bytes:])
+            rest = {name: value for name, value in document.items() if name not in ("key", "key_base64")}
+            document = fields_of_key(key) | rest
+        line = msgspec.json.encode(document) + b"\n"
+        checksum.update(line)
+        yield line

@@ -1,0 +1,70 @@
+"""The records that Consul and etcd print.
+
+consul kv export         [{"key": "db/host", "flags": 0, "value": BASE64}, …]
+Consul's HTTP API        [{"Key": "db/host", "Flags": 0, "Value": BASE64 or null, "Session": …}, …]
+etcdctl get -w json      {"header": {…}, "kvs": [{"key": BASE64, "value": BASE64, "lease": 7, …}, …]}
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from cluster.formats.records import FormatError, Record, decode_base64, put
+from raftkv.client.answers import key_text
+
+_ETCD_RECORD = {"key", "value", "create_revision", "mod_revision", "version", "lease"}
+
+
+def is_consul_record(document: dict[str, Any]) -> bool:
+    return document.keys() >= {"key", "flags"} or document.keys() >= {"Key", "Flags"}
+
+
+def consul_record(document: dict[str, Any], place: str) -> Record:
+    fields = {name.lower(): value for name, value in document.items()}
+    if not isinstance(fields.get("key"), str) or "value" not in fields:
+        raise FormatError(f'{place} is not a Consul record with a "key" and a "value"')
+    value = decode_base64(fields["value"] or "", f"the Consul value in {place}")
+    return put(place, fields["key"], value)._replace(lease=fields.get("session") or None)
+
+
+def is_etcd_record(document: dict[str, Any]) -> bool:
+    """raftkv's own records have the same revisions, but also a content type."""
+    if "mod_revision" not in document or not document.keys() <= _ETCD_RECORD:
+        return False
+    try:
+        etcd_record(document, "")
+    except FormatError:
+        return False
+    return True
+
+
+def etcd_record(document: dict[str, Any], place: str) -> Record:
+    """etcd omits an empty value. Its HTTP gateway writes the lease as a string, and etcdctl as a number."""
+    key = decode_base64(document.get("key"), f"the etcd key in {place}")
+    value = decode_base64(document.get("value", ""), f"the etcd value in {place}")
+    try:
+        lease = int(document.get("lease", 0))
+    except (TypeError, ValueError):
+        raise FormatError(f"the etcd lease in {place} is not a number") from None
+    return put(place, key_text(key), value)._replace(lease=f"{lease:x}" if lease else None)
+
+
+def is_etcd_response(document: object) -> bool:
+    """etcd omits `kvs` if no key matched."""
+    if not isinstance(document, dict) or not isinstance(header := document.get("header"), dict):
+        return False
+    if "kvs" in document:
+        return isinstance(document["kvs"], list)
+    return document.keys() <= {"header", "count"} and header.keys() >= {"cluster_id", "revision", "raft_term"}
+
+
+def check_etcd_response(response: dict[str, Any]) -> None:
+    """Rejects the output of etcdctl options that leave out keys or values."""
+    kvs, count = response.get("kvs", []), str(response.get("count", 0))
+    if count.isdecimal() and int(count[:20]) > len(kvs):
+        problem = f"has only {len(kvs)} of {count} keys, as with --limit or --count-only"
+    elif kvs and not any(isinstance(each, dict) and "value" in each for each in kvs):
+        problem = "has no values, as with --keys-only"
+    else:
+        return
+    raise FormatError(f"this output of etcdctl {problem}; to import it anyway, pass --format etcd")

@@ -1,0 +1,102 @@
+"""The values that readers produce and writers consume."""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from typing import Any, NamedTuple
+
+from raftkv.client.answers import key_bytes, key_of
+from raftkv.model import DEFAULT_CONTENT_TYPE
+
+Warn = Callable[[str], None]
+
+_QUEUE_CLAIM = re.compile(r"/taken/\d{12,}\Z")
+
+
+class FormatError(Exception):
+    """A file is malformed or ambiguous, or a format can't represent a key."""
+
+
+class Damaged(FormatError):
+    """A file is truncated, or doesn't match its checksum."""
+
+
+class Record(NamedTuple):
+    """One write of an import.
+
+    `place` locates it in messages, such as "line 3". `operation` is a line of `POST /v1/batch`. `lease` is
+    the lease that the key had in the store it was exported from, in hexadecimal.
+    """
+
+    place: str
+    operation: dict[str, Any]
+    lease: str | None = None
+
+    @property
+    def key(self) -> str:
+        return key_of(self.operation)
+
+    def with_key(self, key: str) -> Record:
+        operation = {name: value for name, value in self.operation.items() if name != "key_base64"}
+        return self._replace(operation=operation | {"key": key})
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """One key of an export. Bytes of a key that are not UTF-8 are surrogates, as in the client."""
+
+    key: str
+    value: bytes
+    content_type: str = DEFAULT_CONTENT_TYPE
+
+
+def put(place: str, key: str, value: str | bytes, content_type: str | None = None) -> Record:
+    """Returns a record that sets the key. Raises FormatError."""
+    try:
+        key_bytes(key)
+        operation = {"key": key, "value": value.encode() if isinstance(value, str) else value}
+    except UnicodeEncodeError:
+        raise FormatError(f"{place} contains half of a surrogate pair") from None
+    if content_type:
+        operation["content_type"] = content_type
+    return Record(place, operation)
+
+
+def unique(records: Iterable[Record]) -> list[Record]:
+    """Drops exact repetitions. Raises FormatError if a key has two different values."""
+    by_key: dict[str, Record] = {}
+    for record in records:
+        first = by_key.setdefault(record.key, record)
+        if first.operation != record.operation:
+            places = "" if first.place == record.place else f" ({first.place} and {record.place})"
+            raise FormatError(f"the key {record.key!r} has two different values{places}; remove one")
+    return list(by_key.values())
+
+
+def is_claim(key: str, lease: str | None) -> bool:
+    """Whether the key is a client's claim on a lock or on a queue's job.
+
+    Leases are not imported, so an imported claim would never be released.
+    """
+    return lease is not None and (key.endswith(f"/{lease}") or _QUEUE_CLAIM.search(key) is not None)
+
+
+def decode_base64(text: object, place: str) -> bytes:
+    """Ignores whitespace. Raises FormatError."""
+    try:
+        if isinstance(text, str):
+            return base64.b64decode("".join(text.split()), validate=True)
+    except ValueError:
+        pass
+    raise FormatError(f"{place} is not valid base64")
+
+
+def as_text(value: bytes) -> str | None:
+    """Returns None if the value is not UTF-8."""
+    try:
+        return value.decode()
+    except UnicodeDecodeError:
+        return None

@@ -1,0 +1,162 @@
+"""YAML. Scalars are never interpreted, so `no`, `1.10` and `010` stay as they were written.
+
+The tree is built from the parser's events, because PyYAML's loaders convert scalars, accept duplicate keys
+and put no limit on aliases. Several documents are merged, unless they disagree about a key.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Any
+
+import yaml
+
+from cluster.formats.json_file import read_records
+from cluster.formats.nested import Tree, Unquoted, flatten, nest
+from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, decode_base64
+from raftkv.client.answers import key_bytes, key_text
+
+# How much aliases may add to a file, where a node counts as its text plus NODE_BYTES ("billion laughs").
+ALIAS_BYTES_MAX = 32 << 20
+NODE_BYTES = 64
+
+_STANDARD = "tag:yaml.org,2002:"
+_UNQUOTED_TAGS = {_STANDARD + name for name in ("int", "float", "bool", "null", "timestamp")}
+_TAGS = {None, "!", *_UNQUOTED_TAGS, *(_STANDARD + name for name in ("str", "binary", "map", "seq"))}
+_NULL = ("", "~", "null", "Null", "NULL")
+
+
+def read(text: str, warn: Warn) -> Iterator[Record]:
+    try:
+        documents = list(_Builder(text).documents())
+    except yaml.MarkedYAMLError as error:
+        line = error.problem_mark.line + 1 if error.problem_mark else 1
+        raise FormatError(f"line {line} is not YAML: {error.problem}") from None
+    except yaml.YAMLError as error:
+        raise FormatError(f"it is not YAML: {str(error).splitlines()[0]}") from None
+    for number, document in enumerate(documents, 1):
+        if isinstance(document, dict):
+            for record in flatten(document):
+                yield (
+                    record._replace(place=f"{record.place} in document {number}") if documents[1:] else record
+                )
+        elif isinstance(document, list):
+            yield from read_records(document, None, warn)
+        elif document is not None:
+            raise FormatError(f"YAML document {number} is a single value, not a mapping of keys to values")
+
+
+class _Builder:
+    def __init__(self, text: str) -> None:
+        self._events = yaml.parse(text, getattr(yaml, "CBaseLoader", yaml.BaseLoader))
+        self._anchors: dict[str, tuple[Tree, int]] = {}
+        self._size = 0
+        self._alias_size = 0
+
+    def documents(self) -> Iterator[Tree]:
+        for event in self._events:
+            if isinstance(event, yaml.NodeEvent):
+                self._anchors.clear()
+                yield self._node(event)
+
+    def _node(self, event: Any) -> Tree:
+        if isinstance(event, yaml.AliasEvent):
+            return self._alias(event)
+        if event.tag not in _TAGS:
+            raise FormatError(f"{_place(event)} has the YAML tag {event.tag}, which raftkv can't interpret")
+        size_before = self._size
+        self._size += NODE_BYTES
+        node: Tree
+        if isinstance(event, yaml.ScalarEvent):
+            self._size += len(event.value)
+            node = _scalar(event)
+        elif isinstance(event, yaml.SequenceStartEvent):
+            node = [self._node(each) for each in self._children()]
+        else:
+            node = self._mapping()
+        if event.anchor:
+            self._anchors[event.anchor] = node, self._size - size_before
+        return node
+
+    def _children(self) -> Iterator[Any]:
+        while not isinstance(event := next(self._events), yaml.CollectionEndEvent):
+            yield event
+
+    def _alias(self, event: Any) -> Tree:
+        if event.anchor not in self._anchors:
+            raise FormatError(f"{_place(event)}: the YAML alias *{event.anchor} is undefined or recursive")
+        node, size = self._anchors[event.anchor]
+        self._size += size
+        self._alias_size += size
+        if self._alias_size > ALIAS_BYTES_MAX:
+            raise FormatError(
+                f"{_place(event)}: YAML aliases expand to more than {ALIAS_BYTES_MAX >> 20} MiB"
+            )
+        return node
+
+    def _mapping(self) -> dict[str, Tree]:
+        """Explicit keys override merged ones, and earlier merged mappings override later ones."""
+        own: dict[str, Tree] = {}
+        merged: dict[str, Tree] = {}
+        for event in self._children():
+            name, value = self._node(event), self._node(next(self._events))
+            if isinstance(name, Unquoted) and name == "<<":
+                for each in value if isinstance(value, list) else [value]:
+                    if not isinstance(each, dict):
+                        raise FormatError(f"{_place(event)}: YAML's << can only merge mappings")
+                    merged = each | merged
+                continue
+            name = _name(name, event)
+            if name in own:
+                raise FormatError(f"{_place(event)} has the duplicate YAML key {name!r}; remove one")
+            own[name] = value
+        return merged | own
+
+
+def _scalar(event: Any) -> Tree:
+    if event.tag == _STANDARD + "binary":
+        return decode_base64(event.value, _place(event))
+    if event.tag in _UNQUOTED_TAGS or (event.tag is None and not event.style):
+        return None if event.value in _NULL else Unquoted(event.value)
+    return str(event.value)
+
+
+def _name(node: Tree, event: Any) -> str:
+    if isinstance(node, bytes):
+        return key_text(node)
+    if isinstance(node, dict | list):
+        raise FormatError(
+            f"{_place(event)} has a YAML key that is not a scalar; is this a {{{{ template }}}}?"
+        )
+    return str(getattr(event, "value", "") if node is None else node)
+
+
+def _place(event: Any) -> str:
+    return f"line {event.start_mark.line + 1}"
+
+
+def write(entries: Sequence[Entry]) -> str:
+    """Values are quoted, so that every YAML parser reads them as strings."""
+    dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
+    return str(yaml.serialize(_to_node(nest(entries)), Dumper=dumper, allow_unicode=True, width=1 << 30))
+
+
+def _to_node(tree: Tree) -> yaml.Node:
+    if isinstance(tree, dict):
+        pairs = [(_name_node(name), _to_node(child)) for name, child in tree.items()]
+        return yaml.MappingNode(_STANDARD + "map", pairs, flow_style=False)
+    if isinstance(tree, bytes):
+        return yaml.representer.SafeRepresenter().represent_binary(tree)
+    assert isinstance(tree, str)
+    return yaml.ScalarNode(_STANDARD + "str", tree, style="|" if "\n" in tree and _is_plain(tree) else '"')
+
+
+def _name_node(name: str) -> yaml.Node:
+    if as_text(key_bytes(name)) is None:
+        return _to_node(key_bytes(name))
+    return yaml.ScalarNode(_STANDARD + "str", name, style=None if name.isprintable() else '"')
+
+
+def _is_plain(text: str) -> bool:
+    """Whether a block can hold the text. YAML has more line breaks than the newline, and normalizes them."""
+    return text.replace("\n", "").isprintable() and not text.isspace()

@@ -1,0 +1,137 @@
+"""`raftkv kv import` and `raftkv kv export` against a node."""
+
+import json
+import subprocess
+import tempfile
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+
+from cluster.formats import EXPORT_FORMATS
+from tests.unit.test_cli import run
+from tests.unit.test_formats import DATA
+
+RELEASED_EXPORTS = sorted((Path(__file__).parents[1] / "golden/exports").iterdir())
+
+
+@pytest.fixture
+def kv(client):
+    return lambda *words, stdin=None: run(
+        "kv", *map(str, words), "--endpoints", client.endpoints[0], stdin=stdin
+    )
+
+
+def stored(client, prefix=""):
+    return {item.key.removeprefix(prefix): item.value for item in client.list(prefix)}
+
+
+@settings(max_examples=12, suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(DATA)
+def test_every_format_round_trips_through_a_node(kv, client, data):
+    client.delete_prefix("", all=True)
+    for key, value in data.items():
+        client.put("from/" + key, value)
+    for format in EXPORT_FORMATS:
+        with tempfile.TemporaryDirectory() as folder:
+            path = Path(folder, f"out.{format}")
+            options = ["--with-end"] if format == "ndjson" else []
+            done = kv(
+                "export", "--prefix=from/", "--strip-prefix", "--format", format, "--file", path, *options
+            )
+            if format == "env" and done.exit_code == 2:
+                assert "is binary" in done.stderr or "would both be" in done.stderr
+                assert not path.exists()
+                continue
+            options = ["--format=json"] if format == "json" else []
+            assert kv("import", path, "--prefix", f"{format}/", *options).exit_code == 0
+            assert stored(client, f"{format}/") == data
+
+
+@pytest.mark.parametrize("format", ["ndjson", "csv", "dir"])
+def test_content_types_round_trip(kv, client, tmp_path, format):
+    client.put("logo", b"\x89PNG", content_type="image/png")
+    kv("export", "--format", format, "--file", tmp_path / "out")
+    kv("import", tmp_path / "out", "--prefix", "copy/")
+    assert client.get("copy/logo").content_type == "image/png"
+
+
+@pytest.mark.parametrize("path", RELEASED_EXPORTS, ids=lambda path: path.stem)
+def test_an_export_of_a_released_version_imports(kv, client, path):
+    done = kv("import", path)
+    assert (done.exit_code, done.stderr) == (0, "")
+    assert stored(client) == {"city": "Zürich\n".encode(), "logo": b"\0\xff", "test": b"abcd", "z/empty": b""}
+    assert client.get("logo").content_type == "image/png"
+
+
+@pytest.mark.parametrize(
+    ("damage", "code", "message"),
+    [
+        (lambda data: data.replace(b"abcd", b"abce"), 1, "checksum differs"),
+        (lambda data: data.partition(b"\n")[2], 1, "lacks 1 lines"),
+        (lambda data: data[:-30], 2, "truncated"),
+    ],
+)
+def test_a_damaged_export_writes_nothing(kv, client, tmp_path, damage, code, message):
+    (tmp_path / "export").write_bytes(damage(RELEASED_EXPORTS[0].read_bytes()))
+    done = kv("import", tmp_path / "export")
+    assert done.exit_code == code
+    assert message in done.stderr
+    assert "Nothing was written" in done.stderr
+    assert stored(client) == {}
+
+
+@pytest.mark.parametrize("format", ["ndjson", "yaml"])
+def test_jobs_and_locks_that_were_claimed_at_the_export_are_free_after_an_import(kv, client, format):
+    client.queue("mail").put("letter")
+    with client.queue("mail").take(), client.lock("nightly"):
+        exported = kv("export", "--format", format).stdout_bytes
+    assert kv("import", "-", "--prefix", "copy/", stdin=exported).exit_code == 0
+    assert not [key for key in stored(client, "copy/") if key.startswith(("mail/taken/", "nightly/"))]
+    with client.queue("copy/mail").take() as job:
+        assert job.value == b"letter"
+
+
+def test_a_dry_run_shows_the_difference_and_writes_nothing(kv, client):
+    before = {"app/same": b"1", "app/port": b"80", "app/long": b"x" * 100 + b"old"}
+    for key, value in before.items():
+        client.put(key, value)
+    text = f"same: 1\nport: 443\nlong: {'x' * 100}new\nhost: db\n".encode()
+    done = kv("import", "-", "--prefix", "app/", "--dry-run", stdin=text)
+    assert done.stdout.splitlines()[1:] == [
+        "changed\tapp/port\t80\t443",
+        f"changed\tapp/long\t…{'x' * 20}old\t…{'x' * 20}new",
+        "created\tapp/host\t\tdb",
+    ]
+    assert "1 created, 2 changed, 1 unchanged" in done.stderr
+    lines = b'{"op":"delete","key":"app/port"}\n{"key":"app/port","json":[1]}\n'
+    done = kv("import", "-", "--dry-run", "-o", "json", stdin=lines)
+    assert [json.loads(line)["change"] for line in done.stdout.splitlines()] == ["deleted", "created"]
+    assert stored(client) == before
+
+
+def test_a_rejected_record_is_reported_by_its_line_in_the_file(kv):
+    done = kv("import", "-", stdin=b"# note\n\nkey,value\na,1\n,2\n")
+    assert done.exit_code == 2
+    assert "line 5: " in done.stderr
+
+
+def test_piped_rows_are_unambiguous_for_any_key_and_value(kv, client):
+    data = {"a\tb": b"1\n2\\n'", "c": b"$'x'", "d\n": b'"plain\\" \xff'}
+    for key, value in data.items():
+        client.put(key, value)
+    rows = [line.split(b"\t") for line in kv("get", "--prefix", "").stdout_bytes.splitlines()]
+
+    def unquoted(cell):
+        if not cell.startswith(b"$'"):
+            return cell
+        return subprocess.run([b"bash", b"-c", b"printf %s " + cell], capture_output=True, check=True).stdout
+
+    assert {unquoted(key).decode(): unquoted(value) for key, value in rows} == data
+    assert [line.count("\t") for line in kv("list").stdout.splitlines()] == [4] * 4
+
+
+def test_a_transaction_file_may_be_utf16_with_comments(kv, client):
+    text = '// note\r\n{"success": [{"put": {"key": "a", "value": "é"}}]}\r\n'
+    assert kv("txn", "-", stdin=text.encode("utf-16")).exit_code == 0
+    assert stored(client) == {"a": "é".encode()}
