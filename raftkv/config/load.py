@@ -18,6 +18,7 @@ import re
 import socket
 import tomllib
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
@@ -39,6 +40,7 @@ from raftkv.config.variables import unknown_variable_warnings
 from raftkv.errors import ConfigError
 from raftkv.model import Member
 from raftkv.net.addresses import Address
+from raftkv.text_files import NotText, decode_text, read_text, strip_comments
 
 Route = Literal["forward", "redirect"]
 LogFormat = Literal["text", "json"]
@@ -253,10 +255,10 @@ def _texts(raw: object) -> list[str]:
 
 def _read_toml(path: Path) -> Mapping[str, object]:
     try:
-        document = tomllib.loads(path.read_text(encoding="utf-8"))
+        document = tomllib.loads(read_text(path))
     except OSError as error:
         raise ConfigError(f"--config {path}: cannot be read: {error.strerror}") from error
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
+    except (tomllib.TOMLDecodeError, NotText) as error:
         raise ConfigError(f"--config {path}: not a TOML file: {error}") from error
     _refuse_unknown(document, path)
     return document
@@ -286,7 +288,7 @@ def _read_bootstrap_token(path: Path | None, environment: Mapping[str, str]) -> 
         source, raw = "RAFTKV_BOOTSTRAP_TOKEN", environment["RAFTKV_BOOTSTRAP_TOKEN"].encode()
     else:
         return None, warnings
-    text = raw.strip().decode(errors="replace")
+    text = _without_comments(raw).decode(errors="replace")
     if split(text) is None:
         raise ConfigError(
             f"{source}: these {len(text)} characters are not a token; allowed: {FORM}; "
@@ -304,7 +306,7 @@ def read_backup_keys(
     if path is not None:
         source = str(path)
         raw, warnings = _read_private("--backup-key-file", "backup key", path)
-        text = raw.decode(errors="replace")
+        text = _without_comments(raw).decode(errors="replace")
     else:
         source, text = "RAFTKV_BACKUP_KEY", environment.get("RAFTKV_BACKUP_KEY", "")
     keys = text.split()
@@ -324,13 +326,22 @@ def _read_audit_key(path: Path | None) -> tuple[bytes | None, list[str]]:
     if path is None:
         return None, []
     raw, warnings = _read_private("--audit-key-file", "audit key", path)
-    key = raw.strip()
+    key = _without_comments(raw)
     if len(key) < SECRET_BYTES_MIN:
         raise ConfigError(
             f"--audit-key-file {path}: the key has {len(key)} bytes; allowed: {SECRET_BYTES_MIN} and more; "
             "example: the output of `openssl rand -hex 32`"
         )
     return key, warnings
+
+
+def _without_comments(raw: bytes) -> bytes:
+    """Random bytes stay as they are, and so does a single word, since a password may begin with `#`."""
+    with suppress(NotText):
+        text = decode_text(raw)
+        if "".join(text.split()).isprintable():
+            return (strip_comments(text) if len(text.split()) > 1 else text.strip()).encode()
+    return raw.strip()
 
 
 def _read_private(flag: str, what: str, path: Path) -> tuple[bytes, list[str]]:

@@ -156,15 +156,12 @@ def issuers_of(config: Config) -> Issuers | None:
         return None
     from raftkv.access.issuers import Issuers
 
-    try:
-        return Issuers(
-            dict(config.issuer),
-            audience=config.issuer_audience,
-            ca_file=config.issuer_ca,
-            token_file=config.issuer_token_file,
-        )
-    except OSError as error:
-        raise ConfigError(f"--issuer-ca {config.issuer_ca}: no certificates in PEM: {error}") from error
+    return Issuers(
+        dict(config.issuer),
+        audience=config.issuer_audience,
+        ca_file=config.issuer_ca,
+        token_file=config.issuer_token_file,
+    )
 
 
 def notes_of(config: Config) -> Notes | None:

@@ -5,8 +5,10 @@ import json
 
 import pytest
 
+from raftkv.access.secret import new_token
 from raftkv.client.environment import contexts_file, read_token, stored_contexts
 from raftkv.config.limits import Limits
+from raftkv.config.load import load
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import ApiFiles
 from raftkv.rest.bodies import parse_lines, parse_transaction
@@ -49,6 +51,25 @@ def test_json_comments_are_removed_but_not_from_strings():
     stripped = strip_json_comments(text)
     assert json.loads(stripped) == {"url": 'http://h/#"/*', "n": 1}
     assert stripped.index('"n"') == text.index('"n"')
+
+
+def test_a_node_reads_its_configuration_and_keys_however_they_were_saved(saved, tmp_path):
+    token, key = new_token()[1], "ab" * 32
+    settings = {"name": "n1", "data_dir": "/data", "auth": "tokens", "audit_file": str(tmp_path / "audit")}
+    settings["member"] = ["n1=127.0.0.1:8401,http://127.0.0.1:8400"]
+    for name, content in {
+        "secret": key,
+        "bootstrap_token": token,
+        "backup_key": key,
+        "audit_key": key,
+    }.items():
+        (tmp_path / name).write_bytes(saved(f"# Keep private\n\n{content}\n"))
+        settings[f"{name}_file"] = str(tmp_path / name)
+    text = "".join(f"{name} = {json.dumps(value)}\n" for name, value in settings.items())
+    (tmp_path / "node.toml").write_bytes(saved(text))
+    config = load({}, {}, config_file=tmp_path / "node.toml")
+    assert (config.name, config.bootstrap_token) == ("n1", token)
+    assert (config.backup_keys, config.audit_key) == ((bytes.fromhex(key),), key.encode())
 
 
 def test_a_token_file_may_have_comments(saved, tmp_path):
