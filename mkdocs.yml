@@ -49,6 +49,7 @@ nav:
       - Embed it in Python: embedded.md
       - JavaScript: javascript.md
       - Command line: cli.md
+      - Import and export: import-export.md
       - etcd's API: etcd.md
       - PostgreSQL with Patroni: patroni.md
       - Kubernetes on raftkv: kubernetes-on-raftkv.md
