@@ -61,12 +61,12 @@ Life of a GET
 Life of a watch
     1. A watch is a position in the history of changes (`kv/history.py`), which is the same on every node.
     2. An applied entry wakes the watches whose keys it changed (`service/watches.py`).
-    3. A slow reader delays nobody. A watch can continue on any other node.
+    3. A slow reader delays nobody. A watch can continue on any other node, and ends if its own is cut off.
 
 Life of a lease
     1. The log says which leases exist and which keys belong to them (`kv/leases.py`).
-    2. Only the leader counts their time, in memory (`raft/lease_deadlines.py`). A new leader starts it again,
-       so a lease may end late but never early.
+    2. Keepalives are batched into log entries (`service/leases.py`). The leader runs the timers, and a new
+       one continues from the log (`raft/lease_deadlines.py`). A lease may end late, but never early.
     3. A log entry ends the lease and deletes its keys.
 
 Life of a restart

@@ -8,6 +8,7 @@
     admission.py   admits or rejects a request
     scheduler.py   keeps long requests from delaying short ones
     reads.py       what all reads share; `writes.py` has the same for writes
+    leases.py      lists leases and their keys, as far as the caller may see them
     forwarding/    relays whole requests that need the leader
     telemetry/     metrics, the request log, traces and alarms
 

@@ -6,6 +6,7 @@ import secrets
 from collections.abc import Sequence
 from typing import Final
 
+from raftkv.api.leases import visible_keys, visible_leases
 from raftkv.api.request import Call
 from raftkv.api.writes import permit_lease, permit_renewal, write
 from raftkv.etcd.answers import header, signed, unsigned
@@ -26,7 +27,6 @@ from raftkv.etcd.messages_pb2 import (
 from raftkv.kv.leases import LEASES_MAX
 from raftkv.kv.operations import EndLease, GrantLease
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
-from raftkv.rest.leases import shown_leases
 from raftkv.service.reads import LINEARIZABLE
 
 GONE: Final = -1  # the time left of a lease that there is not
@@ -79,19 +79,18 @@ async def time_to_live(call: Call, asked: LeaseTimeToLiveRequest) -> LeaseTimeTo
     if found is None:
         return LeaseTimeToLiveResponse(header=header(call.service), ID=asked.ID, TTL=GONE)
     left_ms = call.service.consensus.lease_left_ms(lease) or 0
-    keys = leases.keys_of(lease, found.keys) if asked.keys else ()
     return LeaseTimeToLiveResponse(
         header=header(call.service),
         ID=asked.ID,
         TTL=left_ms // 1000,
         grantedTTL=found.ttl_ms // 1000,
-        keys=[key for key in keys if call.caller.may("read", key)],
+        keys=await visible_keys(call, lease) if asked.keys else (),
     )
 
 
 async def list_all(call: Call, asked: LeaseLeasesRequest) -> LeaseLeasesResponse:
     await _reach_as_leader(call)
-    shown = await shown_leases(call, 0, LEASES_MAX)
+    shown = await visible_leases(call, 0, LEASES_MAX)
     leases = [LeaseStatus(ID=signed(each.id)) for each in shown]
     return LeaseLeasesResponse(header=header(call.service), leases=leases)
 

@@ -423,6 +423,10 @@ class History:
         affect the result."""
         return _after(self._segments, revision)
 
+    def count_up_to(self, revision: int) -> int:
+        """Returns roughly how many changes a compaction up to `revision` would drop."""
+        return bisect_right(self._segments, revision, key=_last_revision) * SEGMENT_CHANGES
+
     def unix_ms(self, log_time_ms: int) -> int:
         """The Unix time of that log time, by the clock of the leader of that time."""
         at = bisect_right(self.clock, log_time_ms, key=lambda mark: mark[0]) - 1

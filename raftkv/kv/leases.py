@@ -14,7 +14,8 @@ to live, and is deleted with its last key.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
+from collections.abc import Generator, Iterator, Sequence
+from contextlib import closing
 from itertools import takewhile
 from typing import Final, NamedTuple
 
@@ -81,14 +82,19 @@ class LeaseTable:
 
     def keys_of(self, lease: int, limit: int = 1 << 62) -> list[bytes]:
         """In their order."""
-        place = _ID.pack(lease)
-        found, _, _ = self.keys.read(place, _ID.pack(lease + 1) if lease + 1 < 1 << 64 else None, limit)
+        found, _, _ = self.keys.read(*_places_of(lease), limit)
         return [each[_ID.size :] for each in found]
+
+    def keys_in_steps(self, lease: int, count: int) -> Generator[list[bytes], None, None]:
+        """Yields the keys that the lease has at the first step, whatever is written later. Close it."""
+        with closing(self.keys.view(*_places_of(lease))) as view:
+            while not view.is_over:
+                yield [each[_ID.size :] for each in view.read(count)[0]]
 
     def common_prefix(self, lease: int) -> bytes:
         """Returns what all keys of the lease begin with. It must have at least one."""
         (first,) = self.keys_of(lease, 1)
-        last = self.keys.last_below(_ID.pack(lease + 1) if lease + 1 < 1 << 64 else None)
+        last = self.keys.last_below(_places_of(lease)[1])
         pairs = zip(first, last[_ID.size :], strict=False)
         return bytes(byte for byte, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
@@ -176,6 +182,11 @@ class LeaseTable:
         ttl_ms, granted, keys, own = _LEASE.unpack_from(found)
         self.leases.set(place, _LEASE.pack(ttl_ms, granted, keys + more, own) + found[_LEASE.size :])
         return bool(keys + more or not own)
+
+
+def _places_of(lease: int) -> tuple[bytes, bytes | None]:
+    """Returns the lease's range in the table of keys."""
+    return _ID.pack(lease), _ID.pack(lease + 1) if lease + 1 < 1 << 64 else None
 
 
 def _lease(place: bytes, found: bytes) -> Lease:

@@ -8,13 +8,13 @@ from __future__ import annotations
 import asyncio
 import hashlib
 import secrets
-from collections.abc import Sequence
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
 
+from raftkv.api.leases import visible_keys, visible_leases
 from raftkv.api.reads import reach
 from raftkv.api.request import Call, bounded, no_body, read_body
 from raftkv.api.writes import permit_lease, permit_renewal, write
@@ -38,7 +38,6 @@ from raftkv.wire.parsing import check_key, check_value, decoded, lease_of, shown
 from raftkv.wire.problems import idempotency_mismatch
 from raftkv.wire.responses import Answer, json_answer, key_lists
 
-LOOKED_AT_ONCE: Final = 1_000  # leases of a list, in one turn
 LEASE_DIGITS_MAX: Final = 16  # of the id that a lock's keys end with
 
 
@@ -101,9 +100,8 @@ async def get_lease(call: Call) -> Answer:
     found = call.service.machine.leases.get(lease)
     if found is None:
         raise NoSuchLease(f"there is no lease {lease:x}, or no more")
-    keys = call.service.machine.leases.keys_of(lease, found.keys)
-    shown_keys = key_lists((key for key in keys if call.caller.may("read", key)), "keys")
-    return json_answer(200, {**_described(call, found), **shown_keys})
+    described = _described(call, found)
+    return json_answer(200, {**described, **key_lists(await visible_keys(call, lease), "keys")})
 
 
 async def list_leases(call: Call) -> Answer:
@@ -112,31 +110,9 @@ async def list_leases(call: Call) -> Answer:
     await no_body(call)
     call.service.check_leads()
     await reach(call)
-    found = await shown_leases(call, call.query.get("cursor", 0), limit)
+    found = await visible_leases(call, call.query.get("cursor", 0), limit)
     following = f"{found[-1].id:x}" if len(found) == limit else None
     return json_answer(200, {"leases": [_described(call, each) for each in found], "next_cursor": following})
-
-
-async def shown_leases(call: Call, after: int, count: int) -> Sequence[Lease]:
-    """The next leases after that id, of those that the caller may know.
-
-    Anyone who knows a lease without keys can end it, or attach keys to it, and then its owner could no longer
-    keep it. So only callers that may read everything see leases without keys. That includes the id in a
-    page's cursor."""
-    found: list[Lease] = []
-    while len(found) < count:
-        leases = call.service.machine.leases
-        some = leases.after(after, LOOKED_AT_ONCE)
-        if not some:
-            break
-        for lease in some:
-            keys = leases.keys_of(lease.id, 1)
-            if call.caller.may("read", keys[0] if keys else b""):
-                found.append(lease)
-        after = some[-1].id
-        await call.turn()
-        call.admission.still(call.caller)
-    return found[:count]
 
 
 def _described(call: Call, lease: Lease) -> dict[str, Any]:
@@ -252,7 +228,7 @@ async def release_lock(call: Call) -> Answer:
     machine = call.service.machine
     claim = claim_of(machine, prefix, token)
     if claim is None:  # perhaps a repeated request, whose first answer was lost
-        released = was_released(machine, prefix, token)
+        released = await was_released(machine, prefix, token)
         return json_answer(200, {"revision": machine.revision, "released": released})
     item = claim.item
     lease = machine.leases.get(item.lease)

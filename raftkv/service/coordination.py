@@ -14,6 +14,7 @@ is a lock whose holder announces the value of its key.
 
 from __future__ import annotations
 
+import asyncio
 from typing import NamedTuple
 
 from raftkv.errors import (
@@ -25,6 +26,7 @@ from raftkv.kv.leases import LOCK_KEYS_MAX
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.record import Key, Record
 from raftkv.model import Item
+from raftkv.service.past import STEPS_AT_ONCE
 
 
 class Claim(NamedTuple):
@@ -65,11 +67,15 @@ def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Recor
     return [(record.revisions(found)[0], key, found) for key, found in pairs if record.lease(found)]
 
 
-def was_released(machine: Machine, prefix: bytes, token: int) -> bool:
+async def was_released(machine: Machine, prefix: bytes, token: int) -> bool:
     """Whether that claim was released and did not end with its lease, as far as the history tells."""
     history = machine.history
     made: Key | None = None
-    for segment in history.after(token - 1) if token > history.floor else ():
+    for number, segment in enumerate(history.after(token - 1) if token > history.floor else (), 1):
+        if number % STEPS_AT_ONCE == 0:
+            await asyncio.sleep(0)
+        if made is not None and not segment.may_have(made, made + b"\0"):
+            continue
         for revision, key, new in zip(segment.revisions, segment.keys, segment.news, strict=True):
             if revision == token and key.startswith(prefix) and not is_gone(new) and record.lease(new):
                 made = key

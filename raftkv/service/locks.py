@@ -14,7 +14,6 @@ import asyncio
 import math
 import secrets
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -58,6 +57,7 @@ from raftkv.service.writes import NODE_OWNER
 RENEWALS_PER_TTL: Final = 3
 RECHECK_S: Final = 1.0  # how often a waiter checks that its client is still there and still authorized
 RETRY_S: Final = 0.1  # while the cluster is unavailable
+PATIENCE_S: Final = 2.0  # an election takes less
 DRAINING_RETRIES_MAX: Final = 20  # of a removal, while a leader that is shutting down hands over
 
 _UNAVAILABLE: Final = (NoLeader, LeaderChanged, CommitTimeout, NotReady)
@@ -138,6 +138,7 @@ class _Waiter:
         self._token = 0
         self._ttl_ms = request.ttl_ms
         self._renew_at = math.inf
+        self._unavailable_since = math.inf
 
     async def run(self) -> Acquired:
         claim_records(self._service.machine, self._request.prefix)  # raises if this cannot be a lock
@@ -174,7 +175,7 @@ class _Waiter:
             try:
                 return await self._claim()
             except _UNAVAILABLE:
-                if self._now() >= self._deadline:
+                if not self.may_have_claimed or self._gives_up():
                     raise
             await asyncio.sleep(RETRY_S)
             self._check_client()
@@ -258,8 +259,13 @@ class _Waiter:
         else:
             keys = tuple((key, key + b"\0") for key in (ahead, self._request.key))
             timeout_s = min(self._deadline, self._renew_at, began + RECHECK_S) - began
-            with suppress(Compacted, NoLeader):  # the caller reads the state, and needs no history
+            try:
                 await service.watches.changed(keys, service.machine.revision, timeout_s=timeout_s)
+            except Compacted:
+                pass  # the caller reads the state, and needs no history
+            except NoLeader:
+                if self._request.repeats:
+                    raise
         self._client.waited(self._now() - began)
 
     async def _confirm(self) -> bool:
@@ -272,13 +278,23 @@ class _Waiter:
             else:
                 await service.reach(LINEARIZABLE, timeout_s=request.timeout_s)
         except (*_UNAVAILABLE, Overloaded):
-            if self._now() >= self._deadline:
+            if self._gives_up():
                 raise
             await asyncio.sleep(RETRY_S)
             return False
         return True
 
+    def _gives_up(self) -> bool:
+        """Call it when the cluster is unavailable. This node may be the one that is cut off, so a client that
+        can keep its place is sent to another node after a while. Any other would lose its place."""
+        now = self._now()
+        self._unavailable_since = min(self._unavailable_since, now)
+        return now >= self._deadline or (
+            self._request.repeats and now - self._unavailable_since >= PATIENCE_S
+        )
+
     def _renewed(self, began: float, ttl_ms: int) -> None:
+        self._unavailable_since = math.inf
         self._ttl_ms = ttl_ms
         if self._request.ttl_ms:
             self._renew_at = began + ttl_ms / 1000 / RENEWALS_PER_TTL

@@ -192,3 +192,22 @@ async def test_a_response_has_the_revision_of_its_own_write(node: Node, path: st
     node.consensus.release()
     await later
     assert (await response).json["header"]["revision"] == "3"
+
+
+async def test_a_new_request_does_not_wait_on_a_node_without_a_leader(node: Node) -> None:
+    node.consensus.follow(None, None)
+    with pytest.raises(NoLeader):
+        await acquiring(node, 1)
+
+
+@pytest.mark.parametrize("ttl_ms", [30, 3_600_000], ids=["while it renews", "while it watches"])
+async def test_a_client_that_can_keep_its_place_leaves_a_node_that_is_cut_off(
+    node: Node, monkeypatch: pytest.MonkeyPatch, ttl_ms: int
+) -> None:
+    await acquiring(node, 1)
+    second = await waiting(node, 4, ttl_ms=ttl_ms, repeats=True)
+    monkeypatch.setattr(watches, "STALE_S", 0)
+    monkeypatch.setattr(locks, "PATIENCE_S", 0)
+    node.consensus.read_error = node.consensus.propose_error = NoLeader("no leader is known")
+    await until(second.done)
+    assert (type(second.exception()), queue(node)) == (NoLeader, [b"jobs/1", b"jobs/4"])

@@ -122,3 +122,7 @@ class Compact(Operation, frozen=True, tag="c"):
 
     def permit(self, caller: Rights) -> None:
         caller.check_cluster()
+
+    def range_keys(self, machine: Machine) -> int:
+        """Dropping ten changes takes about as long as deleting one key."""
+        return machine.open_history.count_up_to(self.revision) // 10

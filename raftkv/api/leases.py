@@ -1,0 +1,43 @@
+"""Lists leases and their keys for both APIs, in steps, and as far as the caller may see them."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from typing import Final
+
+from raftkv.api.request import Call
+from raftkv.kv.leases import Lease
+from raftkv.kv.record import Key
+
+PER_STEP: Final = 1_000  # leases or keys
+
+
+async def visible_leases(call: Call, after: int, count: int) -> list[Lease]:
+    """Returns the next leases after that id.
+
+    Anyone who knows a lease without keys can end it, or attach keys to it so that its owner can no longer
+    renew it. Only callers that may read everything see such leases, or get their ids as a page's cursor."""
+    found: list[Lease] = []
+    while len(found) < count:
+        leases = call.service.machine.leases
+        some = leases.after(after, PER_STEP)
+        if not some:
+            break
+        for lease in some:
+            keys = leases.keys_of(lease.id, 1)
+            if call.caller.may("read", keys[0] if keys else b""):
+                found.append(lease)
+        after = some[-1].id
+        await call.turn()
+        call.admission.still(call.caller)
+    return found[:count]
+
+
+async def visible_keys(call: Call, lease: int) -> list[Key]:
+    """Returns the keys that are attached to the lease now, in order."""
+    found: list[Key] = []
+    with closing(call.service.machine.leases.keys_in_steps(lease, PER_STEP)) as steps:
+        for keys in steps:
+            found += (key for key in keys if call.caller.may("read", key))
+            await call.next_turn()
+    return found
