@@ -199,7 +199,7 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
     state = MachineState(_RESTORED_INDEX, revision, 0, 0, state_hash)
     machine = Machine.load(state, [Page(Section.ITEMS, keys, [records[key] for key in keys])])
     for lease, ttl_s in ttls_s.items():
-        machine.leases.add(lease, ttl_s * 1000, _RESTORED_INDEX)
+        machine.leases.add(lease, ttl_s * 1000, _RESTORED_INDEX, now_ms=machine.log_time_ms)
     for key in keys:
         machine.leases.move(key, 0, record.lease(records[key]))
     machine.keep_history(Window(0, 0, 0), 0)  # the first leader sets its own window
