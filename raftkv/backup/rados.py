@@ -260,19 +260,30 @@ class RadosBucket:
     # --- format 1 ----------------------------------------------------------------------------------
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
-        entries: dict[str, bytes] = {}
+        return self._read_format_1()[1]
+
+    def _read_format_1(self) -> tuple[int, Mapping[str, bytes]]:
+        """Returns the index's generation and its entries. All pages are of that generation."""
         with self._io() as io:
-            while page := self._omap_page(io, INDEX_OBJECT_OF_FORMAT_1, after=max(entries, default="")):
-                entries |= page
-        entries.pop("generation", None)
-        return entries
+            for _ in range(LOADS_MAX):
+                generation = self._generation(io)
+                entries: dict[str, bytes] = {}
+                while page := self._omap_page(io, INDEX_OBJECT_OF_FORMAT_1, after=max(entries, default="")):
+                    entries |= page
+                if self._generation(io) == generation:
+                    entries.pop("generation", None)
+                    return generation, entries
+        raise StoreUnavailable(f"the index of {self.url} changes all the time", reason="contended")
+
+    def _generation(self, io: Any) -> int:
+        """No other key begins with "g", so the generation is the first entry of that page."""
+        return int(self._omap_page(io, INDEX_OBJECT_OF_FORMAT_1, after="g").get("generation", b"0"))
 
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
+        generation, found = self._read_format_1()
+        if found != expected:
+            return False
         with self._io() as io, self._write_op(io) as operation:
-            found = self._omap(io, INDEX_OBJECT_OF_FORMAT_1)
-            generation = int(found.pop("generation", b"0"))
-            if found != expected:
-                return False
             if generation:
                 operation.omap_cmp("generation", str(generation), self._rados.LIBRADOS_CMPXATTR_OP_EQ)
             else:

@@ -309,7 +309,7 @@ def _received(answer: Answer) -> Received:
 
 
 def _problem(error: RaftkvError) -> Problem:
-    return Problem(0, error.code, str(error), error.outcome, error.retryable, error.settled)
+    return Problem(0, error.code, str(error), error.outcome, error.retryable, settled=error.settled)
 
 
 def _unreachable(cause: str) -> NoLeader:
