@@ -48,11 +48,15 @@ class DataDirectory:
             opened = startup.open_state(disk, lambda: open_store(path), keys=keys)
         except OSError as error:
             raise Fatal(f"can't use the data directory {path}: {error}") from error
-        if opened.wal.recovery.torn is not None:
-            log.warning("journal_tail_cut node=%s torn=%s", name, opened.wal.recovery.torn)
-        if renewed := opened.store.renew_encryption():
-            log.info("snapshots_rewritten node=%s files=%d encrypted=%s", name, renewed, keys.encrypts)
-        return cls(path, reconcile(path, stored, opened.membership), opened, opened.store, disk)
+        try:
+            if opened.wal.recovery.torn is not None:
+                log.warning("journal_tail_cut node=%s torn=%s", name, opened.wal.recovery.torn)
+            if renewed := opened.store.renew_encryption():
+                log.info("snapshots_rewritten node=%s files=%d encrypted=%s", name, renewed, keys.encrypts)
+            return cls(path, reconcile(path, stored, opened.membership), opened, opened.store, disk)
+        except BaseException:
+            opened.wal.close()  # releases the lock, since the process of an embedded node lives on
+            raise
 
     def verify(self, snapshot: Manifest | None) -> bool:
         """Checks that the files which a restart needs still exist. Blocks.

@@ -189,6 +189,16 @@ def test_a_failed_start_releases_everything(tmp_path: Path) -> None:
     assert threading.active_count() <= before[1]
 
 
+def test_a_start_that_fails_late_releases_the_journal(tmp_path: Path) -> None:
+    for name in "ab":
+        with Node(data_dir=tmp_path / name):
+            pass
+    (tmp_path / "b" / "identity.json").replace(tmp_path / "a" / "identity.json")
+    for _ in range(2):
+        with pytest.raises(Fatal, match="come from different nodes"), Node(data_dir=tmp_path / "a"):
+            pass
+
+
 def break_the_disk(monkeypatch: pytest.MonkeyPatch) -> None:
     def fail(*_: object) -> None:
         raise OSError(5, "Input/output error")
