@@ -49,6 +49,7 @@ def legacy_secret(raw: bytes) -> bytes | None:
 
 
 def _secret_lines(raw: bytes) -> list[tuple[int, bytes]]:
+    text: str | None
     try:
         text = decode_text(raw)
     except NotText:

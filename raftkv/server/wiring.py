@@ -181,7 +181,7 @@ def make_service(config: Config, node: RaftNode) -> KVService:
         list_bytes_max=limits.list_bytes_max,
         answer_bytes_max=limits.list_bytes_max + limits.value_bytes_max,  # a page, and the value that ends it
         exports_max=limits.exports_max,
-        brings_token=config.auth == "tokens",
+        requires_token=config.auth == "tokens",
         capacity=Capacity(
             quota_bytes=limits.quota_bytes,
             disk_free_bytes_min=limits.disk_free_bytes_min,

@@ -58,16 +58,16 @@ class KVService:
         answer_bytes_max: int = 9 << 20,
         exports_max: int = 4,
         capacity: Capacity | None = None,
-        brings_token: bool = False,
+        requires_token: bool = False,
     ) -> None:
-        """`brings_token`: the node was given the first token, and is not ready until the cluster has one."""
+        """`requires_token`: clients need a token, so the node is not ready until the cluster has one."""
         self.name = name
         self.consensus = consensus
         self.retiring = False
         self.takes_clients: Callable[[], bool] = lambda: True  # whether any process of this node does
         self.list_bytes_max = list_bytes_max
         self._long_read = asyncio.Lock()
-        self._brings_token = brings_token
+        self._requires_token = requires_token
         self._extends_history = False
         self.capacity = capacity or Capacity()
         self.writes = Writes(
@@ -219,8 +219,8 @@ class KVService:
 
     @property
     def lacks_token(self) -> bool:
-        """This node was given the first token, but the cluster has none yet, so nobody is let in."""
-        return self._brings_token and not self.machine.tokens.count
+        """Whether clients need a token while the cluster has none, so that nobody can log in."""
+        return self._requires_token and not self.machine.tokens.count
 
     async def check_ready(self, *, timeout_s: float) -> None:
         """Returns if a linearizable read succeeds here, the node takes requests, and clients can be let in.

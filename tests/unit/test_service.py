@@ -318,7 +318,7 @@ async def test_a_draining_leader_takes_no_writes_and_answers_reads() -> None:
 
 
 async def test_a_node_that_brings_the_first_token_is_ready_once_there_is_one() -> None:
-    _, service = make(brings_token=True)
+    _, service = make(requires_token=True)
     with pytest.raises(NotReady, match=r"no token yet.*--bootstrap-token-file"):
         await service.check_ready(timeout_s=5)
     token = Token("ab", "bootstrap", (Grant("admin", b""),), b"salt", b"hash", COST, 0)
