@@ -47,6 +47,7 @@ OUT_BYTES = 16 << 10  # answers are sent in pieces of about this size
 # gets its turn and that several parts are in progress at once.
 PART_LINES_MAX = 256
 PART_BYTES_MAX = 256 << 10
+PIECE_BYTES_MIN = 4 << 10  # smaller pieces of an unfinished line are joined, since each has an overhead
 
 NO_WRITES = (Get, type(None))
 
@@ -145,8 +146,8 @@ class Batch:
         limits = self._call.limits
         try:
             async for lines in lines_of(self._pieces(), limits.batch_line_bytes_max):
-                for some in cut(lines, min(self._lines_max, PART_LINES_MAX)):
-                    await self._take(some)
+                await self._take_all(lines)
+                del lines  # no longer counted, so not kept while the client is idle
         except RaftkvError as error:
             self._failure = error.bare()
         except ConnectionError:
@@ -167,6 +168,10 @@ class Batch:
             return
         unfinished = min(self._unfinished, self._call.limits.batch_line_bytes_max)
         self._call.body.keep(self._bytes + unfinished)
+
+    async def _take_all(self, lines: Sequence[bytes | TooLongLine]) -> None:
+        for some in cut(lines, min(self._lines_max, PART_LINES_MAX)):
+            await self._take(some)
 
     async def _take(self, lines: Sequence[bytes | TooLongLine]) -> None:
         """Starts all these lines, once there is room."""
@@ -393,30 +398,46 @@ def _line(body: dict[str, Any]) -> bytes:
 async def lines_of(
     pieces: AsyncIterator[bytes], line_bytes_max: int
 ) -> AsyncIterator[list[bytes | TooLongLine]]:
-    """The lines of a body that are not blank, as they arrive. The last one may lack its line end."""
-    tail = b""
-    too_long = False
+    """Yields the non-blank lines of a body as they arrive. The last one may lack its newline."""
+    unfinished = _UnfinishedLine(line_bytes_max)
     async for piece in pieces:
-        *whole, rest = piece.split(b"\n")
-        if whole:
-            whole[0] = tail + whole[0]
-            tail = b""
-            lines: list[bytes | TooLongLine] = []
-            for line in whole:
-                if too_long or len(line) > line_bytes_max:
-                    too_long = False
-                    lines.append(TooLongLine())
-                elif line and not line.isspace():
-                    lines.append(line)
-            yield lines
-        tail += rest
-        if too_long or len(tail) > line_bytes_max:
-            too_long = True
-            tail = b""
-    if too_long:
-        yield [TooLongLine()]
-    elif tail.strip():
-        yield [tail]
+        end = piece.rfind(b"\n") + 1
+        if end:
+            yield unfinished.complete(piece[: end - 1])
+        unfinished.add(piece[end:])
+    if last := unfinished.complete(b""):
+        yield last
+
+
+class _UnfinishedLine:
+    """Keeps a line in pieces. Growing one buffer would leave holes in the heap that no budget counts."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self._bytes_max = bytes_max
+        self._pieces: list[bytes] = []
+        self._size = 0
+
+    def add(self, piece: bytes) -> None:
+        self._size += len(piece)
+        if self._size > self._bytes_max:
+            self._pieces.clear()
+        elif self._pieces and len(self._pieces[-1]) < PIECE_BYTES_MIN:
+            self._pieces[-1] += piece
+        else:
+            self._pieces.append(piece)
+
+    def complete(self, data: bytes) -> list[bytes | TooLongLine]:
+        """Returns this line, which `data` ends, and the other whole lines in `data`."""
+        first, *others = data.split(b"\n")
+        self.add(first)
+        lines: list[bytes | TooLongLine] = [TooLongLine()] if self._size > self._bytes_max else []
+        for line in (b"".join(self._pieces), *others):
+            if len(line) > self._bytes_max:
+                lines.append(TooLongLine())
+            elif line and not line.isspace():
+                lines.append(line)
+        self._pieces, self._size = [], 0
+        return lines
 
 
 def cut(lines: Sequence[bytes | TooLongLine], lines_max: int) -> Sequence[Sequence[bytes | TooLongLine]]:
