@@ -8,8 +8,6 @@ trust its data logs the reason and exits with 1 at once.
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import ctypes
 import logging
 import os
 import signal
@@ -19,15 +17,18 @@ from urllib.parse import urlsplit
 
 import uvloop
 
+from raftkv.config.limits import without_workers
 from raftkv.config.load import Config
 from raftkv.errors import ConfigError, Fatal, SnapshotDamaged
 from raftkv.http.app import raise_open_files_limit
 from raftkv.kv import collector
+from raftkv.server import allocator
 from raftkv.server.log_setup import configure_log
 from raftkv.server.log_writer import drain, non_blocking, print_line
 from raftkv.server.node import NodeServer, replace_lost_member, should_replace
 from raftkv.server.systemd import notify
 from raftkv.server.wiring import secrets_of
+from raftkv.service import resources
 
 log = logging.getLogger("raftkv.server")
 
@@ -35,19 +36,14 @@ log = logging.getLogger("raftkv.server")
 # that a commit is on disk. Python's own 5 ms are several times what the disk takes.
 SWITCH_S = 0.0005
 
-# Freed memory that stays with the process. A transaction of 4 MiB is copied several times, and each copy
-# would need new pages: 4 ms on a virtual machine, while all other requests wait.
-FREED_BYTES_KEPT = 32 << 20
-HEAP_BYTES_MAX = 16 << 20  # larger buffers have pages of their own, which go back at once
-M_TRIM_THRESHOLD, M_MMAP_THRESHOLD = -1, -3  # of malloc.h
-
 EXIT_OK, EXIT_FATAL, EXIT_USAGE = 0, 1, 2
 
 
 def run(config: Config) -> int:
     """Runs one node until a signal or a fatal error; the exit code. One process, one loop."""
     sys.setswitchinterval(SWITCH_S)
-    keep_freed_memory()
+    allocator.configure()
+    allocator.Trimmer(partial(_memory_is_low, config)).start()
     configure_log(config.log_format, config.log_level, config.name, sys.stderr, secrets_of(config))
     non_blocking(sys.stdout)
     for warning in config.warnings:
@@ -61,12 +57,12 @@ def run(config: Config) -> int:
         return _report(config, error, EXIT_FATAL)
 
 
-def keep_freed_memory() -> None:
-    """Does nothing with another C library than glibc."""
-    with contextlib.suppress(AttributeError):
-        set_option = ctypes.CDLL(None).mallopt
-        set_option(M_TRIM_THRESHOLD, FREED_BYTES_KEPT)
-        set_option(M_MMAP_THRESHOLD, HEAP_BYTES_MAX)
+def _memory_is_low(config: Config) -> bool:
+    """Whether the node is close to rejecting writes for lack of memory."""
+    limits = config.limits
+    memory_bytes_max = without_workers(limits.memory_bytes_max, config.workers)
+    available = resources.read(config.data_dir, memory_bytes_max=memory_bytes_max).memory_available
+    return available is not None and available < 2 * limits.memory_available_bytes_min
 
 
 async def serve(config: Config) -> int:

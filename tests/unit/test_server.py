@@ -44,7 +44,7 @@ def test_large_buffers_use_the_same_pages_again() -> None:
     """Otherwise each transaction of 4 MiB costs thousands of page faults."""
     program = """
 import resource
-from raftkv.server.main import keep_freed_memory
+from raftkv.server import allocator
 
 def faults():
     before = resource.getrusage(resource.RUSAGE_SELF).ru_minflt
@@ -52,11 +52,32 @@ def faults():
     copies = [body + b"2", body + b"3"]
     return resource.getrusage(resource.RUSAGE_SELF).ru_minflt - before
 
-keep_freed_memory()
+allocator.configure()
 print([faults() for _ in range(5)][-1])
 """
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert int(done.stdout) < 100
+
+
+@pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another C library decides by itself")
+@pytest.mark.parametrize(
+    ("megabytes", "memory_is_low", "returned"), [(100, False, True), (20, True, True), (20, False, False)]
+)
+def test_freed_memory_goes_back_if_it_is_much_or_needed(megabytes, memory_is_low, returned) -> None:
+    program = f"""
+from raftkv.server import allocator
+from raftkv.service.resources import memory_resident
+
+allocator.configure()
+trimmer = allocator.Trimmer(lambda: {memory_is_low})
+values = [b"v" * 20_000 + b"%d" % number for number in range({megabytes} * 50)]
+del values[:-1]
+before = memory_resident()
+trimmer.trim_if_due()
+print((before - memory_resident()) // 10**6)
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
+    assert (int(done.stdout) > 0.8 * megabytes) == returned
 
 
 @pytest.mark.parametrize(

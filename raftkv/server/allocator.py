@@ -1,0 +1,68 @@
+"""Tunes glibc's allocator, and makes it return freed memory to the system. With another libc it does nothing.
+
+All of this affects the whole process, so `raftkv serve` uses it and an embedded node does not.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import threading
+import time
+from collections.abc import Callable
+
+# Freed memory that stays with the process. A transaction of 4 MiB is copied several times, and each copy
+# would otherwise need new pages: 4 ms on a virtual machine, while all other requests wait.
+FREED_BYTES_KEPT = 32 << 20
+HEAP_BYTES_MAX = 16 << 20  # larger buffers get their own pages, which are returned at once
+# A trim blocks other allocations, and pages that are reused must be faulted in again. So unless memory is
+# low, it waits until this much has been freed.
+TRIM_AFTER_BYTES = 64 << 20
+TRIM_POLL_S = 0.5
+
+_M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD, _M_ARENA_MAX = -1, -3, -8  # from malloc.h
+_libc = ctypes.CDLL(None)
+
+
+class _Mallinfo2(ctypes.Structure):
+    _fields_ = (("before", ctypes.c_size_t * 8), ("fordblks", ctypes.c_size_t), ("keepcost", ctypes.c_size_t))
+
+
+def configure() -> None:
+    if hasattr(_libc, "mallopt"):
+        _libc.mallopt(_M_TRIM_THRESHOLD, FREED_BYTES_KEPT)
+        _libc.mallopt(_M_MMAP_THRESHOLD, HEAP_BYTES_MAX)
+        # With an arena per thread, a snapshot that is loaded in one thread could not reuse the memory that
+        # the old state has freed in another.
+        _libc.mallopt(_M_ARENA_MAX, 1)
+
+
+class Trimmer:
+    """Returns the free pages in the middle of the heap, which glibc would otherwise keep forever."""
+
+    def __init__(self, memory_is_low: Callable[[], bool]) -> None:
+        self._memory_is_low = memory_is_low
+        self._least_free_bytes = _free_heap_bytes()  # since the last trim
+
+    def start(self) -> None:
+        if hasattr(_libc, "malloc_trim"):
+            threading.Thread(target=self._run, name="raftkv-trim", daemon=True).start()
+
+    def trim_if_due(self) -> None:
+        free_bytes = _free_heap_bytes()
+        self._least_free_bytes = min(self._least_free_bytes, free_bytes)
+        if free_bytes - self._least_free_bytes >= TRIM_AFTER_BYTES or self._memory_is_low():
+            _libc.malloc_trim(0)
+            self._least_free_bytes = _free_heap_bytes()
+
+    def _run(self) -> None:
+        while True:
+            time.sleep(TRIM_POLL_S)
+            self.trim_if_due()
+
+
+def _free_heap_bytes() -> int:
+    """Includes the pages that have already been returned. Always 0 before glibc 2.33."""
+    if not hasattr(_libc, "mallinfo2"):
+        return 0
+    _libc.mallinfo2.restype = _Mallinfo2
+    return int(_libc.mallinfo2().fordblks)
