@@ -7,6 +7,7 @@
     scripts/bench.py --redraw FILE…  tables and chart of earlier runs: rounds of one campaign
     scripts/bench.py --matrix        etcd's API beside etcd, followers, transactions: about 4 minutes
     scripts/bench.py --watch         watches beside etcd's: about 15 minutes
+    scripts/bench.py --flat-cost     cost and memory as the data grows: about 3 minutes
     scripts/bench.py --outage        without a leader, beside others: about 5 minutes
     scripts/bench.py --probe NAME    raftkv alone: knee, follower, hop, growth, instruments,
                                      history
@@ -35,7 +36,7 @@ from typing import Any
 
 from installed import ROOT
 
-from loadtest.bench import chart, matrix, outage, results, watching
+from loadtest.bench import chart, flat_cost, matrix, outage, results, watching
 from loadtest.bench.campaign import play_round, sync_ms
 from loadtest.bench.probes import PROBES, probe
 from loadtest.bench.requests import Case
@@ -84,6 +85,7 @@ def arguments() -> argparse.Namespace:
         action="store_true",
         help="instead: how long nobody takes writes after a kill; outage.json",
     )
+    parser.add_argument("--flat-cost", action="store_true", help="instead: cost and memory as data grows")
     parser.add_argument("--install", action="store_true", help=f"first: apt-get install {' '.join(PACKAGES)}")
     chosen = parser.parse_args()
     chosen.bars = chosen.bars or chosen.quick
@@ -110,6 +112,8 @@ def main() -> int:
         return probe(chosen.probe, chosen.rounds, chosen.seconds, chosen.directory)
     if chosen.matrix is not None:
         return matrix.run(chosen.rounds, chosen.seconds, chosen.directory, chosen.matrix)
+    if chosen.flat_cost:
+        return flat_cost.run(chosen.directory)
     if chosen.watch:
         return watching.run(chosen.rounds, chosen.seconds, chosen.directory)
     if chosen.outage:

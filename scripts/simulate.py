@@ -7,6 +7,7 @@ tests/sim/program.
     scripts/simulate.py --start 4711 --seeds 1 --trace  one of them, with everything that happened
     scripts/simulate.py --members --seeds 100           members come, go and lose their disks meanwhile
     scripts/simulate.py --read-lease --seeds 100        leaders have leases for reads, and clocks are good
+    scripts/simulate.py --large-state --seeds 100       the state is far larger than the log in memory
     scripts/simulate.py --program --seeds 100           the whole program, HTTP and clients included
     scripts/simulate.py --backups --seeds 1000          disks are lost, and the store is asked for a moment
     scripts/simulate.py --stock --seeds 100             PySyncObj as released: must show violations
@@ -83,6 +84,7 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--program", action="store_true", help="run the whole program, and its clients")
     parser.add_argument("--members", action="store_true", help="nodes are added, promoted, removed and wiped")
     parser.add_argument("--read-lease", action="store_true", help="leaders have leases for reads")
+    parser.add_argument("--large-state", action="store_true", help="the state outgrows the log in memory")
     parser.add_argument("--backups", action="store_true", help="restores from a store that has faults too")
     parser.add_argument("--mutant", metavar="NAME", help="plant this bug, or each one in turn: all")
     parser.add_argument("--list-mutants", action="store_true")
@@ -115,6 +117,10 @@ def _kind(name: str) -> Callable[[int, int, Callable[[str], None] | None], objec
             from tests.sim.read_lease import run_read_lease
 
             return run_read_lease
+        case "large-state":
+            from tests.sim.large_state import run_large_state
+
+            return run_large_state
         case "backups":
             from tests.sim.backups import run_backups
 
@@ -134,6 +140,7 @@ def _results(options: argparse.Namespace, seeds: range, nodes: int, mutant: Muta
         "program": options.program,
         "members": options.members or (mutant is not None and mutant.members),
         "read-lease": options.read_lease or (mutant is not None and mutant.read_lease),
+        "large-state": options.large_state,
         "backups": options.backups,
     }
     kind = next((name for name, chosen in wanted.items() if chosen), "nodes")

@@ -521,14 +521,15 @@ SETTINGS: tuple[Setting, ...] = (
         100_000,
         10,
         1_000_000_000,
-        "Take a snapshot and compact the journal after this many log entries at most …",
+        "Take a snapshot and compact the journal after this many log entries …",
     ),
     _setting_of_size(
         "snapshot_log_bytes_max",
         64 << 20,
         64 << 10,
         1 << 40,
-        "… or after this many bytes, whichever comes first.",
+        "… or after this many bytes, whichever comes first. If the data is n times as large as this, "
+        "snapshots are n times as rare, and the extra log stays on disk only.",
     ),
     _setting_of_duration(
         "snapshot_interval_seconds",

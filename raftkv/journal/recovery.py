@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from enum import Enum
+from typing import Protocol
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import JournalDamaged
@@ -52,6 +53,7 @@ from raftkv.journal.record import (
 )
 
 _ZEROS = bytes(4096)
+_ENTRY_OVERHEAD_BYTES = 128  # the memory that an entry takes beyond its payload
 
 
 class What(Enum):
@@ -133,12 +135,25 @@ class Recovered:
     ours: tuple[str, ...] = ()  # every file of the journal, unfinished and superseded ones included
 
 
+class Overflow(Protocol):
+    """Consumes the start of a log that is too long to hold in memory. About `bytes_kept` of its end stay."""
+
+    bytes_kept: int
+
+    def apply(self, entries: Sequence[LogEntry]) -> None:
+        """Receives consecutive committed entries. The last one stays, as the first entry of the log."""
+
+    def commit(self) -> None:
+        """Makes the effect of those entries durable, because the journal is about to drop them."""
+
+
 def recover(
     names: Sequence[str],
     read: Callable[[str, int], bytes],
     on_segment: Callable[[str, SegmentHeader, int], None] | None = None,
     on_frame: Callable[[FrameFound], None] | None = None,
     keys: DiskKeys = NOT_ENCRYPTED,
+    overflow: Overflow | None = None,
 ) -> Recovered:
     """`read(name, size)` returns a file's first bytes; a size of -1 means all. Raises JournalDamaged, which
     names the file, the offset and what to do; ConfigError if a key is missing. The result is complete up to
@@ -169,9 +184,12 @@ def recover(
             if on_frame is not None:
                 on_frame(found)
             replay.frame(found, header)
+            if overflow is not None:
+                replay.evict(overflow)
         sequence = scan.sequence
         result.frames += sequence - header.first_sequence
         result.torn = scan.torn
+        del data, scan  # before the next segment is read
     replay.finish(segment_name(chain[-1].number))
     result.segments = len(chain)
     result.next_sequence = sequence
@@ -368,7 +386,9 @@ class Replay:
         self.term = 0
         self.voted_for: str | None = None
         self.commit_index = 0
-        self.entries: list[LogEntry] = []  # from _present_from on
+        self.entries: list[LogEntry] = []  # from _held_from on
+        self._held_from = 0  # above _present_from once entries have been evicted
+        self._held_bytes = 0
         self._base: LogEntry | None = None  # the log's first entry; None: the log is empty
         self._present_from = 0
         self._next_index = 0  # meaningful while there is a base
@@ -420,9 +440,22 @@ class Replay:
                 f"entries {index + 1} to {self._present_from - 1} are missing: "
                 "a segment before this one is gone",
             )
-        if self._present_from == index + 1:
+        if self._held_from == self._present_from == index + 1:
             self.entries.insert(0, (payload, index, term))
-            self._present_from = index
+
+    def evict(self, overflow: Overflow) -> None:
+        """Hands the oldest committed entries to `overflow` if too many are held. Call it between frames."""
+        if self._held_bytes <= overflow.bytes_kept + overflow.bytes_kept // 8:  # the slack batches the work
+            return
+        committed = min(self.commit_index - self._held_from, len(self.entries) - 1)
+        count = 0
+        while count < committed and self._held_bytes - _size(self.entries[count]) >= overflow.bytes_kept:
+            self._held_bytes -= _size(self.entries[count])
+            count += 1
+        if count:
+            overflow.apply(self.entries[: count + 1])
+            del self.entries[:count]
+            self._held_from += count
 
     def clamped_commit_index(self) -> int:
         """The hint may come from a log that was longer, so it is at most the last index. It is at least the
@@ -441,34 +474,44 @@ class Replay:
         if term < last_term:
             raise Unreadable(f"entry {index} has term {term}, the one before it {last_term}")
         self.entries.append((payload, index, term))
+        self._held_bytes += _size(self.entries[-1])
         self._next_index += 1
 
     def _truncate(self, index: int) -> None:
         if self._base is None or index >= self._next_index:
             raise Unreadable(f"a truncation from {index} of a log that ends before it")
+        if self._held_from > self._present_from and index <= self._held_from:
+            raise Unreadable(f"a truncation from {index}, which is committed")
         if index <= self._base[1]:
             self._base = None
-            self.entries = []
+            self._drop(slice(None))
             return
-        del self.entries[max(0, index - self._present_from) :]
+        self._drop(slice(max(0, index - self._held_from), None))
         self._present_from = min(self._present_from, index)
+        self._held_from = min(self._held_from, index)
         self._next_index = index
 
     def _compact(self, payload: bytes, index: int, term: int) -> None:
         if self._base is None or not self._base[1] <= index < self._next_index:
             raise Unreadable(f"a compaction to {index}, which is not in the log")
-        if index >= self._present_from:
-            kept = self.entries[index - self._present_from]
+        if index >= self._held_from:
+            kept = self.entries[index - self._held_from]
             if kept[2] != term:
                 raise Unreadable(f"a compaction to {index} of term {term}; the log has term {kept[2]}")
-            del self.entries[: index - self._present_from]
-            self._present_from = index
+            self._drop(slice(index - self._held_from))
+            self._held_from = index
+        self._present_from = max(self._present_from, index)
         self._base = (payload, index, term)
+
+    def _drop(self, part: slice) -> None:
+        self._held_bytes -= sum(map(_size, self.entries[part]))
+        del self.entries[part]
 
     def _reset(self, entry: LogEntry) -> None:
         self._base = entry
         self.entries = [entry]
-        self._present_from = entry[1]
+        self._held_bytes = _size(entry)
+        self._present_from = self._held_from = entry[1]
         self._next_index = entry[1] + 1
 
     def _carry(self, carry: Carry) -> None:
@@ -486,4 +529,8 @@ class Replay:
         self.term, self.voted_for, self.commit_index = carry.term, carry.voted_for, carry.commit_index
         self._base = carry.base
         self._next_index = carry.next_index
-        self._present_from = carry.next_index
+        self._present_from = self._held_from = carry.next_index
+
+
+def _size(entry: LogEntry) -> int:
+    return len(entry[0]) + _ENTRY_OVERHEAD_BYTES

@@ -17,7 +17,11 @@ Invariants:
 
 A start can't trust what it reads: after a failed sync, the page cache may differ from the disk. So every
 start writes its log again into a new segment and syncs it. A mark for a clean stop could avoid this, but it
-would add a second way to start. The log is short between snapshots, so the copy is cheap.
+would add a second way to start. Only the end of a long log is copied; the rest becomes a snapshot
+(`recovery.Overflow`).
+
+The log in memory can be shorter than the one on disk: `evict` forgets applied entries that no snapshot covers
+yet. Only a restart reads them again.
 
 The methods in mixedCase are PySyncObj's journal interface. Log entries are `(payload, index, term)`.
 """
@@ -48,12 +52,13 @@ from raftkv.journal.record import (
     encode_truncate,
     payload_head,
 )
-from raftkv.journal.recovery import Recovered, TornTail, recover
+from raftkv.journal.recovery import Overflow, Recovered, TornTail, recover
 from raftkv.journal.writer import Group, Writer, journal_failure
 
 SEGMENT_BYTES_MAX = 16 * 1024 * 1024
 IMAGE_FRAME_BYTES = 1024 * 1024  # a start rewrites the log in such frames: small enough to encode at once
 AT_ONCE_BYTES_MAX = 64 * 1024  # of a frame that the loop writes itself: some 50 µs
+_PLACEHOLDER = b"\x01"  # a no-op; the first entry of a compacted log stands for its index and term only
 RELEASED_AT_ONCE = 1000  # entries freed before other threads get their turn: some 50 µs
 
 
@@ -95,6 +100,7 @@ class Wal:
         clock: Callable[[], float] = time.perf_counter,
         draw_id: Callable[[int], bytes] = os.urandom,
         keys: DiskKeys = NOT_ENCRYPTED,
+        overflow: Overflow | None = None,
     ) -> Wal:
         """Locks the directory, recovers, and makes durable what it found. Blocks.
 
@@ -103,7 +109,9 @@ class Wal:
         with ExitStack() as on_failure:
             on_failure.callback(disk.close)
             disk.lock()
-            recovered = read_all(disk, keys)
+            recovered = read_all(disk, keys, overflow)
+            if overflow is not None:
+                overflow.commit()
             writer = Writer(
                 disk,
                 journal_id=recovered.journal_id or draw_id(16),
@@ -148,6 +156,7 @@ class Wal:
         self._bytes_before = 0  # the same at the start of the log
         for payload, _, _ in self.entries:
             self._ends.append(self._total_bytes + len(payload))
+        self._evicted_base: LogEntry | None = None  # the first entry on disk, once it has been evicted
         self._parts: list[bytes] = []
         self._record_count = 0
         self._cut_below: int | None = None
@@ -155,7 +164,7 @@ class Wal:
         self._released: list[list[LogEntry]] = []
         self._before = self._carry()
         self._on_its_way: Batch | None = None
-        self._durable_first_index = self.entries[0][1] if self.entries else 0
+        self._durable_first_index = self.base_index
         self._note_figures()
 
     # --- PySyncObj's journal ---------------------------------------------------------------------------
@@ -214,27 +223,45 @@ class Wal:
 
     # --- snapshots -------------------------------------------------------------------------------------
 
-    def compact(self, index: int, term: int) -> None:
-        """Drops the entries before `index`, whose entry stays as the log's first. Call it only once a
-        snapshot at `index` or later is durable. Later batches delete the segments that are no longer needed.
-        """
+    @property
+    def base_index(self) -> int:
+        """The index of the first entry that a restart would find, or 0 for an empty log."""
+        return 0 if (base := self._base) is None else base[1]
+
+    def evict(self, index: int) -> None:
+        """Drops the entries before `index` from memory only. They must be committed and durable."""
         at = index - self.entries[0][1]
         assert 0 <= at < len(self.entries), (index, self.entries[0][1], len(self.entries))
-        payload, _, own_term = self.entries[at]
-        assert own_term == term, (index, own_term, term)
         if at == 0:
             return
-        self._stage(payload_head(KIND_COMPACT, index, term, len(payload)), payload)
+        self._evicted_base = self._evicted_base or self.entries[0]
         self._bytes_before = self._ends[at - 1]
-        # Copy the entries that stay. After a snapshot they are far fewer than the dropped ones, which the
-        # worker frees.
+        # Copy the entries that stay. They are far fewer than the dropped ones, which the worker frees.
         self._released.append(self.entries)
         self.entries, self._positions, self._ends = self.entries[at:], self._positions[at:], self._ends[at:]
+
+    def compact(self, index: int, term: int) -> None:
+        """Drops the entries before `index`, whose entry stays as the first of the log.
+
+        Call it only once a snapshot at `index` or later is durable. Later batches delete the segments that
+        are no longer needed.
+        """
+        assert index >= self.base_index, (index, self.base_index)
+        if index == self.base_index:
+            return
+        if index < self.entries[0][1]:
+            base = self._evicted_base = (_PLACEHOLDER, index, term)
+        else:
+            self.evict(index)
+            base, self._evicted_base = self.entries[0], None
+            assert base[2] == term, (index, base[2], term)
+        self._stage(payload_head(KIND_COMPACT, index, term, len(base[0])), base[0])
 
     def reset(self, index: int, term: int, payload: bytes) -> None:
         """Replaces the whole log by the one entry at a snapshot's index."""
         self._stage(payload_head(KIND_RESET, index, term, len(payload)), payload)
         self._forget_from(1)
+        self._evicted_base = None
         self._released.append(self.entries)
         self._bytes_before = self._total_bytes
         self.entries, self._positions, self._ends = [], array("Q"), array("Q")
@@ -245,7 +272,9 @@ class Wal:
     @property
     def dirty(self) -> bool:
         """Whether `cut` has something to take once no batch is being written."""
-        return self._record_count > 0 or (self._on_its_way is None and self._deletable)
+        return self._record_count > 0 or (
+            self._on_its_way is None and (self._deletable or bool(self._released))
+        )
 
     def cut(self) -> Batch | None:
         """Everything that is staged, as one frame. None if there is nothing, or while a batch is being
@@ -259,7 +288,7 @@ class Wal:
             self._before,
             self._cut_below,
             self._staged_index,
-            self.entries[0][1] if self.entries else 0,
+            self.base_index,
             self._released,
         )
         self._parts, self._record_count, self._released = [], 0, []
@@ -330,7 +359,11 @@ class Wal:
 
     def bytes_behind(self, index: int) -> int:
         """Bytes of the payloads after an entry of the current log."""
-        return self._total_bytes - self._ends[index - self.entries[0][1]]
+        return self._total_bytes - self.offset_after(index)
+
+    def offset_after(self, index: int) -> int:
+        """The payload bytes that were appended up to and including an entry that is in memory."""
+        return self._ends[index - self.entries[0][1]]
 
     def index_with_behind(self, size: int) -> int:
         """The first entry that is followed by at most `size` bytes of payloads."""
@@ -343,6 +376,10 @@ class Wal:
         self._disk.close()
 
     # --- inside --------------------------------------------------------------------------------------------
+
+    @property
+    def _base(self) -> LogEntry | None:
+        return self._evicted_base or (self.entries[0] if self.entries else None)
 
     @property
     def _total_bytes(self) -> int:
@@ -370,9 +407,8 @@ class Wal:
         return max(self.entries[0][1], min(self._commit_index, self.entries[-1][1]))
 
     def _carry(self) -> Carry:
-        base = self.entries[0] if self.entries else None
         next_index = self.entries[-1][1] + 1 if self.entries else 0
-        return Carry(self._term, self._voted_for, self._commit_index_written, next_index, base)
+        return Carry(self._term, self._voted_for, self._commit_index_written, next_index, self._base)
 
     def _cut_group(self) -> Group:
         hint = self._commit_hint()
@@ -392,10 +428,10 @@ class Wal:
         self.sync_seconds_last = writer.sync_seconds_last
 
 
-def read_all(disk: Disk, keys: DiskKeys) -> Recovered:
+def read_all(disk: Disk, keys: DiskKeys, overflow: Overflow | None = None) -> Recovered:
     """Reads the journal and writes nothing. Raises JournalDamaged, JournalFailed, ConfigError."""
     try:
-        return recover(disk.names(), disk.read, keys=keys)
+        return recover(disk.names(), disk.read, keys=keys, overflow=overflow)
     except OSError as error:
         raise journal_failure(error, disk.directory, "reading the journal", 0) from error
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -39,13 +40,16 @@ class DataDirectory:
         open_store: Callable[[Path], Store],
         keys: DiskKeys,
         kernel_sync: KernelSync | None,
+        log_bytes_kept: int = sys.maxsize,
     ) -> DataDirectory:
         """Blocks. Afterwards the journal and the snapshots are encrypted as `keys` and `open_store` have it.
         Raises ConfigError, JournalDamaged, SnapshotDamaged and other Fatal errors, with what to do."""
         stored = load_or_create(path, name)
         try:
             disk = OsDisk(path / "journal", kernel_sync)
-            opened = startup.open_state(disk, lambda: open_store(path), keys=keys)
+            opened = startup.open_state(
+                disk, lambda: open_store(path), keys=keys, log_bytes_kept=log_bytes_kept
+            )
         except OSError as error:
             raise Fatal(f"can't use the data directory {path}: {error}") from error
         try:

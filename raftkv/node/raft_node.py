@@ -107,6 +107,8 @@ class RaftNode:
         self._verifying_disk = False
         self._wall_clock_offset_s = time.time() - now_s()
         self._open_store = open_store
+        limits = settings.compaction  # a restart keeps as much of the log as the backup may still need
+        self._log_bytes_kept = limits.log_bytes_max + (0 if remote is None else limits.backlog_bytes_max)
         self._on_fatal = on_fatal
         self._workers = Workers()
         self._waiting = Waiting()
@@ -141,7 +143,12 @@ class RaftNode:
         self._disk = disk = await self._workers.call(
             "journal",
             lambda: DataDirectory.open(
-                settings.data_dir, settings.name, self._open_store, settings.disk_keys, kernel_sync
+                settings.data_dir,
+                settings.name,
+                self._open_store,
+                settings.disk_keys,
+                kernel_sync,
+                self._log_bytes_kept,
             ),
         )
         self.snapshots.local = disk.snapshots

@@ -2,7 +2,7 @@
 
 The journal and the newest snapshot may disagree after a crash, since the snapshot is renamed into place
 before the journal drops what it covers, and a snapshot from the leader is durable before the journal is
-reset to it. What to do is a table, by where the snapshot's index S lies against the log [3]:
+reset to it. What to do is a table, by where the snapshot's index S lies against the log:
 
     the log                                     what happens
     ends below S                                yields: reset to (S, term of S)
@@ -15,6 +15,7 @@ An older suffix above S would lower the last term of the log, and grant wrong vo
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Literal
@@ -22,14 +23,15 @@ from typing import Literal
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import JournalDamaged
 from raftkv.journal.disk import Disk
+from raftkv.journal.recovery import Overflow
 from raftkv.journal.wal import Wal
 from raftkv.kv.machine import Machine
 from raftkv.model import Membership
+from raftkv.node.checkpoint import Checkpoint
 from raftkv.raft import protocol
 from raftkv.raft.entries import MEMBERSHIP, NO_OP
 from raftkv.raft.membership import decode_membership, encode_membership
 from raftkv.snapshot.codec import Manifest
-from raftkv.snapshot.loader import load_machine
 from raftkv.snapshot.store import Store
 
 
@@ -50,28 +52,30 @@ class Opened:
         return self.configurations[0][1] if self.configurations else None
 
 
-def open_wal(disk: Disk, keys: DiskKeys) -> Wal:
-    return Wal.open(disk, keys=keys)
+def open_wal(disk: Disk, keys: DiskKeys, overflow: Overflow | None) -> Wal:
+    return Wal.open(disk, keys=keys, overflow=overflow)
 
 
 def open_state(
     disk: Disk,
     open_store: Callable[[], Store],
-    open_wal: Callable[[Disk, DiskKeys], Wal] = open_wal,
+    open_wal: Callable[[Disk, DiskKeys, Overflow | None], Wal] = open_wal,
     *,
     keys: DiskKeys = NOT_ENCRYPTED,
+    log_bytes_kept: int = sys.maxsize,
 ) -> Opened:
-    """`open_store` is called once the journal is locked: it removes unfinished snapshots, which may be those
-    of another process. `keys`: for the journal.
+    """Recovers the journal and loads the latest snapshot.
 
-    Raises JournalDamaged, JournalLocked, JournalFailed, SnapshotDamaged, ReleaseTooOld, ConfigError, with
-    what to do about each."""
-    wal = open_wal(disk, keys)
+    `open_store` is called only once the journal is locked, because it removes unfinished snapshots, which
+    could be those of another process. `keys` decrypt the journal. If the log is longer than `log_bytes_kept`,
+    its older part is applied and becomes a new snapshot.
+
+    Raises JournalDamaged, JournalLocked, JournalFailed, SnapshotDamaged, ReleaseTooOld or ConfigError.
+    """
+    checkpoint = Checkpoint(open_store, log_bytes_kept, disk.directory)
+    wal = open_wal(disk, keys, checkpoint)
     try:
-        store = open_store()
-        snapshots = store.list()
-        snapshot = snapshots[-1] if snapshots else None
-        machine = Machine() if snapshot is None else load_machine(store, snapshot.id)
+        store, snapshot, machine = checkpoint.store, checkpoint.snapshot, checkpoint.machine
         if snapshot is not None:
             if wal.recovery.created:
                 raise JournalDamaged(

@@ -7,6 +7,9 @@ resumes. An executor thread builds the new state machine, which then replaces th
 snapshot at or below the follower's commit index is never installed; the follower acknowledges what it has
 instead.
 
+A node never holds a large state twice. Once the snapshot is durable, it frees its keys and values first, and
+rejects reads until the new ones are loaded. If that load fails, the node stops, and a restart tries again.
+
 If the cluster has a backup store, the follower reads the chunks from there, to spare the leader the work. If
 the store fails once or takes longer than `STORE_WAIT_S`, the leader sends the rest.
 
@@ -46,6 +49,9 @@ STORE_WAIT_S = 20.0  # longer than any store's own timeouts
 # The leader keeps a snapshot for this long after a follower last requested a part of it. A follower does so
 # at least once a second, unless its connection or its disk is in trouble.
 SERVED_S = 60.0
+# A state of at least this size is freed before its replacement is loaded. A smaller one keeps serving stale
+# reads in the meantime.
+DISCARD_FIRST_BYTES = 8 << 20
 # Reads from the backup store have their own thread, because they can block until the store times out.
 STORE_WORKER = "snapshot-store"
 
@@ -63,8 +69,11 @@ class Owner(Protocol):
     def handle(self, act: Callable[[], None]) -> None:
         """Runs `act` as an input of the engine."""
 
+    def discard_state(self, then: Callable[[], None]) -> None:
+        """Stops applying entries until `replace_state`, frees the keys and values, and calls `then`."""
+
     def replace_state(self, machine: Machine, manifest: Manifest) -> None:
-        """Replaces the state with a snapshot that is durable and newer than the commit index."""
+        """Replaces the state with a snapshot that is durable and newer than the applied index."""
 
     def fail(self, error: BaseException) -> None:
         """Stops the node."""
@@ -140,10 +149,12 @@ class CatchUp:
         core = self._core
         self._ended(fetch)
         self._compaction.adopt_foreign(fetch.manifest)
-        if fetch.manifest.index > core.commit_index:
+        if fetch.manifest.index > core.commit_index or fetch.discarded:
             self._owner.replace_state(machine, fetch.manifest)
             self.installed += 1
             log.info("snapshot_installed node=%s snapshot=%s", self._core.name, fetch.manifest.id)
+        if fetch.discarded:
+            self._compaction.resume()
         if core.leader is not None and not core.is_leader:
             core.send(core.leader, SnapshotInstalled(core.term, core.commit_index), core.log.position)
 
@@ -152,7 +163,7 @@ class CatchUp:
     def offer(self, peer: str, sequence: int) -> None:
         """Offers `peer` the snapshot or, if the next offer is not due yet, sends it a heartbeat."""
         core, now = self._core, self._clock()
-        manifest = self._compaction.manifest_bytes
+        manifest = self._compaction.manifest_to_offer()
         due, wait_s = self._offers.get(peer, (now, OFFER_AGAIN_S[0]))
         if manifest is None or now < due:
             core.send(peer, Heartbeat(core.term, sequence), 0)
@@ -211,6 +222,7 @@ class _Fetch:
         self._offset = 0
         self._requested_at = 0.0
         self._busy = False
+        self.discarded = False  # the old state is gone, so only this snapshot can replace it
         self._backup_store = catch_up._backup_store  # None after its first failure
         self._reading: object | None = None  # identifies the pending read from the backup store
 
@@ -260,8 +272,25 @@ class _Fetch:
         self._parts, self._offset = [], 0
         if self._missing:
             self._request_part()
-        else:
+        elif self._catch_up._compaction.state_bytes < DISCARD_FIRST_BYTES:
             self._run(self._finish, self._finished)
+        else:
+            assert self._receiver is not None
+            self._run(self._receiver.commit, self._committed)
+
+    def _committed(self, _: object) -> None:
+        self._busy = True  # our own snapshot, if one is being written, would keep the old state alive
+        self._catch_up._compaction.suspend(lambda: self._catch_up._owner.handle(self._discard_and_load))
+
+    def _discard_and_load(self) -> None:
+        catch_up = self._catch_up
+        if self.manifest.index <= catch_up._core.last_applied:  # a leader has sent the entries meanwhile
+            catch_up._ended(self)
+            catch_up._compaction.adopt_foreign(self.manifest)
+            catch_up._compaction.resume()
+            return
+        self.discarded = True
+        catch_up._owner.discard_state(lambda: self._run(self._load, self._finished))
 
     def _request_part(self) -> None:
         self._requested_at = self._catch_up._clock()
@@ -305,6 +334,9 @@ class _Fetch:
         receiver = self._receiver
         assert receiver is not None
         receiver.commit()
+        return self._load()
+
+    def _load(self) -> Machine:
         return load_machine(self._catch_up._store, self.manifest.id)
 
     def _finished(self, machine: Machine) -> None:
@@ -315,7 +347,7 @@ class _Fetch:
 
         def done(result: Any) -> None:
             self._busy = False
-            if isinstance(result, Fatal):
+            if isinstance(result, Fatal) or (self.discarded and isinstance(result, BaseException)):
                 self._catch_up._owner.fail(result)
             elif isinstance(result, SnapshotDamaged) and self._missing:
                 # The chunk does not match the manifest, so it is fetched again.

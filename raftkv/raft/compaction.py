@@ -4,6 +4,10 @@ The order matters: the snapshot is durable (synced, then renamed into place) bef
 entry. Taking an image of the state is instant. The event loop then reads the image in pages of a few hundred
 records, and an executor thread encodes, compresses and writes one page at a time. So the loop never blocks,
 and memory stays bounded.
+
+A snapshot rewrites the whole state. So that a write costs the same at any size of data, the journal grows
+about as large as the state before the next snapshot is due. Only its end stays in memory. A follower that
+needs more gets a fresh snapshot, and a restart reads the rest from disk (`node/checkpoint.py`).
 """
 
 from __future__ import annotations
@@ -26,32 +30,33 @@ log = logging.getLogger("raftkv.snapshot")
 
 # Reading one page blocks the event loop for about 0.1 ms.
 PAGE_RECORDS = 250
-# This throttle leaves most of the CPU to clients: a million keys take 10 s. It is lifted if the log grows to
-# twice its limit.
+# This throttle leaves most of the CPU to clients: a million keys take 10 s. It is lifted if the log outgrows
+# its limits in the meantime.
 RECORDS_PER_TICK = 2_000
 NO_ARCHIVE = 1 << 62
 DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept for others
 # The delay after a failed snapshot, which usually means that the disk is full.
 RETRY_S = 10.0
+SNAPSHOTS_KEPT = 2
 
 Done = Callable[[Manifest | BaseException], None]
 
 
 @dataclass(frozen=True, slots=True)
 class CompactionLimits:
-    """When to take a snapshot, and how much of the log to keep afterwards.
+    """When to take a snapshot, and how much of the log to keep in memory.
 
-    A snapshot is due at the latest when the log after the last one reaches `log_entries_max` or
-    `log_bytes_max`. A tenth of that stays in the log, so that a follower that was briefly away needs no
-    snapshot. So do the entries that the backup or a reachable follower still lacks, up to
-    `backlog_bytes_max`. Otherwise a follower that is slow to install one snapshot would immediately need the
-    next.
+    The log in memory is trimmed when it has grown by `log_entries_max` or `log_bytes_max`. A snapshot is due
+    at the same time or, if the state is n times larger than `log_bytes_max`, n times more rarely.
+
+    A tenth of the limits stays in memory, so that a follower that was briefly away needs no snapshot. So do
+    the entries that the backup or a reachable follower still lacks, up to `backlog_bytes_max`. Otherwise a
+    follower that is slow to install one snapshot would immediately need the next.
     """
 
     log_entries_max: int = 100_000
     log_bytes_max: int = 64 << 20
     backlog_bytes_max: int = 256 << 20
-    snapshots_kept: int = 2
 
     @property
     def log_entries_kept(self) -> int:
@@ -60,6 +65,12 @@ class CompactionLimits:
     @property
     def log_bytes_kept(self) -> int:
         return self.log_bytes_max // 10
+
+
+@dataclass(frozen=True, slots=True)
+class _LogPoint:
+    index: int
+    offset: int  # see `Wal.offset_after`
 
 
 class Compaction:
@@ -94,6 +105,10 @@ class Compaction:
         self._waiting: list[Done] = []  # for the next snapshot
         self._requesters: list[Done] = []  # for the current one
         self._began = 0.0
+        self._suspended = False
+        self._covered: _LogPoint | None = None
+        self._covering = _LogPoint(0, 0)  # where the current snapshot ends
+        self._evicted_at = 0  # the applied index at the last eviction
         self._wanted_first = 0  # where the log would start if nobody needed older entries
         self._next_drop_at = float("-inf")
         self.archived: Callable[[], int] = lambda: NO_ARCHIVE  # the last index that is backed up
@@ -112,8 +127,14 @@ class Compaction:
     def running(self) -> bool:
         return self._writer is not None
 
+    @property
+    def state_bytes(self) -> int:
+        """Roughly the size of a snapshot before compression."""
+        machine = self._machine()
+        return machine.items.bytes + machine.open_history.bytes_kept + machine.idempotency_bytes
+
     def tick(self) -> None:
-        """Continues the current snapshot, or starts one if it is due."""
+        """Continues the current snapshot, starts one if it is due, and trims the log in memory."""
         self._records_left = RECORDS_PER_TICK
         if self._paused:
             self._paused = False
@@ -122,19 +143,40 @@ class Compaction:
             self._next_drop_at = self._clock() + DROP_INTERVAL_S
             self._drop_entries()
         self._start_if_due()
+        self._evict_if_due()
+
+    @property
+    def _scale(self) -> float:
+        """The factor by which the journal may exceed the limits: up to the size of the state."""
+        return max(1.0, self.state_bytes / self._limits.log_bytes_max)
 
     @property
     def _outgrown(self) -> bool:
-        entries, size = self._beyond_snapshot()
-        return entries >= 2 * self._limits.log_entries_max or size >= 2 * self._limits.log_bytes_max
+        entries, size = self._log_after(self._snapshot_end())
+        factor = self._scale + 1
+        return entries >= factor * self._limits.log_entries_max or size >= factor * self._limits.log_bytes_max
 
-    def _beyond_snapshot(self) -> tuple[int, int]:
-        """Returns the number and the total size of the entries after the latest snapshot."""
-        core = self._core
-        covered = max(core.first_index, 1 if self.manifest is None else self.manifest.index)
-        if covered > core.last_index:
-            return 0, 0
-        return core.last_index - covered, self._wal.bytes_behind(covered)
+    def _reaches_limits(self, start: _LogPoint, factor: float) -> bool:
+        limits = self._limits
+        entries, size = self._log_after(start)
+        return entries >= factor * (limits.log_entries_max - limits.log_entries_kept) or size >= factor * (
+            limits.log_bytes_max - limits.log_bytes_kept
+        )
+
+    def _log_after(self, start: _LogPoint) -> tuple[int, int]:
+        """Returns the number and the total size of the entries after `start`."""
+        end = self._point_at(self._core.last_index)
+        return end.index - start.index, end.offset - start.offset
+
+    def _point_at(self, index: int) -> _LogPoint:
+        index = min(max(index, self._core.first_index), self._core.last_index)
+        return _LogPoint(index, self._wal.offset_after(index))
+
+    def _snapshot_end(self) -> _LogPoint:
+        """Where the latest snapshot ends in the log. It is remembered, because that entry may be evicted."""
+        if self._covered is None:
+            self._covered = self._point_at(1 if self.manifest is None else self.manifest.index)
+        return self._covered
 
     @property
     def _share(self) -> float:
@@ -146,16 +188,39 @@ class Compaction:
         return 1 - sum(each < name for each in voters) / (2 * len(voters))
 
     def _start_if_due(self) -> None:
-        if self.running or self._clock() < self._not_before:
+        covered = self._snapshot_end()
+        if self.running or self._clock() < self._not_before or self._core.last_applied <= covered.index:
             return
-        limits, share = self._limits, self._share
-        entries, size = self._beyond_snapshot()
-        if entries < share * (limits.log_entries_max - limits.log_entries_kept) and size < share * (
-            limits.log_bytes_max - limits.log_bytes_kept
-        ):
-            return
-        covered = self.manifest.index if self.manifest is not None else 1
-        if self._core.last_applied > max(covered, self._core.first_index):
+        if self._reaches_limits(covered, self._share * self._scale):
+            self.start()
+
+    def _evict_if_due(self) -> None:
+        """Keeps the log in memory within the limits while the journal grows beyond them."""
+        start = self._point_at(max(self._evicted_at, self._snapshot_end().index))
+        if self._scale > 1 and self._reaches_limits(start, 1.0):
+            self._evicted_at = min(self._core.last_applied, self._wal.durable_index)
+            self._wanted_first = max(self._wanted_first, self._first_to_keep(self._evicted_at))
+            self._drop_entries()
+
+    def manifest_to_offer(self) -> bytes | None:
+        """Returns the latest snapshot if the log in memory continues it. Otherwise starts a newer one."""
+        if self.manifest is not None and self.manifest.index >= self._core.first_index:
+            return self.manifest_bytes
+        if not self.running and self._clock() >= self._not_before:
+            self.start()
+        return None
+
+    def suspend(self, when_idle: Callable[[], None]) -> None:
+        """Starts no snapshot until `resume`. Calls `when_idle` as soon as none is being written."""
+        self._suspended = True
+        if self.running:
+            self._requesters.append(lambda _: when_idle())
+        else:
+            when_idle()
+
+    def resume(self) -> None:
+        self._suspended = False
+        if self._waiting:
             self.start()
 
     def request(self, done: Done) -> None:
@@ -174,12 +239,17 @@ class Compaction:
             self.start()
 
     def start(self) -> None:
+        if self._suspended:
+            return
         core = self._core
         index = core.last_applied
         term = core.term_at(index)
         assert term is not None, f"the entry at last_applied {index} is not in the log"
         self._requesters, self._waiting = self._waiting, []
         self._began = self._clock()
+        self._covering = self._point_at(index)
+        if self._scale > 1:  # the long journal takes the disk space of one snapshot
+            self._retain(SNAPSHOTS_KEPT - 1)
         self._image = self._machine().image()
         self._writer = SnapshotWriter(
             self._store,
@@ -237,7 +307,8 @@ class Compaction:
         if self.manifest is not None and manifest.index < self.manifest.index:
             return
         self._adopt(manifest)
-        self._wanted_first = self._first_to_keep(manifest.index)
+        self._covered = self._covering
+        self._wanted_first = max(self._wanted_first, self._first_to_keep(manifest.index))
         self._drop_entries()
         self._retain()
 
@@ -245,13 +316,14 @@ class Compaction:
         """Adopts a durable snapshot that came from the leader. The engine aligns the log with it."""
         if self.manifest is None or manifest.index > self.manifest.index:
             self._adopt(manifest)
+            self._covered = None
             self._retain()
 
-    def _retain(self) -> None:
+    def _retain(self, count: int = SNAPSHOTS_KEPT) -> None:
         served = self.served()
 
         def retain() -> list[Manifest]:
-            self._store.retain(self._limits.snapshots_kept, served)
+            self._store.retain(count, served)
             return self._store.list()
 
         self._ports.run("snapshot", retain, self._retained)
@@ -273,14 +345,24 @@ class Compaction:
         return index
 
     def _drop_entries(self) -> None:
-        """Drops the entries that nobody needs, and those that exceed the backlog limit."""
-        wal = self._wal
-        first = self._core.first_index
-        unneeded = min(self.archived(), self._core.matched_by_all)
+        """Drops the entries that nobody needs, and those that exceed the backlog limit.
+
+        They leave memory at once, and the disk as far as the latest snapshot covers them.
+        """
+        core, wal = self._core, self._wal
+        unneeded = min(self.archived(), core.matched_by_all)
         allowed = max(unneeded, wal.index_with_behind(self._limits.backlog_bytes_max))
         index = min(self._wanted_first, allowed)
-        if index > first:
-            wal.compact(index, wal[index - first][2])
+        if index > core.first_index:
+            wal.evict(index)
+        if self.manifest is None:
+            return
+        if self.manifest.index < core.first_index:
+            base, term = self.manifest.index, self.manifest.term
+        else:
+            _, base, term = wal[0]
+        if base > wal.base_index:
+            wal.compact(base, term)
 
     def _retained(self, result: Any) -> None:
         if isinstance(result, BaseException):

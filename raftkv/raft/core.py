@@ -636,10 +636,11 @@ class Core(MembershipTracker):
 
     def installed(self, index: int, membership: Membership) -> None:
         """Continues after a snapshot at `index` has replaced the state, and the log was aligned with it."""
-        assert index > self.commit_index
+        assert index > self.last_applied
         self._restore_membership(index, membership)
-        self.commit_index = self.last_applied = index
-        self.log.setRaftCommitIndex(index)
+        self.last_applied = index
+        self.commit_index = max(self.commit_index, index)
+        self.log.setRaftCommitIndex(self.commit_index)
 
     def _on_snapshot_installed(self, peer: str, message: SnapshotInstalled) -> None:
         if guards.is_for_this_term(self, message) and message.index <= self.last_index:

@@ -19,6 +19,7 @@ from typing import Any
 from raftkv.errors import Draining, Fatal, NoLeader, NotLeader, NotReady, RaftkvError
 from raftkv.journal.wal import Wal
 from raftkv.kv.command import decode_entry, encode
+from raftkv.kv.discarded import DiscardedTable
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Forwarded
@@ -37,8 +38,13 @@ from raftkv.raft.long_entries import LongEntries
 from raftkv.raft.membership import Bind, Change, Move
 from raftkv.raft.membership_changes import MembershipChanges
 from raftkv.raft.messages import (
+    AppendEntries,
+    AppendReply,
+    Commit,
+    Echo,
     Forward,
     ForwardRejected,
+    Heartbeat,
     Message,
     ReadIndexReply,
     ReadIndexRequest,
@@ -64,6 +70,8 @@ APPLY_COMMANDS_MAX = 2_000
 APPLY_BYTES_MAX = 4 << 20
 HISTORY = Window(changes=100_000, bytes=64 << 20, age_ms=86_400_000)
 SYNC_S_MAX = 5.0  # until a disk hangs: a slow one needs less than a second, also for the largest entry
+
+_REPLICATION = frozenset((AppendEntries, AppendReply, Commit, Echo, Heartbeat))
 
 
 class _ApplyPaused(Exception):
@@ -109,6 +117,7 @@ class Engine:
         self._led_term = 0  # the newest term in which this node's no-op was applied
         self._syncing = False
         self._sync_began = 0.0
+        self._state_discarded = False
         self._advance_is_due = False
         self._role_changed = False
         self._membership_changed = False
@@ -317,7 +326,7 @@ class Engine:
         try:
             if self._role_changed:
                 self._follow_role()
-            if core.last_applied < core.commit_index:
+            if core.last_applied < core.commit_index and not self._state_discarded:
                 self._apply_some()
             leading = core.leading
             if leading and self._led_term != core.term:
@@ -355,6 +364,9 @@ class Engine:
         self._leave_hanging_disk()
 
     def _dispatch(self, peer: str, instance: str, message: Message) -> None:
+        if type(message) in _REPLICATION:  # most messages; each `case` below costs an isinstance check
+            self.core.receive(peer, instance, message)
+            return
         match message:
             case ReadIndexRequest():
                 self.reads.on_request(peer, instance, message)
@@ -562,6 +574,21 @@ class Engine:
             self.proposals.append_commands(list(map(encode, entry)))
         self.core.broadcast_due = True
 
+    def discard_state(self, then: Callable[[], None]) -> None:
+        """Stops applying entries until `replace_state`, frees the keys and values, and calls `then`."""
+
+        def discard() -> None:
+            self._long_entries.cancel()
+            items = self.machine.items
+            self.machine.items = DiscardedTable(items)
+            if not items.viewed:  # otherwise its last reader frees it
+                self._ports.run("snapshot", items.clear, lambda _: None)
+            then()
+
+        self._state_discarded = True
+        # Wait for that thread first: it may still be applying a long entry to a copy of the machine.
+        self._ports.run("snapshot", lambda: None, lambda _: self.handle(discard))
+
     def replace_state(self, machine: Machine, manifest: Manifest) -> None:
         """A snapshot from the leader becomes our state; it is durable, and above what was committed here."""
         core = self.core
@@ -571,6 +598,7 @@ class Engine:
         else:
             self.wal.reset(index, term, NO_OP)
         machine.advance(index)
+        self._state_discarded = False
         replaced, self.machine = self.machine, machine
         self._ports.run("snapshot", replaced.discard, lambda _: None)  # freeing a million keys holds a thread
         self.deadlines.restart(leads=False)

@@ -78,6 +78,13 @@ class Durable:
     voted_for: str | None
     entries: Sequence[Entry]
 
+    def is_suffix_of(self, other: Durable) -> bool:
+        """The first entry of a log stands for its index and term only."""
+        first, *rest = self.entries
+        tail = other.entries[-len(self.entries) :]
+        ours = (self.term, self.voted_for, first[1:], rest)
+        return ours == (other.term, other.voted_for, tail[0][1:], list(tail[1:]))
+
     def holds(self, index: int, term: int) -> bool:
         if not self.entries:
             return False  # of a node that is part of no cluster yet
@@ -341,10 +348,11 @@ class Invariants:
         before, self.durable[disk] = self.durable[disk], state
         self._check_still_durable(disk, before, state)
 
-    def recovered(self, disk: str, state: Durable) -> None:
-        """What the journal gave back at a start, synced by now."""
+    def recovered(self, disk: str, state: Durable, *, shortened: bool = False) -> None:
+        """Checks what the journal returned at startup. If `shortened`, a snapshot may replace its start."""
         possible = [self.durable.get(disk), self.on_disk.pop(disk, None)]
-        if possible[0] is not None and state not in possible:
+        is_suffix = shortened and any(each is not None and state.is_suffix_of(each) for each in possible)
+        if possible[0] is not None and state not in possible and not is_suffix:
             raise Violation("recovery", f"{disk} {_difference(possible[0], state)}")
         self.durable[disk] = state
 

@@ -15,6 +15,7 @@ import errno
 import hashlib
 import math
 import random
+import sys
 from collections import deque
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from typing import Any
@@ -25,6 +26,7 @@ import msgspec
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import Fatal, JournalFailed, NotLeader, RaftkvError
 from raftkv.journal.disk import Disk
+from raftkv.journal.recovery import Overflow
 from raftkv.journal.wal import Batch, Wal
 from raftkv.kv import command, operations
 from raftkv.kv.machine import Machine
@@ -66,6 +68,16 @@ class ObservedWal(Wal):
 
     observer: Invariants
     disk_id: str
+    _evicted: Sequence[Entry] = ()
+
+    def evict(self, index: int) -> None:
+        self._evicted = [*self._only_on_disk(), *self[: index - self[0][1]]]
+        super().evict(index)
+
+    def _only_on_disk(self) -> list[Entry]:
+        base_index = self.base_index
+        self._evicted = [entry for entry in self._evicted if entry[1] >= base_index]
+        return self._evicted
 
     def cut(self) -> Batch | None:
         batch = super().cut()
@@ -86,13 +98,14 @@ class ObservedWal(Wal):
         return super().begin_write(batch, written)
 
     def state(self) -> Durable:
-        return Durable(self.getCurrentTerm(), self.getVotedForNodeId(), self[:])
+        return Durable(self.getCurrentTerm(), self.getVotedForNodeId(), self._only_on_disk() + self[:])
 
 
 class NodeHost:
     """Two directories that survive their processes, the journal's and the snapshots'."""
 
     timing = Timing()
+    log_bytes_kept = sys.maxsize  # in memory, at startup
 
     def __init__(self, world: World, name: str) -> None:
         self.name = name
@@ -126,20 +139,21 @@ class NodeHost:
         found(wal, membership(self._world.founders))
         wal.close()
 
-    def open_wal(self, disk: Disk, keys: DiskKeys = NOT_ENCRYPTED) -> Wal:
+    def open_wal(self, disk: Disk, keys: DiskKeys = NOT_ENCRYPTED, overflow: Overflow | None = None) -> Wal:
         wal = ObservedWal.open(
             disk,
             self.segment_bytes_max,
             clock=lambda: self._world.scheduler.now,
             draw_id=self.rng.randbytes,
             keys=keys,
+            overflow=overflow,
         )
         assert isinstance(wal, ObservedWal)
         if wal.recovery.torn is not None:
             self._world.counts["torn tails cut"] += 1
         wal.observer = self._world.invariants
         wal.disk_id = self.disk
-        self._world.invariants.recovered(self.disk, wal.state())
+        self._world.invariants.recovered(self.disk, wal.state(), shortened=self.log_bytes_kept < sys.maxsize)
         return wal
 
     def start(self, owner: Owner) -> NodeProcess:
@@ -217,7 +231,9 @@ class NodeProcess:
         self._crash: tuple[str, int, str, Callable[[], None]] | None = None
         self._rng = random.Random(host.rng.getrandbits(64))
         self._store = DirectoryStore(host.snapshot_disk, clock=lambda: world.scheduler.now)
-        self._opened = open_state(host.journal_disk, lambda: self._store, host.open_wal)
+        self._opened = open_state(
+            host.journal_disk, lambda: self._store, host.open_wal, log_bytes_kept=host.log_bytes_kept
+        )
         host.journal_disk.sync_later = self._sync_later if host.kernel_syncs else None
         self._wal = self._opened.wal
         self._begin()

@@ -53,6 +53,14 @@ def test_no_read_under_a_lease_is_stale() -> None:
     assert re.search(r"[1-9]\d* reads under a lease", done.stdout)
 
 
+def test_no_seed_violates_an_invariant_when_the_state_outgrows_the_log() -> None:
+    done = simulate("--large-state", "--seeds", "15")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    for what in ("snapshots at startup", "states discarded"):
+        assert re.search(rf"[1-9]\d* {what}", done.stdout), f"{what}: never in {done.stdout}"
+
+
 def test_a_restore_gives_what_was_asked_for_or_says_what_can_be_had() -> None:
     """Every disk is lost, and the store had faults of its own."""
     done = simulate("--backups", "--start", "16", "--seeds", "24")

@@ -21,6 +21,7 @@ from raftkv.config.load import Config
 from raftkv.encryption import DiskKeys
 from raftkv.errors import Fatal
 from raftkv.journal.disk import Disk
+from raftkv.journal.recovery import Overflow
 from raftkv.journal.wal import Wal
 from raftkv.model import Member
 from raftkv.node import raft_node, startup
@@ -292,9 +293,9 @@ class ObservedNode(RaftNode):
 def observed(world: World) -> Iterator[None]:
     """Nodes that are started while this lasts belong to that world."""
 
-    def open_wal(disk: Disk, keys: DiskKeys) -> Wal:
+    def open_wal(disk: Disk, keys: DiskKeys, overflow: Overflow | None) -> Wal:
         assert system.running is not None
-        wal = ObservedWal.open(disk, world.shape.segment_bytes_max, keys=keys)
+        wal = ObservedWal.open(disk, world.shape.segment_bytes_max, keys=keys, overflow=overflow)
         assert isinstance(wal, ObservedWal)
         node = world.nodes[system.running.name]
         node.disk = load_or_create(node.directory, node.name).identity.instance

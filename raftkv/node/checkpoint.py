@@ -1,0 +1,106 @@
+"""The state from which a node starts: its latest snapshot, brought forward if the log is too long.
+
+With a lot of data, the journal grows about as large as the data between two snapshots (`raft/compaction.py`).
+A starting node must not hold all of it in memory. So it applies the older, committed entries while it reads
+them, and writes the result as a new snapshot before the journal drops them. A crash at any point leaves
+either the old journal, which is read again, or the new snapshot with a journal that reaches it.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Sequence
+from functools import cached_property
+
+from raftkv.backup.recovery import apply_entry
+from raftkv.errors import JournalDamaged
+from raftkv.journal.record import LogEntry
+from raftkv.journal.writer import journal_failure
+from raftkv.kv.machine import Machine
+from raftkv.model import Membership
+from raftkv.raft import protocol
+from raftkv.raft.compaction import SNAPSHOTS_KEPT
+from raftkv.raft.entries import MEMBERSHIP
+from raftkv.raft.membership import decode_membership
+from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.loader import load_machine
+from raftkv.snapshot.store import SnapshotWriter, Store
+
+log = logging.getLogger("raftkv.snapshot")
+
+
+class Checkpoint:
+    """The journal's `Overflow`. The store is opened on first use, which is after the journal is locked."""
+
+    def __init__(self, open_store: Callable[[], Store], bytes_kept: int, journal_directory: str) -> None:
+        self.bytes_kept = bytes_kept
+        self._open_store = open_store
+        self._journal_directory = journal_directory
+        self._applied: tuple[int, int] | None = None  # (index, term) of the last entry after the snapshot
+        self._membership: Membership | None = None  # the latest one among those entries
+
+    @cached_property
+    def store(self) -> Store:
+        return self._open_store()
+
+    @cached_property
+    def snapshot(self) -> Manifest | None:
+        snapshots = self.store.list()
+        return snapshots[-1] if snapshots else None
+
+    @cached_property
+    def machine(self) -> Machine:
+        return Machine() if self.snapshot is None else load_machine(self.store, self.snapshot.id)
+
+    def apply(self, entries: Sequence[LogEntry]) -> None:
+        if self.snapshot is not None:
+            protocol.check_level(self.snapshot.membership, self._journal_directory)
+        machine = self.machine
+        for payload, index, term in entries:
+            if index <= machine.applied_index:
+                continue
+            if index > machine.applied_index + 1:
+                raise JournalDamaged(
+                    f"the journal in {self._journal_directory} starts at index {index}, and the newest "
+                    f"snapshot ends at {machine.applied_index}: the entries between are missing. Put back "
+                    "the newer snapshot that was there, or re-admit the node with an empty disk"
+                )
+            try:
+                if payload[:1] == MEMBERSHIP:
+                    self._membership = decode_membership(payload)
+                    protocol.check_level(self._membership, self._journal_directory)
+                apply_entry(machine, index, payload)
+            except ValueError as error:
+                raise JournalDamaged(
+                    f"entry {index} of the journal in {self._journal_directory} can't be read: {error}. If a "
+                    "newer release wrote it, run that release"
+                ) from error
+            self._applied = (index, term)
+
+    def commit(self) -> None:
+        if self._applied is None:
+            return
+        try:
+            self.store.retain(SNAPSHOTS_KEPT - 1)
+            self.snapshot = self._write_snapshot(*self._applied)
+        except OSError as error:
+            doing = "replacing the older entries with a snapshot"
+            raise journal_failure(error, self._journal_directory, doing, self.machine.bytes) from error
+        log.info("snapshot_at_startup snapshot=%s", self.snapshot.id)
+
+    def _write_snapshot(self, index: int, term: int) -> Manifest:
+        membership = self._membership or (None if self.snapshot is None else self.snapshot.membership)
+        assert membership is not None, "every log begins with a membership"
+        image = self.machine.image()
+        writer = SnapshotWriter(
+            self.store, cluster=membership.cluster, index=index, term=term, membership=membership, image=image
+        )
+        try:
+            while page := image.next_page():
+                writer.write(page)
+            return writer.commit()
+        except BaseException:
+            writer.abort()
+            raise
+        finally:
+            image.close()

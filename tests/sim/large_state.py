@@ -1,0 +1,40 @@
+"""Runs in which the state is many times larger than the limits of the log, as gigabytes are in production.
+
+So nodes evict entries that no snapshot covers, take snapshots on demand and at startup, and discard their
+state before they load the leader's.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from unittest import mock
+
+from raftkv.raft import catch_up
+from raftkv.raft.engine import Engine
+from tests.sim.node import NodeHost, run_node
+from tests.sim.world import Result, World
+
+
+class LargeStateHost(NodeHost):
+    def __init__(self, world: World, name: str) -> None:
+        super().__init__(world, name)
+        rng = world.rng("large state " + name)
+        self.limits = replace(self.limits, log_bytes_max=rng.choice((100, 400, 2_000)))
+        self.log_bytes_kept = rng.choice((0, 500, 5_000))
+        self.snapshots_fail = False  # here, such a failure rightly stops the node
+
+    def open_wal(self, disk, keys=None, overflow=None):
+        if overflow is None:
+            return super().open_wal(disk)
+        before = overflow.snapshot
+        wal = super().open_wal(disk, keys, overflow)
+        self._world.counts["snapshots at startup"] += overflow.snapshot != before
+        return wal
+
+
+def run_large_state(seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> Result:
+    discard = mock.patch.object(Engine, "discard_state", autospec=True, side_effect=Engine.discard_state)
+    with mock.patch.object(catch_up, "DISCARD_FIRST_BYTES", 0), discard as discarded:
+        result = run_node(seed, nodes, transcript, host_of=LargeStateHost)
+    return replace(result, counts={**result.counts, "states discarded": discarded.call_count})

@@ -1,0 +1,208 @@
+"""A state that is many times larger than the log's limits: rare snapshots, and a log that stays on disk."""
+
+from __future__ import annotations
+
+import copy
+import itertools
+import random
+
+import pytest
+
+from raftkv.errors import DiskFull, JournalDamaged, NotReady
+from raftkv.journal.wal import Wal
+from raftkv.kv.command import encode, encode_entry
+from raftkv.kv.operations import Put
+from raftkv.node.startup import found, open_state, sync
+from raftkv.raft import catch_up
+from raftkv.raft.compaction import CompactionLimits
+from raftkv.raft.entries import COMMANDS
+from raftkv.raft.membership import encode_membership
+from raftkv.snapshot.directory import DirectoryStore
+from tests.sim.disk import Crash, MemoryDisk
+from tests.unit.core_bench import membership_of
+from tests.unit.test_engine import Node, Trio
+
+VALUE = b"v" * 1000
+LIMITS = CompactionLimits(log_bytes_max=10_000, backlog_bytes_max=10_000)
+
+
+def write(trio: Trio, leader: Node, numbers, value: bytes = VALUE) -> None:
+    for number in numbers:
+        leader.engine.propose([encode(Put(b"%03d" % number, value))], lambda _: None)
+        trio.wait(0.02)
+
+
+@pytest.mark.parametrize("keys", [20, 200])
+def test_snapshots_cost_the_same_per_write_at_any_size_and_the_log_in_memory_stays_short(keys: int) -> None:
+    trio = Trio(LIMITS)
+    leader = trio.elect()
+    write(trio, leader, range(keys))
+    before = {node: node.engine.compaction.made for node in trio.nodes.values()}
+    writes = 600
+    for number in range(writes):
+        write(trio, leader, [number % keys])
+        assert all(len(node.engine.wal) <= 15 for node in trio.nodes.values())
+
+    for node, made in before.items():
+        rewritten_keys = (node.engine.compaction.made - made) * keys
+        assert 0.5 <= rewritten_keys / writes <= 2.0
+
+
+def test_the_older_snapshot_makes_room_before_a_new_one_is_written() -> None:
+    """With the long journal, the disk then holds three times the data at most, as it does for a small one."""
+    trio = Trio(LIMITS)
+    leader = trio.elect()
+    write(trio, leader, range(100))
+    leader.engine.compaction.request(lambda _: None)
+    write(trio, leader, [0])
+    assert len(leader.store.list()) == 2
+
+    leader.engine.compaction.request(lambda _: None)
+    _, first_job, _ = leader.jobs[0]
+    first_job()
+    assert len(leader.store.list()) == 1
+
+
+def left_behind() -> tuple[Trio, Node, Node]:
+    """A follower with old values, and a leader that has evicted entries after its latest snapshot."""
+    trio = Trio(LIMITS)
+    leader = trio.elect()
+    write(trio, leader, range(100))
+    behind = trio.follower_of(leader)
+    trio.cut = {behind.name}
+    trio.wait(2)
+    leader.engine.compaction.request(lambda _: None)
+    write(trio, leader, range(30), VALUE.upper())
+    assert behind.engine.core.last_index <= leader.engine.compaction.manifest.index
+    assert leader.engine.compaction.manifest.index < leader.engine.core.first_index
+    return trio, leader, behind
+
+
+def test_a_follower_that_needs_evicted_entries_gets_one_fresh_snapshot() -> None:
+    trio, leader, behind = left_behind()
+    trio.reconnect()
+    trio.wait(2)
+
+    assert behind.engine.catch_up.installed == 1
+    assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
+
+
+def test_the_old_state_is_freed_before_the_new_one_is_loaded(monkeypatch: pytest.MonkeyPatch) -> None:
+    trio, _, behind = left_behind()
+    old_items, load_machine = behind.engine.machine.items, catch_up.load_machine
+
+    def load(*arguments):
+        assert old_items.count == 0
+        with pytest.raises(NotReady):
+            behind.engine.machine.get(b"000")
+        with pytest.raises(NotReady):
+            behind.engine.machine.scan(b"", None, 10)
+        return load_machine(*arguments)
+
+    monkeypatch.setattr(catch_up, "DISCARD_FIRST_BYTES", 0)
+    monkeypatch.setattr(catch_up, "load_machine", load)
+    trio.reconnect()
+    trio.wait(2)
+
+    assert behind.fatals == []
+    assert behind.engine.machine.get(b"000").value == VALUE.upper()
+
+
+def test_a_node_that_has_freed_its_state_stops_if_the_load_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    def load(*_):
+        raise OSError("the disk is gone")
+
+    trio, _, behind = left_behind()
+    monkeypatch.setattr(catch_up, "DISCARD_FIRST_BYTES", 0)
+    monkeypatch.setattr(catch_up, "load_machine", load)
+    trio.reconnect()
+    trio.wait(2)
+
+    [fatal] = behind.fatals
+    assert "the disk is gone" in str(fatal)
+
+
+# --- restarting ---------------------------------------------------------------------------------------------
+
+GROWN = membership_of(("n1",), ("n2",))
+
+
+def long_journal(committed: int = 50) -> tuple[MemoryDisk, MemoryDisk]:
+    """Entries 2 to 50 over many segments. Entry 10 changes the membership, and each other one puts a key."""
+    journal = MemoryDisk(random.Random(1))
+    wal = Wal.open(journal, 4096)
+    found(wal, membership_of(("n1",)))
+    wal.setCurrentTerm(1, "n1")
+    for index in range(2, 51):
+        put = encode_entry(index, [encode(Put(b"%03d" % index, VALUE))], COMMANDS)
+        wal.add(encode_membership(GROWN) if index == 10 else put, index, 1)
+        wal.setRaftCommitIndex(min(index - 1, committed))
+        sync(wal)
+    wal.close()
+    return journal, MemoryDisk(random.Random(2))
+
+
+def start(journal: MemoryDisk, snapshots: MemoryDisk):
+    def open_wal(disk, keys, overflow):
+        return Wal.open(disk, 4096, keys=keys, overflow=overflow)
+
+    return open_state(journal, lambda: DirectoryStore(snapshots), open_wal, log_bytes_kept=5_000)
+
+
+def assert_complete(opened) -> None:
+    assert opened.wal[0][1] <= opened.snapshot.index == opened.machine.applied_index
+    assert opened.wal[-1][1] == 50
+    assert opened.machine.keys == opened.snapshot.index - 2
+    assert opened.membership == GROWN
+    assert (opened.wal.getCurrentTerm(), opened.wal.getVotedForNodeId()) == (1, "n1")
+
+
+def test_a_restart_holds_only_the_end_of_a_long_journal() -> None:
+    opened = start(*long_journal())
+
+    assert_complete(opened)
+    assert 5 <= len(opened.wal) <= 7
+
+
+def test_a_restart_applies_nothing_that_is_not_known_to_be_committed() -> None:
+    opened = start(*long_journal(committed=20))
+
+    assert_complete(opened)
+    assert opened.snapshot.index == 20
+
+
+@pytest.mark.parametrize("victim", [0, 1], ids=["journal", "snapshots"])
+def test_a_power_cut_at_any_step_of_that_restart_loses_nothing(victim: int) -> None:
+    original = long_journal()
+    for step in itertools.count():
+        disks = copy.deepcopy(original)
+        disks[victim].crash_at = disks[victim].operations + step + 1
+        try:
+            start(*disks)
+        except Crash:
+            for disk in disks:
+                disk.power_cut()
+            assert_complete(start(*disks))
+        else:
+            break
+    assert step > 3
+
+
+def test_a_restart_without_room_for_the_snapshot_says_so_and_loses_nothing() -> None:
+    journal, snapshots = long_journal()
+    snapshots.capacity_bytes = 100
+    with pytest.raises(DiskFull, match="Free some space"):
+        start(journal, snapshots)
+    snapshots.capacity_bytes = None
+
+    assert_complete(start(journal, snapshots))
+
+
+@pytest.mark.parametrize("missing", [0, 3])
+def test_a_missing_segment_of_a_long_journal_is_still_detected(missing: int) -> None:
+    journal, snapshots = long_journal()
+    journal.unlink(journal.names()[missing])
+
+    with pytest.raises(JournalDamaged, match="missing"):
+        start(journal, snapshots)
+    assert DirectoryStore(snapshots).list() == []
