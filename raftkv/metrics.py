@@ -1,8 +1,8 @@
 """What a node counts, and how Prometheus reads it.
 
-Counting happens in every request, so it only adds to plain numbers. Everything dearer happens when somebody
-reads the metrics. Labels are routes and fixed words, never keys, so their number is limited. Every name
-begins with `raftkv_`.
+Counting happens in every request, so it only adds to plain numbers. Expensive work happens at scrape
+time. Labels are routes and fixed words, never keys, so their number is limited. Every name begins with
+`raftkv_`, except those that `Metrics.derive` adds for tools that expect etcd.
 """
 
 from __future__ import annotations
@@ -88,6 +88,7 @@ class Distribution:
 
 
 Source = Callable[[], Iterable[Sample | Distribution]]
+Derive = Callable[[Mapping[str, list[Metric]]], Iterable[Metric]]  # more metrics from ours, by name
 
 
 class RequestTimes:
@@ -138,6 +139,7 @@ class Metrics:
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
         self.gather: Callable[[], Awaitable[None]] | None = None
+        self.derive: Derive | None = None
         self.requests_elsewhere: Callable[[], Iterable[Requests]] = tuple
         if process:
             ProcessCollector(namespace="raftkv", registry=self._registry)
@@ -162,12 +164,20 @@ class Metrics:
     def parts(self) -> Iterator[bytes]:
         """The text in short parts, which take 10 ms together. Counting may go on in between."""
         name = ""
-        for metric in self._registry.collect():
+        for metric in self._with_derived():
             text = generate_latest(_Collected((metric,)))
             if metric.name == name:
                 text = text.split(b"\n", 2)[2]  # a metric has its help and its type once
             name = metric.name
             yield text
+
+    def _with_derived(self) -> Iterator[Metric]:
+        own: dict[str, list[Metric]] = {}
+        for metric in self._registry.collect():
+            own.setdefault(metric.name, []).append(metric)
+            yield metric
+        if self.derive is not None:
+            yield from self.derive(own)
 
     def collect(self) -> Iterable[Metric]:
         """For the registry. Several in a row may have the same name."""

@@ -23,7 +23,7 @@ from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.kv.operations import Command, Get, GetRange
 from raftkv.kv.record import Record
-from raftkv.metrics import RequestTimes
+from raftkv.metrics import Derive, RequestTimes
 from raftkv.raft.protocol import WITH_OWNED_KEYS
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import Freshness
@@ -110,6 +110,7 @@ class OtherApi:
     handlers: Sequence[tuple[Route, Handler]]
     render: Callable[[Call, Answer], Answer]
     grpc: Callable[[Any], Grpc]
+    derive_metrics: Derive | None = None
 
 
 @dataclass(frozen=True, slots=True, eq=False)

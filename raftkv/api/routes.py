@@ -105,6 +105,12 @@ DELETE_LIMIT = Parameter(
     "limit", "integer", "Most keys to delete.", least=1, default="10000", limit="delete_keys_max"
 )
 PREFIX = Parameter("prefix", "bytes", "Only keys that start with this.")
+EXCLUDE = Parameter(
+    "exclude",
+    "text",
+    "A check to skip, such as linearizable_read. It may be repeated.",
+    repeated=True,
+)
 VERBOSE = Parameter("verbose", "boolean", "Show each check.")
 DRY_RUN = Parameter("dry_run", "boolean", "Show the effect on the quorum, and change nothing.")
 
@@ -757,7 +763,7 @@ ROUTES: tuple[Route, ...] = (
         "Is the process alive? Never depends on a quorum",
         "node",
         {200: "It is."},
-        (VERBOSE,),
+        (VERBOSE, EXCLUDE),
         access="open",
     ),
     Route(
@@ -767,7 +773,7 @@ ROUTES: tuple[Route, ...] = (
         "Does a linearizable read succeed here?",
         "node",
         {200: "It does."},
-        (VERBOSE, TIMEOUT),
+        (VERBOSE, TIMEOUT, EXCLUDE),
         problems=(*READ, "draining"),
         access="open",
     ),
@@ -896,8 +902,8 @@ def match(
     """
     if path.startswith(KEY_PREFIX) and not ops:
         return Match(_choose(method, BY_TEMPLATE[KEY_TEMPLATE], KEY_TEMPLATE), path[len(KEY_PREFIX) :])
-    other = None if ops else others.get(path)
-    if other is not None:
+    other = others.get(path)
+    if other is not None and (not ops or (other.method, other.access) == ("GET", "open")):  # its probes
         return Match(_choose(method, {other.method: other}, other.template), None)
     template = _LITERAL.get(path)
     if template is not None:

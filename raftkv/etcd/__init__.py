@@ -18,6 +18,7 @@ API uses, and their result into etcd's message. Before and after it, its call go
     leases.py     leases; `locks.py`: locks and elections
     members.py    membership; `snapshots.py`: snapshots in etcd's format (`snapshot_file.py`, `bbolt.py`)
     cluster.py    status, alarms, hashes, sign-in
+    probes.py     health probes; `metrics.py`: metrics under etcd's names
     answers.py    what answers are made of: headers, items, ids
     encoding.py   stored records as protobuf, for lists and watches
     errors.py     our errors in etcd's words

@@ -1,9 +1,15 @@
 """etcd's API as one node serves it, beside our own."""
 
 from raftkv.api.request import OtherApi
-from raftkv.etcd.gateway import handlers, in_etcds_words
+from raftkv.api.routes import ROUTES
+from raftkv.etcd import gateway, probes
 from raftkv.etcd.grpc import EtcdGrpc
+from raftkv.etcd.metrics import EtcdMetrics
 
 
 def etcd_api() -> OtherApi:
-    return OtherApi(tuple(handlers()), in_etcds_words, lambda server: EtcdGrpc(server).grpc())
+    handlers = (*gateway.handlers(), *probes.handlers())
+    metrics = EtcdMetrics([*ROUTES, *(route for route, _ in handlers)])
+    return OtherApi(
+        handlers, gateway.in_etcds_words, lambda server: EtcdGrpc(server, metrics).grpc(), metrics.derive
+    )

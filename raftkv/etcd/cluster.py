@@ -137,12 +137,14 @@ class Alarms:
             for each in shown:
                 del self._raised[each]
         else:
-            shown = [each for each in (*self._raised, *_own(call.service)) if asked.alarm in (NONE, each[1])]
+            shown = [
+                each for each in (*self._raised, *own_alarms(call.service)) if asked.alarm in (NONE, each[1])
+            ]
         alarms = [AlarmMember(memberID=member, alarm=kind) for member, kind in dict.fromkeys(shown)]
         return AlarmResponse(header=header(call.service), alarms=alarms)
 
 
-def _own(service: KVService) -> list[tuple[int, AlarmType]]:
+def own_alarms(service: KVService) -> list[tuple[int, AlarmType]]:
     machine = service.machine
     member = member_id(service, service.name)
     found = []

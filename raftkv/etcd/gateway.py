@@ -26,7 +26,6 @@ from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, status_of
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
 from raftkv.etcd.responses import MESSAGE, LargeMessage
 from raftkv.etcd.watching import Watching
-from raftkv.kv.operations.parameter import Parameter
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire.parsing import body_too_large
 from raftkv.wire.problems import PROBLEM
@@ -37,10 +36,6 @@ STRANGERS_BYTES_MAX: Final = 4 << 10  # of a body that needs no token
 # Braces and commas for each operation of a transaction: a `RangeRequest` has the most. A part takes 3 µs.
 PARTS_AN_OPERATION: Final = 16
 INLINE_BYTES_MAX: Final = 16 << 10  # of a message that becomes JSON on the loop, which takes up to 5 ms
-HEALTH_QUERY: Final = (
-    Parameter("serializable", "boolean", "Whether this node answers, with or without a leader."),
-    Parameter("exclude", "text", "An alarm that does not count. None does."),
-)
 
 
 def handlers() -> Iterator[tuple[Route, Handler]]:
@@ -54,12 +49,10 @@ def handlers() -> Iterator[tuple[Route, Handler]]:
     for version in VERSIONS:
         yield _stream_route(f"{version}/watch"), watch
         yield _stream_route(f"{version}/election/observe"), observe
-    for name, handler, query in (("version", version_of_etcd, ()), ("health", health, HEALTH_QUERY)):
-        summary = f"etcd's {name}"
-        yield (
-            Route(f"etcd.{name}", "GET", f"/{name}", summary, "node", {200: ""}, query, access="open"),
-            handler,
-        )
+    yield (
+        Route("etcd.version", "GET", "/version", "etcd's version", "node", {200: ""}, access="open"),
+        version_of_etcd,
+    )
 
 
 def _message_handler(method: Method) -> Handler:
@@ -247,17 +240,6 @@ async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> A
 async def version_of_etcd(call: Call) -> Answer:
     await _body(call)
     return json_answer(200, {"etcdserver": VERSION, "etcdcluster": VERSION.rpartition(".")[0] + ".0"})
-
-
-async def health(call: Call) -> Answer:
-    """`serializable`: of this node alone, so that no probe restarts it for want of a leader."""
-    await _body(call)
-    try:
-        if not call.query.get("serializable"):
-            await call.service.check_ready(timeout_s=call.timeout_s)
-    except RaftkvError as error:
-        return json_answer(503, {"health": "false", "reason": str(error)})
-    return json_answer(200, {"health": "true", "reason": ""})
 
 
 # --- errors ----------------------------------------------------------------------------------------------

@@ -25,6 +25,7 @@ from raftkv.etcd.errors import Code, Status, status_of
 from raftkv.etcd.gateway import status_of_answer
 from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
 from raftkv.etcd.methods import OBSERVE, WATCH, methods
+from raftkv.etcd.metrics import EtcdMetrics
 from raftkv.etcd.responses import MESSAGE
 from raftkv.etcd.watching import Watching
 from raftkv.kv.operations import GetRange
@@ -55,11 +56,12 @@ class Server(BodyServer, Protocol):
 class _Carrier:
     """A stream as its call sees it: a `CallConnection` whose body has already arrived."""
 
-    __slots__ = ("caller", "certificate", "server", "stream", "who")
+    __slots__ = ("api", "caller", "certificate", "server", "stream", "who")
 
     is_idle = False
 
-    def __init__(self, server: Server, stream: Stream) -> None:
+    def __init__(self, api: EtcdGrpc, server: Server, stream: Stream) -> None:
+        self.api = api
         self.caller = ANYONE
         self.certificate = stream.link.certificate
         self.server = server
@@ -75,8 +77,9 @@ class _Carrier:
         assert response is not None
         if response.status == 200:
             self.stream.respond(grpc.framed(response.body))
+            self.api.metrics.handled[self.stream.path, Code.OK] += 1
         else:
-            _end(self.stream, status_of_answer(call, response))
+            self.api.end(self.stream, status_of_answer(call, response))
         self.server.pipeline.measure(call, response, monotonic())
 
     def identified(self, call: Call) -> None:
@@ -97,10 +100,10 @@ class _Carrier:
 
 
 class EtcdGrpc:
-    def __init__(self, server: Server) -> None:
+    def __init__(self, server: Server, metrics: EtcdMetrics) -> None:
+        self.metrics = metrics
         self._server = server
         self._pipeline = server.pipeline
-        self._streaming = frozenset(each.path for each in methods() if each.streams)
         self._heads: dict[str | None, Head] = {}  # by their Authorization
 
     def grpc(self) -> Grpc:
@@ -111,14 +114,19 @@ class EtcdGrpc:
         }
         return Grpc(unary, self.serve)
 
+    def end(self, stream: Stream, status: Status) -> None:
+        self.metrics.handled[stream.path, status.code] += 1
+        _send_status(stream, status)
+
     # --- one request -------------------------------------------------------------------------------
 
     def _on_request(self, endpoint: Endpoint, stream: Stream, body: bytes) -> None:
+        self.metrics.started[stream.path] += 1
         try:
             message, compressed = grpc.only_message(body)
             call = self._call(endpoint, stream, message, stream.began)
         except RaftkvError as error:
-            _end(stream, status_of(error.code, str(error)))
+            self.end(stream, status_of(error.code, str(error)))
             return
         pipeline = self._pipeline
         if compressed or len(message) > LONG_BYTES or endpoint.decode is None or not pipeline.start(call):
@@ -134,6 +142,7 @@ class EtcdGrpc:
             else:
                 await self._send_streamed(call, stream, response)
         except ConnectionError:  # the client is gone
+            self.metrics.handled[stream.path, Code.CANCELLED] += 1
             stream.reset(INTERNAL_ERROR)
         except Exception as error:  # noqa: BLE001  # the edge: the client gets a status in any case
             call.reply(self._pipeline.refusal(call, error))
@@ -167,7 +176,7 @@ class EtcdGrpc:
         finally:
             stream.holds = 0
             self._pipeline.measure(call, response.answer, monotonic(), streamed=True)
-        _end(stream, status)
+        self.end(stream, status)
 
     def _call(self, endpoint: Endpoint, stream: Stream, message: bytes, began: float) -> Call:
         """Raises BadRequest if the token is malformed."""
@@ -179,7 +188,7 @@ class EtcdGrpc:
             target = b"%b?timeout=%dms" % (target, timeout_s * 1000)  # in case the call is relayed
         return Call(
             pipeline,
-            _Carrier(self._server, stream),
+            _Carrier(self, self._server, stream),
             endpoint,
             self._head(stream),
             target,
@@ -218,20 +227,21 @@ class EtcdGrpc:
 
     async def serve(self, stream: Stream) -> None:
         """Serves a method that takes a stream of requests, or that is unknown."""
+        if not self.metrics.knows(stream.path):
+            _send_status(stream, Status(Code.UNIMPLEMENTED, f"unknown method {stream.path}"))
+            return
+        self.metrics.started[stream.path] += 1
+        serve = {WATCH: self._watch, OBSERVE: self._observe}.get(stream.path, self._keep_alive)
+        status = Status(Code.CANCELLED, "")
         try:
-            if stream.path in self._streaming:
-                status = await self._keep_alive(stream)
-            elif stream.path == WATCH:
-                status = await self._watch(stream)
-            elif stream.path == OBSERVE:
-                status = await self._observe(stream)
-            else:
-                status = Status(Code.UNIMPLEMENTED, f"unknown method {stream.path}")
+            status = await serve(stream)
         except RaftkvError as error:
             status = status_of(error.code, str(error))
         except ConnectionError:  # the client is gone
             return
-        _end(stream, status)
+        finally:
+            self.metrics.handled[stream.path, status.code] += 1
+        _send_status(stream, status)
 
     async def _exchange(self, stream: Stream, message: bytes) -> tuple[Call, Answer]:
         """Runs one message of the stream through the pipeline."""
@@ -375,7 +385,7 @@ def _encoding(stream: Stream) -> str:
     return stream.headers.get("grpc-encoding", "identity")
 
 
-def _end(stream: Stream, status: Status) -> None:
+def _send_status(stream: Stream, status: Status) -> None:
     """Ends the response with the status."""
     if status.code is Code.OK:
         stream.end(GRPC_OK)

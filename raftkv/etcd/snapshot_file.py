@@ -35,6 +35,7 @@ from raftkv.kv.leases import LeaseTable
 from raftkv.kv.machine import Machine
 from raftkv.kv.state_hash import HASH_BYTES
 from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.raft.protocol import WITH_LOGGED_LEASES
 
 CHUNK_BYTES: Final = 128 << 10  # takes about 2 ms to build from small keys
 SOURCE: Final = "etcd"  # stands for the old cluster's id in a restored state
@@ -204,4 +205,5 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
         machine.leases.move(key, 0, record.lease(records[key]))
     machine.keep_history(Window(0, 0, 0), 0)  # the first leader sets its own window
     machine.open_history.adopt(SOURCE, revision, 0)  # and sees that the state was restored
+    machine.open_history.set_level(WITH_LOGGED_LEASES, 0)  # a lease may have any number of keys
     return machine

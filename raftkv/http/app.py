@@ -126,6 +126,7 @@ class ApiServer:
         self.planned = {} if tasks_only else self.pipeline.router.planned()
         self.grpc = Grpc() if other is None else other.grpc(self)
 
+        self.metrics.derive = None if other is None else other.derive_metrics
         self.metrics.source(lambda: http_samples(self))
         self.metrics.source(self.pipeline.causes.samples)
         self.metrics.source(lambda: tls_samples(self.security))

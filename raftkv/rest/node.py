@@ -84,6 +84,8 @@ async def livez(call: Call) -> Answer:
 
 
 async def readyz(call: Call) -> Answer:
+    if "linearizable_read" in call.query.get("exclude", ()) and not call.service.retiring:
+        return await startupz(call)
     timeout_s = call.query.get("timeout", READY_TIMEOUT_S)
     try:
         await call.service.check_ready(timeout_s=timeout_s)

@@ -149,13 +149,14 @@ def parse_query(query: bytes | None, allowed: Mapping[str, Parameter], limits: L
         if parameter is None:
             names = ", ".join(sorted(allowed)) or "none"
             raise BadRequest(f"query parameter {shown(said)}: unknown here; allowed: {names}")
-        if name in values:
+        if name in values and not parameter.repeated:
             raise BadRequest(f"query parameter {name}: it stands there more than once; allowed is once")
         # Base64 has plus signs, and no spaces.
         value = decoded(raw_value, f"query parameter {said}", form=said == name) if equals else None
         if value is not None and said != name:
             value = decode_base64(value.decode(), f"query parameter {said}")
-        values[name] = _parse_parameter(parameter, value, limits)
+        parsed = _parse_parameter(parameter, value, limits)
+        values[name] = (*values.get(name, ()), parsed) if parameter.repeated else parsed
     return values
 
 

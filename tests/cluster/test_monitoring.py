@@ -84,7 +84,8 @@ def test_reading_a_node_lists_exactly_what_nodes_expose(nodes: LocalCluster) -> 
     told = set[str]()
     for name in nodes.names:
         told |= exposed(families(nodes, name))
-    assert told | OF_WORKERS == documented()
+    assert {"etcd_server_has_leader", "process_resident_memory_bytes"} <= told
+    assert {name for name in told if name.startswith("raftkv_")} | OF_WORKERS == documented()
     assert {"raftkv_peer_lag", "raftkv_archive_age_seconds"} <= exposed(families(nodes, leader))
 
 

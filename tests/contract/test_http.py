@@ -781,7 +781,7 @@ async def test_metrics_count_by_template_and_never_by_key(http: Http, name: str)
     assert 'raftkv_http_requests_total{method="PUT",route="/v1/kv/{key}",status="201"}' in text
     assert name not in text
     samples = [line for line in text.splitlines() if not line.startswith("#")]
-    assert all(line.startswith("raftkv_") for line in samples)
+    assert all(line.startswith(("raftkv_", "etcd_", "grpc_server_", "process_")) for line in samples)
 
 
 async def test_the_docs_page_needs_nothing_from_elsewhere(http: Http) -> None:

@@ -13,7 +13,7 @@ from grpc.aio import AioRpcError
 
 from raftkv.api.request import Call
 from raftkv.config.limits import Limits
-from raftkv.etcd import gateway, grpc
+from raftkv.etcd import gateway, grpc, probes
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
@@ -113,10 +113,11 @@ def test_every_path_is_in_the_table() -> None:
     cases = {path for each in BY_NAME.values() for path in (each.path, *_json_paths(*each.json))}
     cases |= {path for called, json, _, _ in STREAMS for path in (called, *_json_paths(json))}
     routes = {route.template: route for route, _ in etcd_api().handlers}
-    assert routes.keys() - cases == {"/version", "/health"}
+    unprotected = {"/version", *(route.template for route, _ in probes.handlers())}
+    assert routes.keys() - cases == unprotected
     assert {each.access for each in routes.values()} <= {"open", "token", "operations", "operator", "cluster"}
     assert {path for path, each in routes.items() if each.access == "open"} == {
-        *("/version", "/health"),
+        *unprotected,
         *(path for name in OPEN_METHODS for path in (BY_NAME[name].path, *_json_paths(*BY_NAME[name].json))),
     }
 

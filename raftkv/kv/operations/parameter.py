@@ -29,6 +29,7 @@ class Parameter:
     default: str | None = None
     limit: str = ""
     unbounded: bool = False
+    repeated: bool = False  # it may occur several times, and its value is a tuple
 
     @property
     def missing(self) -> Any:

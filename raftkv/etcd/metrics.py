@@ -1,0 +1,130 @@
+"""The metrics that etcd's published alerts and dashboard use, where they have a true meaning here.
+
+Most are raftkv's own metrics under a second name. `docs/etcd.md` lists those that are left out.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Final
+
+from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Metric
+from prometheus_client.samples import Sample
+
+from raftkv.api.routes import Route
+from raftkv.etcd.cluster import VERSION
+from raftkv.etcd.errors import Code
+from raftkv.etcd.methods import OBSERVE, WATCH, methods
+
+_ALIASES: Final = {
+    "etcd_server_has_leader": "raftkv_has_leader",
+    "etcd_server_is_leader": "raftkv_is_leader",
+    "etcd_server_leader_changes_seen": "raftkv_leader_changes",
+    "etcd_server_proposals_committed_total": "raftkv_commit_index",
+    "etcd_server_proposals_applied_total": "raftkv_applied_index",
+    "etcd_server_proposals_pending": "raftkv_proposals_in_flight",
+    "etcd_disk_wal_fsync_duration_seconds": "raftkv_journal_sync_seconds",
+    # Alerts compare these two with the quota, and raftkv's quota limits keys and values.
+    "etcd_mvcc_db_total_size_in_bytes": "raftkv_store_bytes",
+    "etcd_mvcc_db_total_size_in_use_in_bytes": "raftkv_store_bytes",
+    "etcd_debugging_mvcc_keys_total": "raftkv_keys",
+    "etcd_debugging_mvcc_current_revision": "raftkv_revision",
+    "etcd_debugging_mvcc_watcher_total": "raftkv_watches",
+    "etcd_network_client_grpc_received_bytes": "raftkv_http_received_bytes",
+    "etcd_network_client_grpc_sent_bytes": "raftkv_http_sent_bytes",
+    **{
+        f"process_{name}": f"raftkv_process_{name}"
+        for name in (
+            *("cpu_seconds", "max_fds", "open_fds", "start_time_seconds"),
+            *("resident_memory_bytes", "virtual_memory_bytes"),
+        )
+    },
+}
+_GRPC_LABELS: Final = ("grpc_service", "grpc_method", "grpc_type")
+
+Families = Mapping[str, list[Metric]]
+
+
+class EtcdMetrics:
+    """Counts gRPC calls by path, and derives everything else at scrape time. `routes` are both APIs'."""
+
+    def __init__(self, routes: Iterable[Route]) -> None:
+        self.started: Counter[str] = Counter()
+        self.handled: Counter[tuple[str, Code]] = Counter()
+        self._writes = {(route.template, route.method) for route in routes if route.effect == "write"}
+        self._grpc_types = {WATCH: "bidi_stream", OBSERVE: "server_stream"} | {
+            each.path: "bidi_stream" if each.streams else "server_stream" if each.responses else "unary"
+            for each in methods()
+        }
+
+    def knows(self, path: str) -> bool:
+        """Only known methods may be counted, or clients could create any number of labels."""
+        return path in self._grpc_types
+
+    def derive(self, own: Families) -> Iterator[Metric]:
+        for alias, name in _ALIASES.items():
+            for family in own.get(name, ()):
+                yield _renamed(family, alias, f"The same as {name}.", family.samples)
+        yield from _server_families(own)
+        failed = sum(
+            sample.value
+            for sample in _samples(own, "raftkv_http_requests")
+            if (sample.labels["route"], sample.labels["method"]) in self._writes
+            and sample.labels["status"] in ("503", "504")
+        )
+        yield CounterMetricFamily("etcd_server_proposals_failed", "Writes that the cluster failed.", failed)
+        yield from self._grpc_families(own)
+
+    def _grpc_families(self, own: Families) -> Iterator[Metric]:
+        started = CounterMetricFamily("grpc_server_started", "gRPC calls started.", labels=_GRPC_LABELS)
+        for path, count in self.started.items():
+            started.add_metric(self._labels(path), count)
+        yield started
+        labels = (*_GRPC_LABELS, "grpc_code")
+        handled = CounterMetricFamily("grpc_server_handled", "gRPC calls completed.", labels=labels)
+        for (path, code), count in self.handled.items():
+            handled.add_metric((*self._labels(path), _code_name(code)), count)
+        yield handled
+        for family in own.get("raftkv_http_request_seconds", ()):
+            path = family.samples[0].labels["route"]
+            if self._grpc_types.get(path) == "unary":
+                grpc = dict(zip(_GRPC_LABELS, self._labels(path), strict=True))
+                samples = [
+                    each._replace(labels=grpc | ({"le": each.labels["le"]} if "le" in each.labels else {}))
+                    for each in family.samples
+                ]
+                yield _renamed(family, "grpc_server_handling_seconds", "Duration of unary calls.", samples)
+
+    def _labels(self, path: str) -> tuple[str, str, str]:
+        _, service, method = path.split("/")
+        return service, method, self._grpc_types[path]
+
+
+def _server_families(own: Families) -> Iterator[Metric]:
+    def total(name: str, **labels: str) -> float:
+        return sum(each.value for each in _samples(own, name) if labels.items() <= each.labels.items())
+
+    quota = total("raftkv_quota_bytes") or total("raftkv_memory_limit_bytes")
+    yield GaugeMetricFamily("etcd_server_quota_backend_bytes", "The quota, or else the memory limit.", quota)
+    yield GaugeMetricFamily("etcd_server_is_learner", "1 on a learner.", total("raftkv_role", role="learner"))
+    version = GaugeMetricFamily(
+        "etcd_server_version", "The version of etcd's API.", labels=["server_version"]
+    )
+    version.add_metric([VERSION], 1)
+    yield version
+
+
+def _samples(own: Families, name: str) -> Iterator[Sample]:
+    return (sample for family in own.get(name, ()) for sample in family.samples)
+
+
+def _renamed(family: Metric, name: str, documentation: str, samples: Iterable[Sample]) -> Metric:
+    renamed = Metric(name, documentation, family.type)
+    renamed.samples = [each._replace(name=name + each.name.removeprefix(family.name)) for each in samples]
+    return renamed
+
+
+def _code_name(code: Code) -> str:
+    """Returns the name that gRPC for Go gives the code."""
+    return {Code.OK: "OK", Code.CANCELLED: "Canceled"}.get(code) or code.name.title().replace("_", "")

@@ -1,0 +1,81 @@
+"""etcd's health probes: `/health`, and the single checks below `/livez` and `/readyz`."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from typing import Final
+
+from raftkv.api.request import Call, Handler, no_body
+from raftkv.api.routes import EXCLUDE, VERBOSE, Route
+from raftkv.errors import NotReady, RaftkvError
+from raftkv.etcd.cluster import own_alarms
+from raftkv.etcd.messages_pb2 import CORRUPT, AlarmType
+from raftkv.kv.operations.parameter import Parameter
+from raftkv.wire.responses import Answer, json_answer
+
+SERIALIZABLE: Final = Parameter("serializable", "boolean", "Check only this node, with or without a leader.")
+_TEXT: Final = "text/plain; charset=utf-8"
+
+Check = Callable[[Call], Awaitable[None]]  # raises the reason if it fails
+
+
+def handlers() -> Iterator[tuple[Route, Handler]]:
+    yield _route("/health", SERIALIZABLE, EXCLUDE), health
+    for path, check in _CHECKS.items():
+        yield _route(path, VERBOSE, EXCLUDE), partial(_run, path.rpartition("/")[2], check)
+
+
+def _route(path: str, *query: Parameter) -> Route:
+    return Route(f"etcd{path}", "GET", path, f"etcd's {path}", "node", {200: ""}, query, access="open")
+
+
+async def health(call: Call) -> Answer:
+    await no_body(call)
+    alarms = {AlarmType.Name(kind) for _, kind in own_alarms(call.service)}
+    try:
+        if raised := alarms.difference(call.query.get("exclude", ())):
+            raise NotReady(f"ALARM {min(raised)}")
+        if not call.query.get("serializable"):
+            await _linearizable_read(call)
+    except RaftkvError as error:
+        return json_answer(503, {"health": "false", "reason": str(error)})
+    return json_answer(200, {"health": "true", "reason": ""})
+
+
+async def _run(name: str, check: Check, call: Call) -> Answer:
+    await no_body(call)
+    try:
+        if name not in call.query.get("exclude", ()):
+            await check(call)
+    except RaftkvError as error:
+        return Answer(503, f"[-]{name} failed: {error}\n".encode(), _TEXT)
+    details = f"[+]{name} ok\n" if call.query.get("verbose") else ""
+    return Answer(200, f"{details}ok\n".encode(), _TEXT)
+
+
+async def _serializable_read(call: Call) -> None:
+    """The data is in memory, so a node that responds can read it."""
+
+
+async def _linearizable_read(call: Call) -> None:
+    await call.service.check_ready(timeout_s=call.timeout_s)
+
+
+async def _data_corruption(call: Call) -> None:
+    if any(kind == CORRUPT for _, kind in own_alarms(call.service)):
+        raise NotReady("alarm activated: CORRUPT")
+
+
+async def _non_learner(call: Call) -> None:
+    if call.service.leadership.role == "learner":
+        raise NotReady("not supported for learner")
+
+
+_CHECKS: Final[dict[str, Check]] = {
+    "/livez/serializable_read": _serializable_read,
+    "/readyz/serializable_read": _serializable_read,
+    "/readyz/linearizable_read": _linearizable_read,
+    "/readyz/data_corruption": _data_corruption,
+    "/readyz/non_learner": _non_learner,
+}

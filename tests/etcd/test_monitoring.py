@@ -1,0 +1,75 @@
+"""etcd's probes and metrics."""
+
+import pytest
+from prometheus_client.parser import text_string_to_metric_families
+
+from raftkv.config.limits import Limits
+from raftkv.etcd import messages_pb2 as etcd
+from raftkv.etcd.api import etcd_api
+from raftkv.etcd.methods import PUT, RANGE, WATCH
+from raftkv.service.capacity import Reading
+from tests.contract.conftest import start_node
+from tests.etcd.peers import Caller
+
+
+@pytest.fixture
+async def node():
+    made = await start_node(Limits(), other=etcd_api())
+    made.consensus.keep_history()
+    yield made
+    await made.close()
+
+
+async def statuses(node, *paths):
+    return [(await node.http("GET", path)).status for path in paths]
+
+
+async def test_probes_accept_the_parameters_and_paths_of_etcd(node):
+    paths = ["/health?exclude=NOSPACE&exclude=CORRUPT", "/readyz?exclude=a&exclude=b", "/livez?exclude=a"]
+    paths += ["/livez/serializable_read", "/readyz/non_learner", "/readyz/data_corruption"]
+    assert await statuses(node, *paths) == [200] * len(paths)
+    response = await node.http("GET", "/readyz/linearizable_read?verbose")
+    assert response.body == b"[+]linearizable_read ok\nok\n"
+
+
+async def test_health_fails_on_an_alarm_unless_it_is_excluded(node):
+    capacity = node.api.service.capacity
+    capacity.disk_free_bytes_min = 100
+    capacity.read(Reading(disk_free=0))
+    assert (await node.http("GET", "/health")).json == {"health": "false", "reason": "ALARM NOSPACE"}
+    assert await statuses(node, "/health?exclude=CORRUPT", "/health?exclude=NOSPACE") == [503, 200]
+
+
+async def test_only_the_linearizable_read_fails_on_a_node_that_is_not_ready(node):
+    node.consensus.ready = False
+    assert await statuses(node, "/readyz", "/readyz/linearizable_read") == [503, 503]
+    assert await statuses(node, "/readyz?exclude=linearizable_read", "/readyz/serializable_read") == [
+        200,
+        200,
+    ]
+
+
+async def test_metrics_count_grpc_calls_by_method_and_code(node):
+    caller = Caller(node.api.port)
+    await caller.ask(PUT, etcd.PutRequest(key=b"key", value=b"value"), etcd.PutResponse)
+    await caller.ask(RANGE, etcd.RangeRequest(key=b"key", revision=99), etcd.RangeResponse)
+    await caller.ask("/made.Up/Method", etcd.PutRequest(), etcd.PutResponse)
+    create = etcd.WatchRequest(create_request=etcd.WatchCreateRequest(key=b"key"))
+    await caller.first(WATCH, create, etcd.WatchResponse)
+    await caller.close()
+    text = (await node.http("GET", "/metrics")).body.decode()
+    samples = [sample for family in text_string_to_metric_families(text) for sample in family.samples]
+
+    def total(name, **labels):
+        return sum(
+            each.value for each in samples if each.name == name and labels.items() <= each.labels.items()
+        )
+
+    assert total("grpc_server_handled_total", grpc_method="Put", grpc_code="OK", grpc_type="unary") == 1
+    assert total("grpc_server_handled_total", grpc_method="Range", grpc_code="OutOfRange") == 1
+    assert total("grpc_server_started_total", grpc_service="etcdserverpb.Watch", grpc_type="bidi_stream") == 1
+    assert total("grpc_server_handling_seconds_bucket", grpc_method="Put", le="+Inf") == 1
+    assert "made.Up" not in text
+    assert total("etcd_mvcc_db_total_size_in_bytes") == len(b"keyvalue")
+    assert total("etcd_server_has_leader") == 1
+    assert total("etcd_server_quota_backend_bytes") > 0
