@@ -156,7 +156,10 @@ def test_the_headers_of_an_answer() -> None:
     answer = Answer(200, b"{}", headers=(("ETag", '"1"'),))
     kind = "Content-Type: application/json\r\n"
     assert fields_of(answer) == f'{kind}Content-Length: 2\r\nETag: "1"\r\n'
-    assert fields_of(answer, chunked=True) == f'{kind}ETag: "1"\r\nTransfer-Encoding: chunked\r\n'
+    assert (
+        fields_of(answer, chunked=True)
+        == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\nTransfer-Encoding: chunked\r\n'
+    )
     assert fields_of(answer, chunked=False) == f'{kind}ETag: "1"\r\n'
     assert fields_of(Answer(304)) == ""
 
