@@ -35,7 +35,7 @@ from raftkv.raft.first_commands import FirstCommands
 from raftkv.raft.forwarding import Forwarder, Receiver
 from raftkv.raft.lease_deadlines import Deadlines
 from raftkv.raft.long_entries import LongEntries
-from raftkv.raft.membership import Bind, Change, Move
+from raftkv.raft.membership import Change
 from raftkv.raft.membership_changes import MembershipChanges
 from raftkv.raft.messages import (
     AppendEntries,
@@ -262,7 +262,7 @@ class Engine:
 
     def maintain_members(
         self,
-        change_due: Callable[[str], Bind | Move | None],
+        change_due: Callable[[str], Change | None],
         *,
         level: int = 0,
         store: StoreIdentity | None = None,
