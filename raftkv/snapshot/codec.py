@@ -19,7 +19,8 @@ chunk only once. A reader accepts any cutting.
 
 Sections are in the order of their numbers. Each snapshot uses the lowest format that can hold it, so that as
 many releases as possible can read it: format 1 has the sections up to QUEUE, 2 adds TOKENS, 3 has all of
-them. 4 has tokens that a cluster below level 4 of the protocol doesn't know.
+them. 4 has tokens that a cluster below level 4 of the protocol doesn't know. From level 5 on, every snapshot
+has format 5, whose leases and history bounds have more fields.
 
 The manifest has the sha256 of each stored chunk, and one of all raw bytes in order. Nodes at the same index
 produce the same raw bytes if their `cutting` is the same, so this hash can be compared between them.
@@ -55,7 +56,8 @@ FORMAT: Final = 1
 FORMAT_WITH_TOKENS: Final = 2
 FORMAT_WITH_HISTORY: Final = 3
 FORMAT_WITH_ROLES: Final = 4  # written from the level of the protocol with the same number on
-FORMATS: Final = (FORMAT, FORMAT_WITH_TOKENS, FORMAT_WITH_HISTORY, FORMAT_WITH_ROLES)
+FORMAT_WITH_RENEWALS: Final = 5  # likewise
+FORMATS: Final = range(FORMAT, FORMAT_WITH_RENEWALS + 1)
 CHUNK_RAW_BYTES: Final = 1 << 20  # of a chunk, on average
 CUTTING: Final = 2
 CHUNK_AVERAGES_MAX: Final = 4  # a chunk is closed when it has reached so many times the average
@@ -223,6 +225,8 @@ def _check(manifest: Manifest) -> None:
 
 def format_of(sections: Collection[Section], level: int) -> int:
     """The lowest format that can hold them. `level`: the cluster's, of the protocol."""
+    if level >= FORMAT_WITH_RENEWALS:
+        return FORMAT_WITH_RENEWALS
     if Section.TOKENS in sections and level >= FORMAT_WITH_ROLES:
         return FORMAT_WITH_ROLES
     last = max(sections, default=Section.ITEMS)

@@ -229,7 +229,11 @@ def test_snapshots_of_format_2(tmp_path: Path) -> None:
 
 
 def test_a_snapshot_without_tokens_is_one_that_older_releases_read(tmp_path: Path) -> None:
-    assert publish(DirectoryStore.open(tmp_path), a_machine()).format == 1
+    assert publish(DirectoryStore.open(tmp_path), a_machine(), level=4).format == 1
+
+
+def test_older_releases_refuse_every_snapshot_of_level_5(tmp_path: Path) -> None:
+    assert publish(DirectoryStore.open(tmp_path), a_machine(), level=5).format == 5
 
 
 def test_log_entries_of_version_1() -> None:

@@ -108,6 +108,8 @@ async def upgrade_and_roll_back(old: Build, directory: Path, store: str) -> None
         upgrade.assert_restores(TODAY, directory / "before", shipped_by_new_leader)
         upgrade.assert_restores(TODAY, directory / "after", list(upgrade.written)[-1])
 
+        refused = old.raftkv("restore", "--from", store, "--data-dir", str(directory / "no"), check=False)
+        assert (refused.returncode, "start the release that wrote it" in refused.stderr) == (1, True)
         cluster.stop("n3")
         cluster.builds["n3"] = old
         cluster.start("n3")
