@@ -13,6 +13,7 @@ from click.core import ParameterSource
 from cluster.commands.connection import exit_on_error
 from cluster.commands.context import store_context, stored_context
 from cluster.deployment.directory import PLAN_FILE, ClusterDirectory, Plan, parse_host
+from cluster.deployment.templates import check_store
 from raftkv.client import SyncClient, tls_context
 from raftkv.config.settings import MEMBERS_MAX, parse_store
 from raftkv.errors import ConfigError
@@ -88,9 +89,14 @@ def _new_plan(hosts: Sequence[str], port: int, snapshots: str | None, aliases: S
     if not 1 <= len(hosts) <= MEMBERS_MAX:
         raise click.UsageError(f"give 1 to {MEMBERS_MAX} hosts; three survive the loss of one")
     try:
-        plan = Plan({}, port, snapshots and parse_store(snapshots), tuple(map(parse_host, aliases)))
+        if snapshots is not None:
+            check_store(parse_store(snapshots))
     except ValueError as error:
-        raise click.UsageError(f"--snapshots or --alias: {error}") from None
+        raise click.UsageError(f"--snapshots: {error}") from None
+    try:
+        plan = Plan({}, port, snapshots, tuple(map(parse_host, aliases)))
+    except ValueError as error:
+        raise click.UsageError(f"--alias: {error}") from None
     for count, host in enumerate(hosts, 1):
         plan, _ = _with_host(plan, host)
         if len(plan.hosts) != count:
@@ -128,8 +134,7 @@ def _create(directory: ClusterDirectory, plan: Plan) -> None:
     directory.create(plan)
     in_use = store_context(name, variables)
     if len(plan.hosts) < 3 or len(plan.hosts) % 2 == 0:
-        failures = (len(plan.hosts) - 1) // 2
-        click.echo(f"raftkv: this cluster survives the loss of {failures} hosts; use three or five", err=True)
+        click.echo("raftkv: warning: it takes three hosts to survive one failure, and five for two", err=True)
     title = f"Wrote {directory.path}. Keep it private: it has the CA's key and your token. Install each node:"
     _show_install_commands(title, directory.path, plan.hosts)
     option = "" if in_use else f" --context {shlex.quote(name)}"
@@ -146,6 +151,7 @@ def _add(directory: ClusterDirectory, host: str) -> None:
         members = [
             Member(each["name"], each["peer"], each["client_url"]) for each in client.cluster()["members"]
         ]
+        members = [member for member in members if member.client_url]  # etcdctl adds members without one
         is_member = new in members
         if not is_member:
             client.add_member(name, peer=new.peer, client_url=new.client_url, dry_run=True)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shlex
 from collections.abc import Sequence
+from pathlib import PurePosixPath
 from urllib.parse import unquote, urlsplit
 
 from raftkv.model import Member
@@ -40,12 +41,24 @@ peer_tls_ca = "/etc/raftkv/ca.pem"
 {store}"""
 
 
+def check_store(url: str) -> None:
+    """Raises ValueError for a directory that the unit's sandbox hides, or replaces with a temporary one."""
+    directory = _store_directory(url)
+    for hidden in ("/home", "/root", "/run/user", "/tmp", "/var/tmp"):
+        if directory is not None and directory.is_relative_to(hidden):
+            raise ValueError(f"the service can't see {hidden}; mount the shared directory below /mnt or /srv")
+
+
+def _store_directory(url: str | None) -> PurePosixPath | None:
+    parts = urlsplit(url or "")
+    return PurePosixPath(unquote(parts.path)) if parts.scheme == "file" else None
+
+
 def unit(snapshots: str | None) -> str:
-    store = urlsplit(snapshots or "")
     mounts = writable = ""
-    if store.scheme == "file":
+    if (directory := _store_directory(snapshots)) is not None:
         # The leading "-" and the lack of RequiresMountsFor= let a node start while its store is down.
-        path = json.dumps("-" + unquote(store.path), ensure_ascii=False).replace("%", "%%")
+        path = json.dumps(f"-{directory}", ensure_ascii=False).replace("%", "%%")
         mounts, writable = " remote-fs.target", f"ReadWritePaths={path}\n"
     return f"""\
 [Unit]

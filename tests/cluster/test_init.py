@@ -78,6 +78,7 @@ def test_each_folder_is_a_complete_secured_configuration(hosts: list[str], membe
         (["0.0.0.0"], "can't connect to this address"),
         (["../up=kv1"], "not a node's name"),
         (["kv1", "--snapshots", "/mnt/backup"], "not a store's URL"),
+        (["kv1", "--snapshots", "file:///tmp/backup"], "the service can't see /tmp"),
         (["--add", "kv4"], "was not written by `raftkv init`"),
         (["--renew", "--port", "9400"], "only to a new cluster"),
     ],
