@@ -46,6 +46,7 @@ def run(config: Config) -> int:
     allocator.Trimmer(partial(_memory_is_low, config)).start()
     configure_log(config.log_format, config.log_level, config.name, sys.stderr, secrets_of(config))
     non_blocking(sys.stdout)
+    logging.captureWarnings(True)  # or a library's warning would write to stderr directly
     for warning in config.warnings:
         log.warning("config_warning %s", warning)
     try:
