@@ -45,10 +45,10 @@ def handlers() -> Iterator[tuple[Route, Handler]]:
             for version in VERSIONS:
                 yield _route(method, version + path, JSON), partial(_respond_in_json, method)
     for path in (WATCH, OBSERVE):
-        yield _stream_route(path), opened
+        yield _stream_route(path, MESSAGE), opened
     for version in VERSIONS:
-        yield _stream_route(f"{version}/watch"), watch
-        yield _stream_route(f"{version}/election/observe"), observe
+        yield _stream_route(f"{version}/watch", JSON), watch
+        yield _stream_route(f"{version}/election/observe", JSON), observe
     yield (
         Route("etcd.version", "GET", "/version", "etcd's version", "node", {200: ""}, access="open"),
         version_of_etcd,
@@ -77,9 +77,19 @@ def _route(method: Method, path: str, produces: str) -> Route:
     )
 
 
-def _stream_route(path: str) -> Route:
+def _stream_route(path: str, produces: str) -> Route:
     summary = "A stream of etcd's"
-    return Route(f"etcd{path}", "POST", path, summary, "read", {200: ""}, (TIMEOUT,), access="operations")
+    return Route(
+        f"etcd{path}",
+        "POST",
+        path,
+        summary,
+        "read",
+        {200: ""},
+        (TIMEOUT,),
+        produces=(produces,),
+        access="operations",
+    )
 
 
 # --- one request, one answer -----------------------------------------------------------------------------

@@ -223,6 +223,22 @@ async def test_a_watch_shows_nothing_to_a_token_that_was_revoked() -> None:
     await node.api.close()
 
 
+async def test_opening_a_watch_with_a_revoked_token_is_unauthenticated() -> None:
+    """etcd's Go client signs in again only after this status."""
+    node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
+    admit(make(("admin", b"")), node)
+    token = admit(make(("read", b"")), node)
+    revoke(token, node)
+    caller = Caller(node.api.port, token=token.text)
+    async with asyncio.timeout(20):
+        with pytest.raises(AioRpcError) as ended:
+            await caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse).read()
+    assert ended.value.code().value[0] == Code.UNAUTHENTICATED
+    assert ended.value.details() == "etcdserver: invalid auth token"
+    await caller.close()
+    await node.api.close()
+
+
 async def test_a_client_that_reads_no_answers_can_not_pile_them_up() -> None:
     node = await start_node(Limits(), other=etcd_api())
     node.consensus.keep_history()
