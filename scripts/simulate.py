@@ -134,7 +134,9 @@ def _kind(name: str) -> Callable[[int, int, Callable[[str], None] | None], objec
     return run_node
 
 
-def _results(options: argparse.Namespace, seeds: range, nodes: int, mutant: Mutant | None = None) -> Iterator:
+def _results(
+    options: argparse.Namespace, seeds: Sequence[int], nodes: int, mutant: Mutant | None = None
+) -> Iterator:
     wanted = {
         "stock": options.stock,
         "program": options.program,
@@ -203,7 +205,8 @@ def _hunt(options: argparse.Namespace) -> int:
         started = time.monotonic()
         seeds = _seeds(options, MUTANT_SEEDS_MAX, mutant.seed)
         nodes = options.nodes or mutant.nodes
-        for result in _results(options, seeds, nodes, mutant):
+        likely = list(filter(mutant.can_show, seeds)) if options.program else seeds
+        for result in _results(options, likely, nodes, mutant):
             if result.violation is not None:
                 where = f"seed {result.seed:4} ({result.violation}: {result.message})"
                 break

@@ -1,4 +1,4 @@
-"""Faults against real nodes under load, and the verdict on what their clients saw.
+"""Faults against real nodes under the workload of `tests/model`, whose checker judges what the clients saw.
 
 Each node is a `raftkv serve` process in a network namespace of its own. A seed gives the schedule: which
 fault, when, for how long, whom it should hit; faults overlap. *When* a node does something is up to the
@@ -21,6 +21,7 @@ import statistics
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
@@ -33,11 +34,12 @@ import click
 import msgspec
 
 from cluster.local import LocalCluster, NodeFailed, find_base_port
-from tests.campaigns import history, network
-from tests.campaigns.history import Record, Recorder, Violation
+from tests.campaigns import network
 from tests.campaigns.network import Link, Network, both_ways
 from tests.campaigns.plain_http import Address
-from tests.campaigns.workload import Client, Load
+from tests.campaigns.traffic import Traffic
+from tests.model.checker import check
+from tests.model.history import Violation
 
 Kind = Literal["kill", "pause", "stop", "kill_all", "isolate", "deaf", "mute", "split", "link", "lossy"]
 Aim = Literal["leader", "follower", "any"]
@@ -62,9 +64,7 @@ CALM_SECONDS = 4.0  # of load after everything is healed: writes must have come 
 RESUME_SECONDS_MAX = 15.0  # for writes to come back after the last fault; elections take one or two
 STOP_SECONDS_MAX = 10.0  # a SIGTERM's promise
 READY_SECONDS_MAX = 60.0
-VIOLATIONS_MAX = 20  # then the run ends: a node that can't start would fill the report
-CLIENTS = 12
-ATTEMPT_SECONDS = 1.0
+VIOLATIONS_MAX = 20  # then nodes are no longer restarted: one that can't start would fill the report
 
 
 # --- pure: what will be done, and what it leaves standing ------------------------------------------------
@@ -145,7 +145,8 @@ class Report:
     seconds: float = 0.0
     operations: int = 0
     outcomes: dict[str, int] = field(default_factory=dict)
-    keys: int = 0
+    revisions: int = 0
+    watches: int = 0
     faults: dict[str, int] = field(default_factory=dict)
     standing: str = "while a majority stood"  # what the second write gap is of
     violations: list[Violation] = field(default_factory=list)
@@ -153,12 +154,14 @@ class Report:
     write_gap_with_majority: tuple[float, float] = (0.0, 0.0)
     elections_s: list[float] = field(default_factory=list)  # after kills of the leader with a majority left
     judged_s: float = 0.0
-    notes: list[str] = field(default_factory=list)  # of a campaign that does more than this one
     saved: str = ""
 
     def lines(self) -> Iterator[str]:
         yield f"nodes {self.nodes}, partitions: {self.partitions}, {self.seconds:.0f} s under load"
-        yield f"operations {self.operations} on {self.keys} keys, judged in {self.judged_s:.1f} s"
+        yield (
+            f"operations {self.operations}, revisions {self.revisions}, watches {self.watches}, "
+            f"judged in {self.judged_s:.1f} s"
+        )
         yield "  " + ", ".join(f"{name} {count}" for name, count in self.outcomes.items())
         yield f"faults {sum(self.faults.values())}"
         yield "  " + ", ".join(f"{name} {count}" for name, count in sorted(self.faults.items()))
@@ -173,10 +176,9 @@ class Report:
                 f"writes resumed after kill -9 of the leader: median {median:.2f} s, "
                 f"longest {longest:.2f} s, of {len(self.elections_s)}"
             )
-        yield from self.notes
         yield f"violations {len(self.violations)}"
         for violation in self.violations[:20]:
-            yield f"  {violation.rule} {violation.key}: {violation.evidence[:600]}"
+            yield f"  {violation.kind}: {str(violation)[:2000]}"
         if self.saved:
             yield f"history and logs are in {self.saved}"
 
@@ -197,8 +199,6 @@ class Campaign:
         self._links = links
         self._say = say
         self._random = Random(f"load {seed}")
-        self._recorder = Recorder(time.monotonic)
-        self._endpoints = endpoints(cluster)
         self._members = list(cluster.founders)
         self._log_bytes: dict[str, int] = {}  # before each node's latest start
         self._state = dict.fromkeys(self._members, "running")  # or paused, stopping, down
@@ -207,7 +207,7 @@ class Campaign:
         self._standing: list[tuple[float, bool]] = []  # (moment, does a majority stand from now on)
         self._leader: str | None = None  # as the last fault found it
         self._leader_kills: list[float] = []  # those that left a majority
-        self._load = Load(self._clients("c", CLIENTS), self._random)
+        self._traffic = Traffic(cluster, lambda: self._members, seed)
         self.report = Report(len(self._members), "yes" if links else "no")
 
     async def torment(self, faults: Sequence[Fault]) -> Report:
@@ -365,37 +365,25 @@ class Campaign:
         self._tell(f"{kind} {' '.join(told)}")
 
     def _violate(self, rule: str, evidence: str) -> None:
-        self.report.violations.append(Violation(rule, "", evidence))
+        self.report.violations.append(Violation(rule, evidence))
         self._tell(f"VIOLATION {rule}: {evidence}")
 
     # --- load, waiting, verdict ----------------------------------------------------------------------
 
-    def _clients(self, prefix: str, count: int) -> list[Client]:
-        return [
-            Client(
-                f"{prefix}{number}",
-                self._endpoints,
-                self._recorder,
-                self._random,
-                attempt_timeout_s=ATTEMPT_SECONDS,
-            )
-            for number in range(1, count + 1)
-        ]
-
     @asynccontextmanager
     async def _under_load(self) -> AsyncIterator[None]:
-        stop = asyncio.Event()
-        self._began = time.monotonic()
-        self._note_standing()
-        async with asyncio.TaskGroup() as group:
-            group.create_task(self._load.run(stop))
-            watch = group.create_task(self._watch())
-            try:
+        """A violation that a client notices ends the block early."""
+        watch = asyncio.create_task(self._watch())
+        try:
+            async with self._traffic.running():
+                self._began = time.monotonic()
+                self._note_standing()
                 yield
-            finally:
-                stop.set()
-                watch.cancel()
-        self.report.seconds = time.monotonic() - self._began
+                self.report.seconds = time.monotonic() - self._began
+        except* Violation as group:
+            self._violate("client", repr(group.exceptions))
+        finally:
+            watch.cancel()
 
     async def _watch(self) -> None:
         """A node that ends when nobody asked it to is a violation; it is started again, to see more."""
@@ -407,7 +395,7 @@ class Campaign:
                     code = self._cluster.exit_code(name)
                     self._violate("process", f"{name} ended by itself with code {code}: {lines}")
                     if len(self.report.violations) > VIOLATIONS_MAX:
-                        raise NodeFailed(f"gave up after {VIOLATIONS_MAX} violations: {name} keeps ending")
+                        return
                     self._start(name)
 
     async def _ready(self) -> None:
@@ -419,7 +407,7 @@ class Campaign:
     async def _resumed(self, moment: float) -> None:
         """Until a write that was sent after `moment` is acknowledged."""
         deadline = moment + RESUME_SECONDS_MAX
-        while self._recorder.resumed_after_s(moment) is None:
+        while self._traffic.resumed_after_s(moment) is None:
             if time.monotonic() > deadline:
                 self._violate("progress", f"no write was acknowledged for {RESUME_SECONDS_MAX} s")
                 return
@@ -428,21 +416,23 @@ class Campaign:
     async def _verdict(self) -> Report:
         end = self._began + self.report.seconds
         report = self.report
-        await self._read_everything()
-        await self._compare_exports()
-        records = self._recorder.records()
-        for client in self._load.clients:
-            client.close()
-        started = time.monotonic()
-        report.violations += await asyncio.to_thread(history.judge, records)
+        history, started = self._traffic.history, time.monotonic()
+        if self._traffic.stopping:  # Otherwise the log of changes is incomplete.
+            try:
+                check(history)
+            except Violation as violation:
+                report.violations.append(violation)
         report.judged_s = time.monotonic() - started
-        report.operations = len(records)
-        report.outcomes = history.outcomes(records)
-        report.keys = len(self._load.keys.used())
+        report.operations, report.revisions = len(history.calls), len(history.log)
+        report.watches = len(history.watches)
+        report.outcomes = Counter(
+            "answered" if call.response else "unknown" if call.unresolved else "not applied"
+            for call in history.calls
+        )
         stretches = standing_stretches(self._standing, end)
-        report.write_gap = self._gap(records, [(self._began, end)])
-        report.write_gap_with_majority = self._gap(records, stretches)
-        resumed = [(moment, history.resumed_after_s(records, moment)) for moment in self._leader_kills]
+        report.write_gap = self._gap([(self._began, end)])
+        report.write_gap_with_majority = self._gap(stretches)
+        resumed = [(moment, self._traffic.resumed_after_s(moment)) for moment in self._leader_kills]
         report.elections_s = [
             seconds
             for moment, seconds in resumed
@@ -451,44 +441,18 @@ class Campaign:
         ]
         return report
 
-    def _gap(self, records: list[Record], stretches: list[tuple[float, float]]) -> tuple[float, float]:
-        gaps = (history.write_gap(records, start, stop) for start, stop in stretches)
+    def _gap(self, stretches: list[tuple[float, float]]) -> tuple[float, float]:
+        gaps = (self._traffic.write_gap(start, stop) for start, stop in stretches)
         seconds, since = max(gaps, default=(0.0, self._began))
         return seconds, since - self._began
 
-    async def _read_everything(self) -> None:
-        """Every key, on every node: a linearizable read each, recorded like any other."""
-
-        async def read(client: Client, name: str) -> None:
-            for key in self._load.keys.used():
-                record = await client.read(key, node=name)
-                if record.outcome != "ok":
-                    self._violate("progress", f"{name} can't read {key} in calm: {record.detail}")
-                    return
-            client.close()
-
-        async with asyncio.TaskGroup() as group:
-            for name, client in zip(self._members, self._clients("reader", len(self._members)), strict=True):
-                group.create_task(read(client, name))
-
-    async def _compare_exports(self) -> None:
-        try:
-            exports = [await asyncio.to_thread(export, self._cluster.api_url(name)) for name in self._members]
-        except (OSError, ValueError, http.client.HTTPException) as error:
-            self._violate("convergence", f"no export: {error}")
-            return
-        if len(set(exports)) != 1:
-            told = ", ".join(
-                f"{name}: {count} items, revision {revision}, sha256 {digest[:16]}"
-                for name, (count, revision, digest) in zip(self._members, exports, strict=True)
-            )
-            self._violate("convergence", told)
-
     def save(self, directory: Path) -> None:
-        """The history, and the violations with their records. Logs and data are there already."""
-        history.save(directory / "history.ndjson", self._recorder.records())
-        encoded = msgspec.json.format(msgspec.json.encode(self.report.violations))
-        (directory / "violations.json").write_bytes(encoded)
+        """Saves the history as text. The nodes' logs and data are there already."""
+        history = self._traffic.history
+        with (directory / "history.txt").open("w") as file:
+            print(*self.report.violations, *history.calls, *history.log, sep="\n", file=file)
+            for watch in history.watches:
+                print(watch, *watch.messages, sep="\n    ", file=file)
         self.report.saved = str(directory)
 
 
@@ -550,12 +514,15 @@ def campaign(
     nodes: int,
     seed: int,
     spares: int = 0,
+    secure: bool = False,
+    workers: int = 0,
     kind: Callable[..., CampaignT],
     say: Callable[[str], None] = print,
 ) -> Iterator[CampaignT]:
     """A started cluster in namespaces of its own (on loopback, without partitions, where there can't be any).
     The calling thread is among them meanwhile. A run that broke a promise, or ended early, is saved in
-    `data_dir`. `spares`: nodes beside the founders, for who has a use for them."""
+    `data_dir`. `spares`: nodes beside the founders, for who has a use for them. `secure`: with TLS and
+    tokens."""
     names = [f"n{number}" for number in range(1, nodes + spares + 1)]
     why_not = network.unavailable()
     with ExitStack() as stack:
@@ -568,6 +535,9 @@ def campaign(
                 data_dir,
                 nodes=nodes + spares,
                 founders=nodes,
+                tls=secure,
+                auth=secure,
+                extra_args=("--workers", str(workers)),
                 base_port=8400 if links else find_base_port(nodes + spares),
                 hosts=links.addresses if links else None,
                 command_prefix={name: links.command_prefix(name) for name in names} if links else None,
@@ -593,10 +563,14 @@ def run(
     seed: int,
     minutes: float,
     elections: int = 0,
+    secure: bool = False,
+    workers: int = 0,
     say: Callable[[str], None] = print,
 ) -> Report:
     """A whole run: `elections` kills of the leader and nothing else, or else the seed's faults."""
-    with campaign(data_dir, nodes=nodes, seed=seed, kind=Campaign, say=say) as running:
+    with campaign(
+        data_dir, nodes=nodes, seed=seed, secure=secure, workers=workers, kind=Campaign, say=say
+    ) as running:
         if elections:
             return asyncio.run(running.elections(elections))
         partitions = running.report.partitions == "yes"
@@ -611,7 +585,8 @@ def run(
 @click.option("--elections", default=0, help="Instead of faults of all kinds: kill the leader this often.")
 @click.option("--data-dir", type=click.Path(path_type=Path), help="Must be empty. Kept if you name it.")
 @click.option("--membership", is_flag=True, help="Instead: members come, go, are replaced and restarted.")
-@click.option("--coordination", is_flag=True, help="Beside the load: 50 watchers, and 200 lock holders.")
+@click.option("--secure", is_flag=True, help="With TLS and tokens.")
+@click.option("--workers", default=0, show_default=True, help="Worker processes of each node.")
 def main(
     minutes: float,
     seed: int | None,
@@ -619,7 +594,8 @@ def main(
     elections: int,
     data_dir: Path | None,
     membership: bool,
-    coordination: bool,
+    secure: bool,
+    workers: int,
 ) -> None:
     """Torments a real cluster under load and checks what its clients saw. Exit code 1: a promise broke."""
     seed = random.SystemRandom().randrange(2**32) if seed is None else seed
@@ -632,13 +608,16 @@ def main(
         from tests.campaigns.churn import run as run_churn
 
         report = run_churn(directory, seed=seed, minutes=minutes, say=click.echo)
-    elif coordination:
-        from tests.campaigns.coordination import run as run_coordination
-
-        report = run_coordination(directory, nodes=int(nodes), seed=seed, minutes=minutes, say=click.echo)
     else:
         report = run(
-            directory, nodes=int(nodes), seed=seed, minutes=minutes, elections=elections, say=click.echo
+            directory,
+            nodes=int(nodes),
+            seed=seed,
+            minutes=minutes,
+            elections=elections,
+            secure=secure,
+            workers=workers,
+            say=click.echo,
         )
     for line in report.lines():
         click.echo(line)

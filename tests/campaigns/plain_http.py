@@ -8,7 +8,8 @@ can't have seen it; `NoAnswer`, it may have been seen, and whatever it asked for
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Mapping
+import ssl
+from collections.abc import AsyncGenerator, Mapping
 from dataclasses import dataclass
 
 Address = tuple[str, int]
@@ -36,8 +37,9 @@ class Answer:
 class Connection:
     """To one server, opened when it is needed and kept while it is good. One request at a time."""
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: Address, tls: ssl.SSLContext | None = None) -> None:
         self._address = address
+        self._tls = tls
         self._streams: tuple[asyncio.StreamReader, asyncio.StreamWriter] | None = None
 
     async def request(
@@ -69,6 +71,27 @@ class Connection:
             self.close()
         return answer
 
+    async def stream(
+        self, method: str, target: str, headers: Mapping[str, str], body: bytes = b""
+    ) -> AsyncGenerator[tuple[int, bytes], None]:
+        """Yields the status with each chunk of the response, and then closes the connection.
+
+        A response that isn't chunked is one chunk. Raises NoAnswer if the connection fails.
+        """
+        try:
+            reader, writer = await self._open()
+            writer.write(self._encode(method, target, headers, body))
+            status, fields = await _read_head(reader)
+            if "transfer-encoding" not in fields:
+                yield status, await reader.readexactly(int(fields["content-length"]))
+                return
+            while chunk := await _read_chunk(reader):
+                yield status, chunk
+        except (OSError, EOFError) as error:
+            raise NoAnswer(f"{method} {target}: {error!r}") from error
+        finally:
+            self.close()
+
     @property
     def stale(self) -> bool:
         """The server closed a kept connection."""
@@ -83,7 +106,7 @@ class Connection:
         if self.stale:
             self.close()  # nothing of this request was sent there
         if self._streams is None:
-            self._streams = await asyncio.open_connection(*self._address, limit=HEAD_BYTES_MAX)
+            self._streams = await asyncio.open_connection(*self._address, limit=HEAD_BYTES_MAX, ssl=self._tls)
         return self._streams
 
     def _encode(self, method: str, target: str, headers: Mapping[str, str], body: bytes) -> bytes:
@@ -125,10 +148,12 @@ async def _read_head(reader: asyncio.StreamReader) -> tuple[int, dict[str, str]]
 
 async def _read_chunks(reader: asyncio.StreamReader) -> bytes:
     parts: list[bytes] = []
-    while True:
-        line = await reader.readuntil(b"\r\n")
-        length = int(line.split(b";")[0], 16)
-        part = await reader.readexactly(length + 2)
-        if length == 0:
-            return b"".join(parts)
-        parts.append(part[:-2])
+    while part := await _read_chunk(reader):
+        parts.append(part)
+    return b"".join(parts)
+
+
+async def _read_chunk(reader: asyncio.StreamReader) -> bytes:
+    """The last chunk is empty."""
+    line = await reader.readuntil(b"\r\n")
+    return (await reader.readexactly(int(line.split(b";")[0], 16) + 2))[:-2]

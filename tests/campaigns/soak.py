@@ -6,6 +6,7 @@
     load         tests/campaigns/backup_load.py: all disks are lost while clients write a lot
     nemesis      scripts/nemesis.py: real processes under load, killed, paused, partitioned; members that
                  come, go and are replaced
+    robustness   tests/campaigns/etcd_robustness: etcd's own traffic and validator, while nodes are killed
     cluster      the tests that are marked `soak`: real nodes, under more kinds of trouble than `scripts/test`
                  tries
     siege        scripts/siege.py: clients with few rights do their worst beside others
@@ -95,14 +96,20 @@ def load(_rng: random.Random, number: int, _minutes_left: float) -> list[str]:
 
 
 def nemesis(rng: random.Random, number: int, minutes_left: float) -> list[str]:
-    """Three nodes, then members that come and go, then five, then watchers and lock holders."""
-    kind = (["--nodes", "3"], ["--membership"], ["--nodes", "5"], ["--coordination"])[number % 4]
+    """Three nodes with TLS, tokens and workers, then without, then members that come and go, then five."""
+    kind = (["--secure", "--workers", "2"], ["--nodes", "3"], ["--membership"], ["--nodes", "5"])[number % 4]
     return [
         *(sys.executable, "scripts/nemesis.py"),
         *("--minutes", f"{max(0.5, min(NEMESIS_MINUTES_MAX, minutes_left)):.1f}"),
         *("--seed", str(rng.randrange(1 << 31))),
         *kind,
     ]
+
+
+def robustness(rng: random.Random, number: int, _minutes_left: float) -> list[str]:
+    traffic = ("etcd", "kubernetes", "kubernetes-create-delete")[number % 3]
+    seed = str(rng.randrange(1 << 31))
+    return [sys.executable, "-m", "tests.campaigns.etcd_robustness", "--traffic", traffic, "--seed", seed]
 
 
 def siege(_rng: random.Random, _number: int, minutes_left: float) -> list[str]:
@@ -136,6 +143,7 @@ def campaigns() -> list[Campaign]:
         Campaign("backups", 0.10, backups),
         Campaign("load", 0.05, load),
         Campaign("nemesis", 0.15, nemesis),
+        Campaign("robustness", 0.05, robustness),
         Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster", "tests/etcd")),
         Campaign("siege", 0.05, siege),
         Campaign("failover", 0.10, failover),

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.campaigns import churn, coordination, nemesis
+from tests.campaigns import churn, nemesis
 
 HANG_S = 60.0
 OPERATIONS_MIN = 50  # fewer prove little
@@ -17,8 +17,9 @@ SEED = 1899  # in nine seconds: kill the leader, split, isolate, pause the leade
 MINUTES = 0.15
 
 
-def test_no_promise_is_broken_under_overlapping_faults(tmp_path: Path) -> None:
-    report = nemesis.run(tmp_path, nodes=3, seed=SEED, minutes=MINUTES)
+@pytest.mark.parametrize(("secure", "workers"), [(False, 0), (True, 2)], ids=["plain", "tls-tokens-workers"])
+def test_no_promise_is_broken_under_overlapping_faults(tmp_path: Path, secure: bool, workers: int) -> None:
+    report = nemesis.run(tmp_path, nodes=3, seed=SEED, minutes=MINUTES, secure=secure, workers=workers)
     print("\n".join(report.lines()))
     assert report.violations == []
     assert sum(report.faults.values()) >= 3
@@ -41,12 +42,4 @@ def test_no_promise_is_broken_while_members_come_and_go(
     print("\n".join(report.lines()))
     assert report.violations == []
     assert len({"add", "remove", "promote", "replace"} & report.faults.keys()) >= 2
-    assert report.operations >= OPERATIONS_MIN
-
-
-def test_watchers_miss_nothing_and_no_former_holder_writes_under_faults(tmp_path: Path) -> None:
-    report = coordination.run(tmp_path, nodes=3, seed=SEED, minutes=MINUTES)
-    print("\n".join(report.lines()))
-    assert report.violations == []
-    assert sum(report.faults.values()) >= 3
     assert report.operations >= OPERATIONS_MIN

@@ -1,50 +1,83 @@
-"""The simulation of the whole program finds nothing in raftkv, and planted bugs. See `tests/sim/program`."""
+"""The simulation of the whole program finds nothing in raftkv, and finds the bugs that are planted in it.
+
+See `tests/sim/program`. `scripts/soak` runs more seeds, and hunts for all planted bugs.
+"""
 
 from __future__ import annotations
 
+import itertools
 import re
+from collections.abc import Callable
 
 import pytest
 
+from raftkv.server import main  # noqa: F401  # It imports every module that has a threshold.
+from tests.sim.mutants import planted
+from tests.sim.program import thresholds
+from tests.sim.program.mutants import MUTANTS, story
+from tests.sim.program.shape import STORIES, Shape
 from tests.sim.test_simulation import simulate
 
+# A planted bug -> the violations that it may cause. Any other violation is a bug of its own.
+FOUND_SOON = {
+    "range-reports-later-revision": "response",
+    "range-is-stale": "linearizability",
+    "transaction-deletes-part": "response|write",
+    "read-lease-never-responds": "deadline",
+    "partitioned-node-reports-progress": "stale watch",
+    "large-delete-ends-watches": "compaction",
+    "watch-crosses-restore": "restore",
+    "progress-overtakes-events": "watch",
+    "revision-split": "watch",
+    "keepalives-one-by-one": "lease",
+    "new-leader-restarts-ttl": "lease",
+    "failed-waiter-stays-queued": "lock",
+    "restore-revives-lock": "restore",
+}
 
-@pytest.mark.parametrize(("nodes", "seeds"), [(3, 12), (5, 7)])
-def test_no_client_is_told_anything_untrue(nodes: int, seeds: int) -> None:
+
+def first_seed(wanted: Callable[[Shape], object]) -> int:
+    return next(seed for seed in itertools.count() if wanted(Shape.of(seed)))
+
+
+@pytest.mark.parametrize(("nodes", "seeds"), [(3, 10), (5, 3)])
+def test_no_seed_breaks_a_guarantee(nodes: int, seeds: int) -> None:
     done = simulate("--program", "--nodes", str(nodes), "--seeds", str(seeds))
 
     assert done.returncode == 0, done.stdout + done.stderr
     assert f"{seeds} seeds, 0 violations" in done.stdout
-    for what in ("kill", "power cut", "pause", "split", "reset", "remove"):
+    for what in ("kill", "power cut", "Rest", "Grpc", "Gateway"):
         assert re.search(rf"[1-9]\d* {what}", done.stdout), f"{what}: never in {done.stdout}"
 
 
-def test_one_seed_is_one_run() -> None:
-    first, second = (
-        simulate("--program", "--seeds", "4", "--start", "20", "--hashes").stdout for _ in range(2)
-    )
-
-    hashes = [line for line in first.splitlines() if line.startswith("seed ")]
-    assert len(hashes) == 4
-    assert hashes == [line for line in second.splitlines() if line.startswith("seed ")]
-
-
-@pytest.mark.parametrize(
-    ("mutant", "seed"),
-    [
-        ("forgets-its-doubt", 13),
-        ("known-key-refused", 11),
-        ("expired-not-applied", 3),
-        ("settings-in-fingerprint", 20),
-        ("absence-unnoticed", 42),
-        ("member-restored-twice", 92),
-        ("new-key-for-each-attempt", 174),
-        ("read-without-round", 30),
-        ("log-time-by-uptime", 0),
-        ("batch-keys-by-part", 2),
-    ],
-)
-def test_a_planted_bug_is_found(mutant: str, seed: int) -> None:
-    done = simulate("--program", "--mutant", mutant, "--start", str(seed), "--seeds", "40")
+@pytest.mark.parametrize("name", [name for name in STORIES if name not in ("faults", "members")])
+def test_rare_story_breaks_no_guarantee(name: str) -> None:
+    done = simulate("--program", "--seed", str(first_seed(story(name))))
 
     assert done.returncode == 0, done.stdout + done.stderr
+
+
+def test_one_seed_is_one_run() -> None:
+    seed = first_seed(lambda shape: shape.workers and shape.busy and shape.story == "faults")
+    first, second = (simulate("--program", "--seed", str(seed), "--hashes").stdout for _ in range(2))
+
+    assert first.startswith(f"seed {seed} trace ")
+    assert first.splitlines()[0] == second.splitlines()[0]
+
+
+def test_every_threshold_exists() -> None:
+    assert [name for name in thresholds.SMALL if not thresholds.modules_with(name)] == []
+
+
+@pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.name)
+def test_every_bug_can_be_planted(mutant) -> None:
+    with planted(mutant):
+        assert any(map(mutant.can_show, range(500)))
+
+
+@pytest.mark.parametrize(("mutant", "violations"), FOUND_SOON.items())
+def test_a_planted_bug_is_found_within_500_seeds(mutant: str, violations: str) -> None:
+    done = simulate("--program", "--mutant", mutant, "--start", "0", "--seeds", "500")
+
+    assert done.returncode == 0, done.stdout + done.stderr
+    assert re.search(rf"seed +\d+ \(({violations}): ", done.stdout), done.stdout

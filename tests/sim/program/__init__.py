@@ -8,17 +8,20 @@ One process plays several hosts. One seed decides everything that happens: one t
 
 Where to look:
 
+    shape.py          what kind of run a seed is; thresholds.py shrinks raftkv's internal limits for it
+    world.py          one run, from the first election to the verdict
     system.py         the line between raftkv and the world: clocks, randomness, threads, disks
     process.py        an event loop for each process; it can be killed, paused, or lose power
     network.py        connections in memory: delays, cuts, resets, half-open ends, slow readers
+    workers.py        child processes and sockets for `--workers`
     node.py           one member on its host, and what is watched of it
     store.py          the store that the cluster backs up to
-    clients.py        clients that speak plain HTTP, give up early and repeat themselves
+    clients.py        clients for particular faults and stories
     library.py        clients that use raftkv's own Python client
     administrator.py  members come and go, snapshots are taken, nodes are restarted one by one
     faults.py         what goes wrong
-    oracle.py         what became of every write, and whether clients were told the truth
-    world.py          one run of all of these
+    log.py            the log of changes, for the checker
 
+The random clients, the reference model and the checker are in `tests/model`.
 `tests/sim` beside it plays the engine alone, a few times faster.
 """

@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from raftkv.client import ClientError
 from raftkv.model import Membership
+from tests.model.workload import Workload
 
 if TYPE_CHECKING:
     from tests.sim.program.node import Node
@@ -32,9 +33,9 @@ VOTERS_MIN = 3  # below, one more failure is too much
 
 
 class Administrator:
-    def __init__(self, world: World, name: str, rng: random.Random) -> None:
+    def __init__(self, workload: Workload, name: str, rng: random.Random) -> None:
         self.name = name
-        self._world = world
+        self._world: World = workload.cluster
         self._rng = rng
 
     async def run(self) -> None:
@@ -42,12 +43,15 @@ class Administrator:
         acts = rng.sample(list(ACTS), rng.randint(1, len(ACTS)))
         pause_s = rng.choice((0.05, 0.3))
         async with world.client(timeout_s=ASK_S) as self._client:
+            while world.shape.story == "handovers" and not world.stopping:
+                await asyncio.sleep(rng.uniform(0.6, 1.2))
+                await self._transfer()
             await asyncio.sleep(rng.uniform(0.5, 1.5))
             if len(self._committed.voters) >= 5 and rng.random() < 0.5:
                 await self._replace_two_behind_the_back_of_a_third()
-            if world.restored and not world.settling:
+            if world.restored and not world.stopping:
                 await self._lose_a_restored_disk()
-            while not world.settling:
+            while not world.stopping:
                 (act,) = rng.choices(acts, [ACTS[each] for each in acts])
                 await getattr(self, f"_{act}")()
                 await asyncio.sleep(rng.expovariate(1 / pause_s))
@@ -57,7 +61,7 @@ class Administrator:
     async def _until(self, ask: Callable[[], Awaitable[Any]], done: Callable[[], bool]) -> bool:
         """Asks again and again until it is so by the newest committed membership."""
         while not done():
-            if self._world.settling:
+            if self._world.stopping:
                 return False
             try:
                 await ask()
@@ -189,7 +193,7 @@ class Administrator:
             before = node.process
             self._leader_changes()
             node.stop()
-            while not self._world.settling and (node.process in (None, before) or not node.follows):
+            while not self._world.stopping and (node.process in (None, before) or not node.follows):
                 await asyncio.sleep(0.05)
 
     async def _replace_two_behind_the_back_of_a_third(self) -> None:
@@ -205,8 +209,8 @@ class Administrator:
         for name in two:
             await self._add_node(world.nodes[name], wait=False)
         world.network.slow_down(itertools.product(self._members(), two), 1.0, rng.choice((1e3, 1e4, 1e5)))
-        while not world.settling and not all(world.nodes[name].formed for name in two):
+        while not world.stopping and not all(world.nodes[name].formed for name in two):
             await asyncio.sleep(0.01)
-        if not world.settling:
+        if not world.stopping:
             faults.mend(number)
             faults.apart([away, *two], 10 * world.shape.election_timeout_ms / 1000)

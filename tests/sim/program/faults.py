@@ -12,16 +12,20 @@ from collections.abc import Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
+from tests.model.client import TIMEOUTS_S
 from tests.sim.faults import Fault
-from tests.sim.program.clients import TIMEOUTS_S, Crowd, Deserter
+from tests.sim.program.clients import Crowd, Deserter, Resident
+from tests.sim.program.network import REPEAT_S
+from tests.sim.program.shape import WITHOUT_FAULTS, Shape
 
 if TYPE_CHECKING:
-    from tests.sim.program.node import Node, Shape
+    from tests.sim.program.node import Node
     from tests.sim.program.world import World
 
 # kind -> how often it is drawn, among those that a run has
 KINDS: dict[str, int] = {
     "kill": 4,
+    "kill_worker": 3,
     "power_cut": 3,
     "power_cut_all": 1,
     "pause": 4,
@@ -46,9 +50,18 @@ def schedule(rng: random.Random, began_s: float, ends_s: float, shape: Shape) ->
     pace = shape.pace
     if shape.story == "absence":  # longer than outcomes are kept
         return [Fault(began_s, "absence", rng.uniform(125.0, 140.0), rng.getrandbits(32))]
-    if rng.random() < 0.1:
-        return []  # then nothing may end in doubt
+    if shape.story == "partition":
+        return [Fault(began_s, "partition", ends_s - began_s, rng.getrandbits(32))]
+    if shape.story == "queue":
+        kinds = rng.choices(("kill_leader", "isolate_leader"), k=2)
+        return [Fault(began_s + 1.5 * at, kind, 1.2, rng.getrandbits(32)) for at, kind in enumerate(kinds)]
+    if shape.story in WITHOUT_FAULTS:
+        return []
     known = [kind for kind in KINDS if kind != "store_away" or shape.has_store]
+    if not shape.workers:
+        known.remove("kill_worker")
+    if shape.read_lease:  # It relies on clocks that run evenly.
+        known.remove("clock_jump")
     kinds = rng.sample(known, rng.randint(1, len(known)))
     weights = [KINDS[kind] for kind in kinds]
     gap_s = pace * rng.choice((0.15, 0.3, 0.6))
@@ -79,7 +92,7 @@ class Faults:
 
     def _inflict(self, fault: Fault) -> None:
         world = self._world
-        if world.settling:
+        if world.stopping:
             return
         world.counts[fault.kind.replace("_", " ")] += 1
         world.log("fault", fault.kind, f"{fault.lasts_s:.3f}")
@@ -107,6 +120,16 @@ class Faults:
 
     def _kill(self, rng: random.Random, lasts_s: float) -> None:
         self._end(self._victim(rng), lasts_s, power_cut=False)
+
+    def _kill_leader(self, rng: random.Random, lasts_s: float) -> None:
+        if self._world.leader is not None:
+            self._end(self._world.leader, lasts_s, power_cut=False)
+
+    def _kill_worker(self, rng: random.Random, lasts_s: float) -> None:
+        node = self._victim(rng)
+        if node.process is not None and (workers := [each for each in node.process.children if each.alive]):
+            self._world.disturb(node.name)
+            rng.choice(workers).exit(-9)
 
     def _power_cut(self, rng: random.Random, lasts_s: float) -> None:
         self._end(self._victim(rng), lasts_s, power_cut=True)
@@ -161,7 +184,7 @@ class Faults:
             for path in paths:
                 if not self._world.nodes.keys() >= set(path):  # what a client sent arrives now
                     for name in self._world.nodes.keys() & set(path):
-                        self._world.disturb(name)
+                        self._world.disturb(name, max(REPEAT_S))
 
     def apart(self, one: Iterable[str], lasts_s: float) -> int:
         """These nodes from all others."""
@@ -196,13 +219,13 @@ class Faults:
         self._cut([(name, client), (client, name)][: rng.randint(1, 2)], lasts_s)
 
     def _reset(self, rng: random.Random, lasts_s: float) -> None:
-        for end in list(self._network.connections):
+        for end in self._network.remote_connections:
             if rng.random() < 0.3:
                 self._network.reset(end)
 
     def _forget(self, rng: random.Random, lasts_s: float) -> None:
         """Something between the hosts, such as a firewall, lost its table."""
-        for end in list(self._network.connections):
+        for end in self._network.remote_connections:
             if rng.random() < 0.3:
                 self._world.forgotten.add((end.host.name, end.peer.host.name))
                 self._network.forget(end)
@@ -235,7 +258,7 @@ class Faults:
     def _clock_jump(self, rng: random.Random, lasts_s: float) -> None:
         node = self._victim(rng)
         node.host.clock.jump(lasts_s)
-        self._world.oracle.jumped_ms += lasts_s * 1000
+        self._world.history.clock_jumps_s += lasts_s
         if node.process is not None:
             node.process.rouse()
 
@@ -246,7 +269,14 @@ class Faults:
         it."""
         node = rng.choice([node for node in self._world.nodes.values() if not node.is_leader])
         self._stop_running(node, lasts_s)
-        self._world.start_client("d", partial(Deserter, origin=node.member.client_url))
+        self._world.start_client("d", partial(Deserter, node=node.member.client_url))
+
+    def _partition(self, rng: random.Random, lasts_s: float) -> None:
+        """A node loses its peers while clients watch there, and they can still reach it."""
+        node = self._victim(rng)
+        for _ in range(3):
+            self._world.start_client("resident", partial(Resident, node=node.member.client_url))
+        self._scheduler.after(0.3, None, self.apart, [node.name], lasts_s)
 
     def _unheard(self, rng: random.Random, lasts_s: float) -> None:
         """What a follower passes on reaches the leader, and no answer comes back while anybody waits for
@@ -255,7 +285,7 @@ class Faults:
         follower = rng.choice([node for node in world.nodes.values() if node is not world.leader])
         election_s = world.shape.election_timeout_ms / 1000
         world.trouble(2 * max(TIMEOUTS_S))
-        world.start_client("crowd", partial(Crowd, origin=follower.member.client_url))
+        world.start_client("crowd", partial(Crowd, node=follower.member.client_url))
         inward = [(other, follower.name) for other in world.nodes if other != follower.name]
         self._scheduler.after(rng.uniform(0.0, election_s), None, self._cut, inward, 2 * max(TIMEOUTS_S))
 
@@ -268,11 +298,11 @@ class Faults:
         election_s = self._world.shape.election_timeout_ms / 1000
         apart_s = rng.uniform(1.0, 4.0) * election_s
         self._world.trouble(apart_s + 2 * election_s)
-        self._world.start_client("crowd", partial(Crowd, origin=leader.member.client_url))
+        self._world.start_client("crowd", partial(Crowd, node=leader.member.client_url))
         self.apart([leader.name], apart_s)
         self._scheduler.after(apart_s + rng.uniform(0.0, election_s), None, self._unseat, leader, rng)
 
     def _unseat(self, former: Node, rng: random.Random) -> None:
         leader = self._world.leader
-        if leader is not None and leader is not former and not self._world.settling:
+        if leader is not None and leader is not former and not self._world.stopping:
             self._end(leader, rng.uniform(0.5, 2.0), power_cut=rng.random() < 0.5)

@@ -1,110 +1,89 @@
-"""A user of the project's own Python client, which repeats requests by itself and says how they ended."""
+"""A user of raftkv's own Python client, which retries by itself and reports how each request ended."""
 
 from __future__ import annotations
 
-import asyncio
 import dataclasses
-import random
-from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from raftkv.client import Client, ClientError, LineResult, NotFound
-from tests.sim.invariants import Violation
-from tests.sim.program.clients import KEYS, SLACK_S
-from tests.sim.program.oracle import Write, value_of
-
-if TYPE_CHECKING:
-    from tests.sim.program.world import World
+from tests.model.client import SLACK_S
+from tests.model.history import Call, Failure, Response, Violation
+from tests.model.rest import failure, step_result, transaction_json
+from tests.model.store import Append, Get, Increment, Put, Range, Step, Transaction
+from tests.model.workload import COUNTERS, KEYS, Role
 
 TIMEOUTS_S = (0.5, 3.0)
+UNSENT = ("unreachable", "deadline", "connection_lost")  # The client's own codes.
 
 
-class LibraryClient:
-    def __init__(self, world: World, name: str, rng: random.Random) -> None:
-        self.name = name
-        self._world = world
-        self._rng = rng
-        self._think_s = world.shape.pace * rng.choice((0.05, 0.2))
+class LibraryClient(Role):
+    async def work(self) -> None:
+        rng, think_s = self.rng, self.rng.choice((0.05, 0.2))
+        async with self.cluster.client(timeout_s=rng.choice(TIMEOUTS_S)) as client:
+            while not self.cluster.stopping:
+                await self.pause(think_s)
+                if rng.random() < 0.2 and not self.cluster.shape.keeps_few_outcomes:
+                    await self._batch(client)
+                else:
+                    await self._call(client, self._begin(self._operation()))
 
-    async def run(self) -> None:
-        rng = self._rng
-        async with self._world.client(timeout_s=rng.choice(TIMEOUTS_S)) as client:
-            acts = [self._write, self._write, self._read]
-            if not self._world.shape.keeps_few_outcomes:
-                acts.append(self._batch)
-            while not self._world.settling:
-                await asyncio.sleep(rng.expovariate(1 / self._think_s))
-                await rng.choice(acts)(client)
+    def _operation(self) -> Step:
+        key, value = self.rng.choice(KEYS), self.value()
+        increment = Increment(self.rng.choice(COUNTERS), next(self.workload.numbers))
+        put = Put(key, value)
+        return self.rng.choice(
+            (put, Append(key, value), increment, Transaction(success=(put,)), Get(Range.key(key)))
+        )
 
-    async def _write(self, client: Client) -> None:
-        rng, oracle = self._rng, self._world.oracle
-        kind = rng.choice(("put", "append", "incr", "txn"))
-        key = f"{'count' if kind == 'incr' else 'text'}/{rng.randrange(KEYS)}"
-        write = oracle.begin(key.encode(), None)
-        write.attempts = 1
-        value = value_of(write.number)
-        calls: dict[str, Callable[[], Awaitable[Any]]] = {
-            "put": lambda: client.put(key, value),
-            "append": lambda: client.append(key, value),
-            "incr": lambda: client.incr(key, write.number),
-            "txn": lambda: client.txn(success=[{"put": {"key": key, "value": value}}]),
-        }
-        result = await self._see(write, calls[kind])
-        if result is not None:
-            oracle.succeeded(write, dataclasses.asdict(result))
+    def _begin(self, operation: Step) -> Call:
+        call = self.history.begin(self.name, operation)
+        call.attempts, call.unresolved = ["library"], 1
+        self.cluster.log(self.name, "sends", operation)
+        return call
 
-    async def _see(self, write: Write, call: Callable[[], Awaitable[Any]]) -> Any:
-        """What came of it; None where that was an error, which the oracle then knows of."""
-        self._world.log(self.name, "writes", write.number)
+    async def _call(self, client: Client, call: Call) -> None:
         try:
-            return await self._in_time(call)
-        except ClientError as error:
-            self._world.log(self.name, "is told", repr(error)[:200])
-            self._world.oracle.failed(write, {"code": error.problem.code, "outcome": error.outcome})
-            return None
-
-    async def _in_time(self, call: Callable[[], Awaitable[Any]]) -> Any:
-        began = self._world.scheduler.now
-        try:
-            return await call()
-        finally:
-            seconds = self._world.scheduler.now - began
-            if seconds > max(TIMEOUTS_S) + SLACK_S:
-                raise Violation("deadline", f"{self.name} waited for {seconds:.1f} s")
-
-    async def _read(self, client: Client) -> None:
-        oracle = self._world.oracle
-        key, floor = f"text/{self._rng.randrange(KEYS)}", oracle.acknowledged
-        try:
-            value = await self._in_time(lambda: client.get(key))
+            self.record(call, await _request(client, call.operation))
         except NotFound:
-            oracle.read(key.encode(), None, None, floor)
+            self.record(call, Response({"items": []}))
         except ClientError as error:
-            self._world.log(self.name, "is told", repr(error)[:200])
-        else:
-            oracle.read(key.encode(), value.value, value.revision, floor)
+            self.record(call, _failure(error))
+        if self.history.now() - call.invoked > max(TIMEOUTS_S) + SLACK_S:
+            raise Violation("deadline", f"the client took too long: {call}")
 
     async def _batch(self, client: Client) -> None:
-        """Each line exactly once, whatever happens meanwhile; so it may take longer than anything else."""
-        rng, oracle = self._rng, self._world.oracle
-        writes = [oracle.begin(b"text/%d" % rng.randrange(KEYS), None) for _ in range(rng.choice((2, 10)))]
-        told: dict[int, LineResult] = {}
+        """The client sends each line exactly once, whatever happens, so a batch has no deadline."""
+        puts = [Put(self.rng.choice(KEYS), self.value()) for _ in range(self.rng.choice((2, 10)))]
+        unanswered = dict(enumerate(map(self._begin, puts), 1))
 
-        def on_result(result: LineResult) -> None:
-            if result.number in told:
-                raise Violation("batch", f"line {result.number} was answered twice")
-            told[result.number] = result
-            write = writes[result.number - 1]
-            write.attempts = 1
-            if result.error is None:
-                oracle.succeeded(write, dict(result.answer))
-            else:
-                error = result.error
-                oracle.failed(write, {"code": error.problem.code, "outcome": error.outcome})
+        def on_result(line: LineResult) -> None:
+            if line.number not in unanswered:
+                raise Violation("batch", f"line {line.number} got two results")
+            outcome = Response({}, line.answer["revision"]) if line.error is None else _failure(line.error)
+            self.record(unanswered.pop(line.number), outcome)
 
-        await client.batch(
-            [{"op": "put", "key": w.key.decode(), "value": value_of(w.number).decode()} for w in writes],
-            on_result,
-        )
-        if len(told) != len(writes):
-            raise Violation("batch", f"{len(writes)} lines got {len(told)} results")
+        await client.batch([{"op": "put", "key": put.key, "value": put.value} for put in puts], on_result)
+        if unanswered:
+            raise Violation("batch", f"lines {list(unanswered)} got no result")
+
+
+async def _request(client: Client, operation: Any) -> Response:
+    match operation:
+        case Get(keys):
+            found = await client.get(keys.start)
+            return Response({"items": [{"value": found.value.decode(), "mod_revision": found.revision}]})
+        case Put(key, value):
+            result = await client.put(key, value)
+        case Append(key, value):
+            result = await client.append(key, value)
+        case Increment(key, by):
+            result = await client.incr(key, by)
+        case Transaction():
+            result = await client.txn(success=transaction_json(operation)["success"])
+    return Response(step_result(operation, dataclasses.asdict(result)), result.revision)
+
+
+def _failure(error: ClientError) -> Failure:
+    if error.problem.code in UNSENT or error.outcome == "unknown":
+        return Failure(error.problem.code, unknown=error.outcome == "unknown")
+    return failure({"code": error.problem.code, "outcome": error.outcome})

@@ -1,27 +1,159 @@
-"""Bugs that only the whole program shows, planted as `tests.sim.mutants` plants its own.
+"""Bugs that only the whole program shows, planted as in `tests.sim.mutants`.
 
-The first group takes a fix out again: each of these once was a broken promise. The second survived every
-quick test there was.
+Most of them take a fix out again. A hunt doesn't rely on a pinned seed, because every change to raftkv
+changes what a seed does. Instead, each bug says which runs can show it, and the hunt skips the others.
 """
 
 from __future__ import annotations
 
-from raftkv.api.forwarding import forwarder, pool
+from collections.abc import Callable
+from dataclasses import dataclass
+
 from raftkv.backup import log_shipper, restore_plan
+from raftkv.etcd import grpc, keys, ranges, watching
 from raftkv.http import http1_connection
+from raftkv.kv import history
 from raftkv.kv.operations import transaction
-from raftkv.raft import guards, proposals, read_index
+from raftkv.raft import first_commands, forwarding, guards, lease_deadlines, proposals, read_index
 from raftkv.rest import batch
-from raftkv.service import idempotency
+from raftkv.service import idempotency, locks, reads, watches
 from raftkv.wire import pause_detector, problems
-from tests.sim.mutants import Edit, Mutant, read_sources
+from tests.sim import mutants
+from tests.sim.mutants import Edit, read_sources
+from tests.sim.program.shape import Shape
+
+
+@dataclass(frozen=True, slots=True)
+class Mutant(mutants.Mutant):
+    shows_in: Callable[[Shape], object] = lambda shape: True
+
+    def can_show(self, seed: int) -> bool:
+        return bool(self.shows_in(Shape.of(seed)))
+
+
+def story(name: str) -> Callable[[Shape], bool]:
+    return lambda shape: shape.story == name
+
 
 MUTANTS: tuple[Mutant, ...] = (
-    # --- promises that were broken once ---
+    # --- ranges and transactions ---
+    Mutant(
+        "range-reports-later-revision",
+        "an etcd range that is read in steps reports the revision after the last step",
+        (Edit(ranges, "_read", "header=began", "header=header(service)"),),
+        shows_in=lambda shape: shape.busy and {"KEYS_PER_STEP", "ROUND_S"} <= shape.thresholds.keys(),
+    ),
+    Mutant(
+        "range-is-stale",
+        "an etcd range skips the read barrier",
+        (Edit(ranges, "_read", "if request.serializable else", "if True else"),),
+        shows_in=story("faults"),
+    ),
+    Mutant(
+        "transaction-deletes-part",
+        "a transaction deletes as many keys of a range as the limit allows, and reports success",
+        (
+            Edit(
+                keys,
+                "_delete",
+                "return DeleteRange(start, end, ALL)",
+                "return DeleteRange(start, end, operations.operation.RANGE_KEYS_MAX)",
+            ),
+        ),
+        shows_in=lambda shape: shape.thresholds["RANGE_KEYS_MAX"] < 10,
+    ),
+    Mutant(
+        "read-lease-never-responds",
+        "with a read lease, the read barrier doesn't call back",
+        (Edit(reads.Reads, "reach_soon", "reads_at_once():\n        done(None)", "reads_at_once():"),),
+        shows_in=lambda shape: shape.read_lease,
+    ),
+    # --- watches ---
+    Mutant(
+        "partitioned-node-reports-progress",
+        "a node without a leader goes on telling its watchers that they are up to date",
+        (Edit(watches.Watches, "_barrier_ended", "if error is None:", "if True:"),),
+        shows_in=story("partition"),
+    ),
+    Mutant(
+        "large-delete-ends-watches",
+        "a write that overflows the history ends the watches of other keys",
+        (
+            Edit(
+                history.History, "_note_overflow", "self.announced is None or floor <= self.announced", "True"
+            ),
+        ),
+        shows_in=lambda shape: shape.story == "calm" and shape.limits.history_changes_max == 10,
+    ),
+    Mutant(
+        "watch-crosses-restore",
+        "a watch continues from a revision that a restore has discarded",
+        (Edit(history.History, "for_watchers", "if self._was_taken_back(revision):", "if False:"),),
+        shows_in=story("disaster"),
+    ),
+    Mutant(
+        "progress-overtakes-events",
+        "an etcd progress request gets its response while events wait",
+        (Edit(watching.Watching, "_report_progress", "reached(each.feed, each) is not None", "True"),),
+        shows_in=lambda shape: "QUEUED_RESPONSES_MAX" in shape.thresholds,
+    ),
+    Mutant(
+        "progress-below-start",
+        "a node that lags reports progress below the revision where a watch starts",
+        (Edit(watching.Watching, "_report_progress", "revision >= each.start_revision", "True"),),
+    ),
+    Mutant(
+        "revision-split",
+        "the events of one revision are spread over two messages",
+        (
+            Edit(
+                watching.Watching,
+                "_send",
+                "self._queue.append((response, events))",
+                "self._queue += [(response, part) for part in split_events(events, 100)] if events "
+                "else [(response, events)]",
+            ),
+        ),
+    ),
+    # --- leases and locks ---
+    Mutant(
+        "keepalives-one-by-one",
+        "each keepalive of a stream waits for its own round to a majority",
+        (Edit(grpc.EtcdGrpc, "_keep_alive", "if batch and not call.sent_on:", "if False:"),),
+        shows_in=story("distance"),
+    ),
+    Mutant(
+        "new-leader-restarts-ttl",
+        "a new leader gives every lease its full time again",
+        (Edit(lease_deadlines.Deadlines, "_inherited_end", "if machine.level:", "if False:"),),
+        shows_in=story("handovers"),
+    ),
+    Mutant(
+        "failed-waiter-stays-queued",
+        "when the leader is lost, a request for a lock fails and leaves its claim behind",
+        (
+            Edit(
+                locks._Waiter,
+                "_wait_for",
+                "self._client.waited(",
+                "await service.reach(LINEARIZABLE, timeout_s=self._request.timeout_s); self._client.waited(",
+            ),
+            Edit(locks._Removal, "_ended", "retries = isinstance", "retries = False and isinstance"),
+        ),
+        shows_in=story("queue"),
+    ),
+    Mutant(
+        "restore-revives-lock",
+        "after a restore, a lock that was released is held by its former owner",
+        (Edit(first_commands.FirstCommands, "entries", "self._locked_leases", "()"),),
+        shows_in=story("disaster"),
+    ),
+    # --- outcomes of writes, members and backups ---
     Mutant(
         "answers-by-name",
         "votes and acknowledgements count by the name of the member, whichever disk it has",
         (Edit(guards, "is_from_member", "disks.get(peer) == instance", "peer in disks"),),
+        shows_in=story("members"),
         nodes=5,
     ),
     Mutant(
@@ -39,15 +171,8 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "forgets-its-doubt",
         "a follower says that nothing happened, though it never learned what became of an attempt",
-        (
-            Edit(forwarder.Forwarder, "_see_through", "attempts.in_doubt or problem", "problem"),
-            Edit(
-                forwarder.Forwarder,
-                "_see_through",
-                "_unknown(attempts.out_of_time().problem.detail) if attempts.in_doubt else _unreachable()",
-                "_unreachable()",
-            ),
-        ),
+        (Edit(forwarding.Forwarder, "tick", "CommitTimeout(", "NoLeader("),),
+        shows_in=story("faults"),
     ),
     Mutant(
         "known-key-refused",
@@ -60,6 +185,7 @@ MUTANTS: tuple[Mutant, ...] = (
                 "None",
             ),
         ),
+        shows_in=lambda shape: shape.story == "calm" and shape.keeps_few_outcomes,
     ),
     Mutant(
         "expired-not-applied",
@@ -83,29 +209,30 @@ MUTANTS: tuple[Mutant, ...] = (
                 "False",
             ),
             Edit(http1_connection.Connection, "data_received", "late or ", ""),
-            Edit(pool.LeaderConnection, "_send", "> AWAY_S", "< 0"),
         ),
+        shows_in=story("absence"),
     ),
     Mutant(
         "member-restored-twice",
         "a member of a restored cluster can be restored again, without its votes and newest entries",
         (Edit(restore_plan, "refuse_if_claimed", "claim.claimant != claimant", "False"),),
+        shows_in=story("disaster"),
     ),
     Mutant(
         "archive-waits-after-an-election",
         "a new leader sends the log only when it would have looked again as a follower",
         (Edit(log_shipper.LogArchive, "_note", 'self._due_at = float("-inf")', "pass"),),
-        seed=20004377,
+        shows_in=story("disaster"),
     ),
-    # --- survivors ---
     Mutant(
-        "new-key-for-each-attempt",
-        "a follower repeats a write under another idempotency key than the first time",
+        "forwarded-twice",
+        "the leader takes a write again that a follower resends after a reconnect",
         (
             Edit(
-                forwarder.Forwarder, "relay", "under_key(begun.key.text)", "under_key(self._keys.make().text)"
+                forwarding.Receiver, "on_forward", "max(message.first, incoming.next_number)", "message.first"
             ),
         ),
+        shows_in=story("faults"),
     ),
     Mutant(
         "read-without-round",

@@ -19,6 +19,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import itertools
 import math
 import os
 import random
@@ -36,12 +37,14 @@ if TYPE_CHECKING:
     from pathlib import Path
 
     from tests.sim.program.process import Process
+    from tests.sim.program.workers import Socket
 
 Address = tuple[str, int]
 DELAY_S = (0.0001, 0.002)
 WINDOW_BYTES = 256 << 10  # on their way or unread: beyond, the sender keeps the rest
 WRITE_BUFFER_BYTES = 64 << 10  # asyncio's default: beyond, a protocol is asked to pause
 REPEAT_S = (0.05, 0.8)  # from a path's healing to the kernel's next repeat
+ACCEPT_AGAIN_S = 0.05  # For a connection to a socket whose worker is starting.
 CONNECT_REPEAT_S = 1.0  # of a SYN, then twice as long each time
 
 AS_USUAL = (1.0, math.inf)  # how slow a path is: a factor of the delay, and bytes a second
@@ -80,9 +83,11 @@ class Host:
         self.clock = Clock(network.scheduler, rng)
         self.up = True
         self.slowness = 1.0  # of its disks
+        self.busy = False  # Its processes take time for their work.
         self.disk_free = 1 << 36
         self.kernel_syncs = len(network.hosts) % 2 == 0  # every other machine syncs without a thread
         self.disks: dict[str, MemoryDisk] = {}
+        self.files: list[Socket] = []  # By their numbers.
         self._rng = rng
 
     def disk(self, directory: Path) -> MemoryDisk:
@@ -104,6 +109,7 @@ class Listener:
         self.factory = factory
         self.address = address
         self.sockets = (self,)
+        self.closed = False
 
     def getsockname(self) -> Address:
         return self.address
@@ -116,6 +122,7 @@ class Listener:
         end.attach(self.factory())
 
     def close(self) -> None:
+        self.closed = True
         self.process.host.network.listeners.pop(self.address, None)
 
     async def wait_closed(self) -> None: ...
@@ -126,9 +133,13 @@ class Network:
         self.scheduler = scheduler
         self.hosts: dict[str, Host] = {}  # by address
         self.listeners: dict[Address, Listener] = {}
+        self.shared: dict[Address, dict[Socket, Process]] = {}  # With SO_REUSEPORT, and who opened each.
+        self.pids = itertools.count(100_000)
         self.connections: dict[End, None] = {}  # by the end that dialed, while one of the two is open
         self.digest = 0
+        self.digesting = True
         self.window_bytes = WINDOW_BYTES
+        self.distance_s: dict[tuple[str, str], float] = {}  # Added to the delay of a path. It is no fault.
         self.observe: Callable[[End, bytes], None] | None = None
         self._rng = rng
         self._cuts: dict[tuple[str, str], int] = {}  # (from, to), by name -> how many faults cut it
@@ -196,6 +207,15 @@ class Network:
             each.forgotten_at = self.scheduler.now
             each.expect_silence()
 
+    def drop_connections_to(self, port: int) -> None:
+        """Both ends learn of it at once, also of a connection that was forgotten."""
+        for end in [
+            end for dialed in self.connections if dialed.names[1][1] == port for end in (dialed, dialed.peer)
+        ]:
+            end.forgotten_at = None
+            end.repeat()
+            end.arrive(RESET)
+
     def end_process(self, process: Process, *, power_cut: bool) -> None:
         for address in [at for at, listener in self.listeners.items() if listener.process is process]:
             del self.listeners[address]
@@ -204,6 +224,11 @@ class Network:
                 end.close_socket(silently=power_cut)
                 # A turn of the API leads back to its connection, and is hidden from the collector.
                 getattr(end.get_protocol(), "_turns", []).clear()
+
+    @property
+    def remote_connections(self) -> list[End]:
+        """Those between two hosts, by the end that dialed."""
+        return [end for end in self.connections if end.host is not end.peer.host]
 
     def _ends(self) -> list[End]:
         return [end for dialed in self.connections for end in (dialed, dialed.peer)]
@@ -220,7 +245,10 @@ class Network:
 
     def delay_s(self, source: Host, target: Host) -> float:
         delay = DELAY_S[0] + self._rng.random() * (DELAY_S[1] - DELAY_S[0])
-        return delay * self._slow.get((source.name, target.name), AS_USUAL)[0]
+        if source is target:
+            return delay / 20
+        path = source.name, target.name
+        return delay * self._slow.get(path, AS_USUAL)[0] + self.distance_s.get(path, 0.0)
 
     def carry(self, source: End, what: Any) -> None:
         """To the other end, behind all that went there before."""
@@ -243,7 +271,8 @@ class Network:
     def note(self, end: End, what: Any) -> None:
         """What arrived somewhere."""
         data = what if type(what) is bytes else b""
-        self.digest = hash((self.digest, self.scheduler.now, end.port, zlib.crc32(data)))
+        if self.digesting:
+            self.digest = hash((self.digest, self.scheduler.now, end.port, zlib.crc32(data)))
         if self.observe is not None:
             self.observe(end, data)
 
@@ -277,6 +306,11 @@ class Network:
         target = self.hosts[address[0]]
         listener = self.listeners.get(address)
         back_s = self.delay_s(target, process.host)
+        if sockets := [each for each, owner in self.shared.get(address, {}).items() if owner.alive]:
+            listener = self._rng.choice(sockets).listener
+            if listener is None or listener.closed or not listener.process.alive:
+                self.scheduler.after(ACCEPT_AGAIN_S, None, self.dial, process, address, connected)
+                return
         if listener is None:
             refused = ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
             self.scheduler.after(back_s, None, process.wake, _settle, connected, refused)
@@ -440,6 +474,8 @@ class End(asyncio.Transport):
 
     def getsockopt(self, level: int, name: int, size: int) -> bytes:
         """TCP_INFO has one field here: milliseconds since data was sent, or since the connection stands."""
+        if (level, name) == (socket.SOL_SOCKET, socket.SO_PEERCRED):
+            return struct.pack("3i", self.peer.process.pid, 0, 0)
         if (level, name) != (socket.IPPROTO_TCP, socket.TCP_INFO):
             raise OSError(errno.ENOPROTOOPT, os.strerror(errno.ENOPROTOOPT))
         quiet_ms = int((self.host.network.scheduler.now - self._sent_at) * 1000)

@@ -7,16 +7,17 @@ and why one ends. `Node` is what the invariants look at after each of its turns.
 from __future__ import annotations
 
 import contextlib
-import random
+import logging
 import shutil
 import signal
+import sys
 from collections.abc import Hashable, Iterator
-from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Literal
+from dataclasses import replace
+from typing import TYPE_CHECKING, Any
 from unittest import mock
 
 from cluster.backups import restore as restoring
-from raftkv.config.limits import Limits
+from raftkv.budget import Budget
 from raftkv.config.load import Config
 from raftkv.encryption import DiskKeys
 from raftkv.errors import Fatal
@@ -32,70 +33,16 @@ from raftkv.server import main as server
 from raftkv.server import wiring
 from tests.sim.invariants import Entry, Now
 from tests.sim.node import ObservedWal, fingerprint
-from tests.sim.program import system
+from tests.sim.program import system, thresholds
 from tests.sim.program.network import Host
 from tests.sim.program.process import Process
 
 if TYPE_CHECKING:
     from tests.sim.program.world import World
 
-OUTCOMES_FEW_BYTES = 4_000
-TOKEN = f"rkv_administrator_{'0' * 64}"
 SECRET = b"the secret of the simulated cluster"
 API_PORT, RAFT_PORT = 8400, 8401
 STORE_URL = "memory://store"
-
-
-# What a run is about beside its faults -> how often
-STORIES: dict[Any, float] = {"faults": 10, "members": 5, "disaster": 1, "absence": 0.5}
-ABSENCE_PACE = 50.0  # then a pause can be longer than outcomes are kept, and costs little to simulate
-
-
-@dataclass(frozen=True, slots=True)
-class Shape:
-    """What the nodes of one run have in common. Small bounds, so that a few requests reach them."""
-
-    story: Literal["faults", "members", "disaster", "absence"]
-    pace: float  # how many times longer than usual everything takes
-    has_store: bool  # for backups
-    archive_interval_s: float
-    token: str  # of the administrator; "" where nobody is asked for one
-    election_timeout_ms: int
-    heartbeat_ms: int
-    snapshot_entries_max: int
-    segment_bytes_max: int
-    limits: Limits
-    route: str
-
-    @property
-    def keeps_few_outcomes(self) -> bool:
-        """So that most writes under an idempotency key are refused for as long as the run lasts."""
-        return self.limits.idempotency_bytes_max == OUTCOMES_FEW_BYTES
-
-    @classmethod
-    def draw(cls, rng: random.Random) -> Shape:
-        story = rng.choices(list(STORIES), list(STORIES.values()))[0]
-        pace = ABSENCE_PACE if story == "absence" else 1.0
-        election_timeout_ms, heartbeat_ms = rng.choice(((200, 40), (200, 40), (500, 100)))
-        limits = Limits(
-            writes_in_flight_max=rng.choice((2, 5, 10_000, 10_000)),
-            batch_in_flight_max=rng.choice((2, 5, 256)),
-            timeout_seconds=rng.choice((1, 2, 5)),
-            idempotency_bytes_max=rng.choice((OUTCOMES_FEW_BYTES, *[256 << 20] * 9)),
-        )
-        return cls(
-            story,
-            pace,
-            story == "disaster",
-            rng.choice((0.1, 0.5)),
-            TOKEN if rng.random() < 0.15 else "",
-            int(election_timeout_ms * pace),
-            int(heartbeat_ms * pace),
-            rng.choice((10, 30, 100, 100_000)),
-            rng.choice((1024, 4096, 1 << 16)),
-            limits,
-            rng.choice(("forward", "forward", "redirect")),
-        )
 
 
 class Node:
@@ -155,6 +102,8 @@ class Node:
             election_timeout_ms_min=shape.election_timeout_ms,
             election_timeout_ms_max=2 * shape.election_timeout_ms,
             heartbeat_ms=shape.heartbeat_ms,
+            read_lease=shape.read_lease,
+            workers=shape.workers,
             snapshot_entries_max=shape.snapshot_entries_max,
             snapshots=STORE_URL if shape.has_store else None,
             archive_interval=shape.archive_interval_s,
@@ -180,6 +129,8 @@ class Node:
             else:
                 disk.kill()
         self.host.network.end_process(process, power_cut=power_cut)
+        for worker in process.children if power_cut else ():
+            worker.exit(-9)
         if self.raft is not None:
             self.raft.engine = None  # whose waiting turns are hidden from the collector as well
             self.raft = None
@@ -303,7 +254,17 @@ def observed(world: World) -> Iterator[None]:
         world.invariants.recovered(node.disk, wal.state())
         return wal
 
+    def track(budget: Budget, *arguments: Any, init: Any = Budget.__init__) -> None:
+        init(budget, *arguments)
+        world.budgets.append((system.running, budget))
+
+    def log_exception(*_: Any, **__: Any) -> None:
+        world.failed(system.running, sys.exception())
+
     with (
+        mock.patch.object(logging.Logger, "exception", log_exception),
+        mock.patch.object(Budget, "__init__", track),
+        thresholds.shrunk(world.shape.thresholds),
         mock.patch.object(ObservedNode, "world", world, create=True),
         mock.patch("raftkv.server.node.RaftNode", ObservedNode),
         mock.patch.object(wiring, "open_bucket", lambda *_: world.store),

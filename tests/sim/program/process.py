@@ -4,9 +4,11 @@ asyncio's tasks belong to a loop, so a loop for each process keeps them apart, w
 up. A process that is killed never runs again, whatever its coroutines had planned. One that is paused
 (SIGSTOP) runs nothing, while its sockets fill and its clock goes on; then it finds everything at once.
 
-A process runs in turns. In one turn it does everything that is ready, without time going by: what processes
-see of each other takes the network's time anyway. Threads are jobs: a job happens as a whole at the end of
-its time, unless its process dies before that; then it gets anywhere from nowhere to its end.
+A process runs in turns. In one turn it does everything that is ready, without time going by. On a busy host
+a turn may end after any iteration of the loop, so that messages arrive between the steps of a task.
+
+Threads are jobs: a job happens as a whole at the end of its time, unless its process dies before that; then
+it gets anywhere from nowhere to its end.
 """
 
 from __future__ import annotations
@@ -41,6 +43,7 @@ JOB_MS = {
 }
 JOB_S_MAX = 3.0  # slower still, and what began before the end of the faults would outlast the settling
 CALLS_BEFORE_CRASH_MAX = 12
+BUSY_S_MAX = 0.001  # How long one iteration of the loop takes on a busy host.
 
 
 class Handle:
@@ -89,6 +92,9 @@ class Process(asyncio.BaseEventLoop):
         super().__init__()
         self.name = host.name
         self.host = host
+        self.pid = next(host.network.pids)
+        self.children: list[Process] = []
+        self._uses_disks = True
         self.scheduler = scheduler
         self.clock = host.clock
         self.alive = True
@@ -104,6 +110,7 @@ class Process(asyncio.BaseEventLoop):
         self._timers: list[tuple[float, int, Handle]] = []
         self._numbers = itertools.count()
         self._turn_at = math.inf  # of the world's time: when the next turn is due
+        self._busy_until = 0.0
         self._jobs: dict[str, deque[Callable[[], None]]] = {}
         self._stopped_jobs: list[str] = []  # whose time was over while the process was paused
 
@@ -120,6 +127,12 @@ class Process(asyncio.BaseEventLoop):
 
         with self.as_running():
             self.create_task(run())
+
+    def fork(self, on_end: Callable[[Process, int], None]) -> Process:
+        child = Process(self.host, self.scheduler, self._rng, on_end=on_end, on_error=self._on_error)
+        child._uses_disks = False
+        self.children.append(child)
+        return child
 
     @contextlib.contextmanager
     def as_running(self) -> Any:
@@ -143,7 +156,7 @@ class Process(asyncio.BaseEventLoop):
         self._ready.clear()
         self._timers.clear()
         for jobs in self._jobs.values():
-            if jobs:
+            if jobs and self._uses_disks:
                 self._crash(jobs[0])
         self._jobs.clear()
 
@@ -177,11 +190,11 @@ class Process(asyncio.BaseEventLoop):
         if self._in_turn or self.paused or not self.alive:
             return
         now = self.scheduler.now
-        at = now
+        at = max(now, self._busy_until)
         if not self._ready:
             if not self._timers:
                 return
-            at = max(now, self.clock.moment_of(self._timers[0][0]))
+            at = max(at, self.clock.moment_of(self._timers[0][0]))
         if at < self._turn_at:
             self._turn_at = at
             self.scheduler.after(at - now, None, self._turn, at)
@@ -209,6 +222,9 @@ class Process(asyncio.BaseEventLoop):
                         self._run_handle(handle)
                     if not self.alive:
                         return
+                if ready and self.host.busy and self._rng.random() < 0.5:
+                    self._busy_until = self.scheduler.now + self._rng.uniform(0.0, BUSY_S_MAX)
+                    break
             else:
                 raise RuntimeError(f"{self.name} goes round in circles at {self.scheduler.now:.3f} s")
         finally:
@@ -355,6 +371,25 @@ class Process(asyncio.BaseEventLoop):
         return end, protocol
 
     async def create_server(  # type: ignore[override]
-        self, factory: Callable[[], asyncio.Protocol], host: str, port: int, **_: object
+        self,
+        factory: Callable[[], asyncio.Protocol],
+        host: str = "",
+        port: int = 0,
+        *,
+        sock: Any = None,
+        **_: object,
     ) -> Listener:
-        return self.host.network.listen(self, factory, (host, port))
+        if sock is None:
+            return self.host.network.listen(self, factory, (host, port))
+        sock.listener = Listener(self, factory, sock.address)
+        return sock.listener
+
+    async def create_unix_connection(  # type: ignore[override]
+        self, factory: Callable[[], asyncio.Protocol], *, sock: Any
+    ) -> tuple[End, asyncio.Protocol]:
+        return await self.create_connection(factory, *sock.address)
+
+    async def create_unix_server(  # type: ignore[override]
+        self, factory: Callable[[], asyncio.Protocol], *, sock: Any, **_: object
+    ) -> Listener:
+        return await self.create_server(factory, *sock.address)

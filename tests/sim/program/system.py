@@ -10,6 +10,7 @@ Modules take names like `time.monotonic` at their import. So `install` comes fir
 
 from __future__ import annotations
 
+import _socket
 import asyncio
 import concurrent.futures
 import contextlib
@@ -17,6 +18,7 @@ import functools
 import hashlib
 import os
 import random
+import socket
 import sys
 import threading
 import time
@@ -42,6 +44,7 @@ def install() -> None:
         return
     assert not any(name.startswith("raftkv") for name in sys.modules), "raftkv has taken the real clock"
     time.monotonic = time.perf_counter = _monotonic
+    time.process_time = lambda real=time.process_time: real() if running is None else 0.0
     time.time = _time
     time.time_ns = lambda: int(_time() * 1e9)
     time.clock_gettime = lambda number: _monotonic()
@@ -61,6 +64,7 @@ def _install_in_libraries() -> None:
     import aiohappyeyeballs
     from aiohttp import connector
 
+    from raftkv import watched_files
     from raftkv.http import app
     from raftkv.journal.disk import OsDisk
     from raftkv.journal.kernel_sync import KernelSync
@@ -68,13 +72,23 @@ def _install_in_libraries() -> None:
     from raftkv.node import measures, threads
     from raftkv.peers import transport
     from raftkv.service import resources
+    from raftkv.workers import following, lending
+    from tests.sim.program.workers import Child, Socket
 
-    for module in (taskgroups, connector, app, transport):
+    def open_socket(kind: type, *arguments: Any, **named: Any) -> Any:
+        return _socket.socket.__new__(kind) if running is None else Socket.open(*arguments, **named)
+
+    socket.socket.__new__ = open_socket
+    asyncio.create_subprocess_exec = Child.start
+    for module in (taskgroups, connector, app, transport, following, lending):
         module.set = Ordered  # type: ignore[attr-defined]
     aiohappyeyeballs.start_connection = _start_connection  # type: ignore[assignment]
     OsDisk.__new__ = _open_disk  # type: ignore[assignment,method-assign]
     KernelSync.open = _open_kernel_sync  # type: ignore[assignment,method-assign]
     collector.freeze_startup_objects = lambda: None
+    watched_files.Watcher.start = lambda self: (
+        None
+    )  # Its thread would wait forever, and no file changes here.
     threads.Worker = Worker  # type: ignore[assignment,misc]  # it has no thread
     resources.disk_free = lambda path: _running().host.disk_free
     resources.memory_available = lambda root=None: 1 << 33
@@ -91,6 +105,9 @@ class Ordered(dict[Any, None]):
 
     def discard(self, each: Any) -> None:
         self.pop(each, None)
+
+    def pop(self, *key: Any) -> Any:
+        return super().pop(*key) if key else self.popitem()[0]
 
     remove = dict.__delitem__
 

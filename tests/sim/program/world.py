@@ -1,7 +1,8 @@
 """One run: a cluster of whole nodes, its clients, its administrator and its faults, all from one seed.
 
 First everything goes on at once for a few seconds. Then it heals, and within `SETTLE_S` the cluster must
-lead, answer what is still open, and agree. Then the oracle judges all that clients were told.
+elect a leader, finish all requests, agree, and free what it held for clients. Then `tests.model.checker`
+holds all that the clients saw against the reference model.
 
 In a disaster all disks are lost half way. The store gives a new cluster, which goes on in the same way.
 """
@@ -11,9 +12,11 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import gc
+import itertools
 import logging
 import math
 import random
+import re
 import shutil
 import sys
 import tempfile
@@ -21,40 +24,50 @@ import traceback
 import warnings
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
 from cluster.backups.restore import restore_from
 from raftkv.backup.recovery import Target
+from raftkv.budget import Budget
 from raftkv.client import Client
 from raftkv.errors import IdentityRefused, JournalFailed, MemberExists, SnapshotMissing
 from raftkv.model import Membership
 from raftkv.raft.entries import MEMBERSHIP
 from raftkv.raft.membership import decode_membership
 from raftkv.raft.quorum import majority
-from tests.sim.invariants import Invariants, Violation
+from tests.model.checker import check
+from tests.model.history import History, Violation
+from tests.model.workload import Accountant, Auditor, KeyClient, Session, Watcher, Workload
+from tests.sim.invariants import Invariants
+from tests.sim.invariants import Violation as RaftViolation
 from tests.sim.program import system
 from tests.sim.program.administrator import Administrator
-from tests.sim.program.clients import Guest, PlainClient
+from tests.sim.program.clients import Fleet, FormerHolder, Guest, Holder, Tenant, Waiter
 from tests.sim.program.faults import Faults, schedule
 from tests.sim.program.library import LibraryClient
+from tests.sim.program.log import CommittedLog
 from tests.sim.program.network import Network
-from tests.sim.program.node import STORE_URL, Node, Shape, observed
-from tests.sim.program.oracle import Oracle
+from tests.sim.program.node import API_PORT, STORE_URL, Node, observed
 from tests.sim.program.process import Process
+from tests.sim.program.shape import Shape
 from tests.sim.program.store import Store
 from tests.sim.scheduler import Scheduler
 from tests.sim.world import Result
 
 FORMED_S = 1.0  # until then nothing goes wrong
-DURATION_S = 4.0
+QUIET_S = 3.0  # After this time, the effects of a fault are over.
+DISTANCE_S = 0.04  # Between members, one way, in the story of that name.
 SETTLE_S = 40.0  # a bound, far above the few elections that it may take
 SPARES = 2  # nodes beside the founders, where members come and go
 STORE_LAG_S = 1.0  # how much of the newest writes the store may lack, beside the archive's interval
 
 
 class World:
+    """To the model's clients this is a `tests.model.protocol.Cluster`."""
+
     def __init__(
         self, seed: int, nodes: int, directory: Path, transcript: Callable[[str], None] | None
     ) -> None:
@@ -62,28 +75,37 @@ class World:
         self.directory = directory
         self.counts: Counter[str] = Counter()
         self.found: Violation | None = None
-        self.settling = False
+        self.stopping = False
         self.restored = False
         self._transcript = transcript
         self._streams: dict[str, random.Random] = {}
         self.scheduler = Scheduler(lambda _: None)
         self.network = Network(self.scheduler, self.rng_of("network"))
-        self.shape = Shape.draw(self.rng_of("shape"))
+        self.shape = Shape.of(seed)
+        self.token, self.pace = self.shape.token, self.shape.pace
         self.store = Store(STORE_URL)
-        self.oracle = Oracle(lambda: self.scheduler.now, self.shape.pace)
+        self.workload = Workload(self)
+        self._begin_history()
         self.nodes: dict[str, Node] = {}
         for number in range(1, nodes + 1 + (SPARES if self.shape.story == "members" else 0)):
             host = self.network.add_host(f"n{number}", f"10.0.0.{number}", self.rng_of(f"host {number}"))
+            host.busy = self.shape.busy
             self.nodes[host.name] = Node(self, host, joining=number > nodes)
+        if self.shape.story == "distance":
+            self.network.distance_s = dict.fromkeys(itertools.permutations(self.nodes, 2), DISTANCE_S)
         self.founders = tuple(node.member for node in self.nodes.values() if not node.joining)
         self.invariants = Invariants(self._apply)
         self.committed: Membership | None = None  # the newest that is
         self.faults = Faults(self)
+        self.budgets: list[tuple[Process, Budget]] = []
         self.clients: dict[str, Process] = {}  # those that are not done yet
         self._known: dict[str, list[str]] = {}  # what a client was told of the cluster, which may be outdated
         self.forgotten: set[tuple[str, str]] = set()  # (client, node) that had a connection which died unseen
         self._disturbed_at: dict[str, float] = {}
-        self._acknowledged: list[tuple[float, int]] = []  # now and then: (when, the highest revision told)
+
+    def _begin_history(self) -> None:
+        self.history = History(lambda: self.scheduler.now, self.shape.limits.history_changes_max)
+        self.committed_log = CommittedLog(self.history)
 
     def rng_of(self, purpose: str) -> random.Random:
         """A stream of its own for each purpose, so that one more draw here shifts nothing there."""
@@ -93,7 +115,9 @@ class World:
 
     def log(self, *words: object) -> None:
         if self._transcript is not None:
-            self._transcript(f"{self.scheduler.now:.6f} {' '.join(map(str, words))}")
+            self._transcript(
+                f"{self.scheduler.now:.6f} {re.sub(r'[.]{10,}', '...', ' '.join(map(str, words)))}"
+            )
 
     # --- the run --------------------------------------------------------------------------------------------
 
@@ -107,37 +131,70 @@ class World:
                 return
             self._go_on(0.5)
         self._heal()
-        until = self.scheduler.now + SETTLE_S * self.shape.pace
-        while not self._settled():
-            if self.scheduler.now >= until:
-                raise Violation("no progress", f"{SETTLE_S} s after everything healed: {self._describe()}")
-            self._until(self.scheduler.now + 0.1 * self.shape.pace)
-        self.oracle.judge()
+        self.start_client("auditor", Auditor)
+        self._await(self._settled)
+        self._check_conservation()
+        check(self.history)
 
     def _go_on(self, calm_s: float) -> None:
         """Clients and faults together; the latter after `calm_s`."""
-        pace, now = self.shape.pace, self.scheduler.now
-        if self.shape.story in ("members", "disaster"):
-            self.start_client("admin", Administrator)
-        for _ in range(self.rng_of("clients").randint(2, 4)):
-            self.start_client("c", PlainClient)
-        self.start_client("library", LibraryClient)
-        if self.shape.token:
-            self.start_client("guest", Guest)
-        ends = now + DURATION_S * pace
-        self.faults.begin(schedule(self.rng_of("faults"), now + calm_s * pace, ends, self.shape))
+        story, now, rng = self.shape.story, self.scheduler.now, self.rng_of("clients")
+        long = story in (
+            "partition",
+            "handovers",
+            "distance",
+            "queue",
+        )  # Fewer clients keep these runs cheap.
+        roles: dict[str, tuple[Any, int]] = {
+            "admin": (Administrator, story in ("members", "disaster", "handovers")),
+            "c": (KeyClient, 1 if long else rng.randint(2, 3)),
+            "watcher": (Watcher, 0 if long else rng.randint(1, 2) + (story == "calm")),
+            "session": (Session, 0 if long else rng.choice((0, 2, 3))),
+            "library": (LibraryClient, not long and rng.random() < 0.5),
+            "guest": (Guest, bool(self.token)),
+            "fleet": (Fleet, story == "distance"),
+            "waiter": (Waiter, 4 * (story == "queue")),
+            "tenant": (Tenant, story == "handovers"),
+            "holder": (Holder, story == "disaster"),
+        }
+        for kind, (role, count) in roles.items():
+            for _ in range(count):
+                self.start_client(kind, role)
+        ends = now + self.shape.duration_s
+        self.faults.begin(schedule(self.rng_of("faults"), now + calm_s * self.pace, ends, self.shape))
         self._until(ends)
 
     def _until(self, moment: float) -> None:
         while self.scheduler.now < moment:
-            self.scheduler.run(min(moment, self.scheduler.now + 0.1 * self.shape.pace))
+            self.scheduler.run(min(moment, self.scheduler.now + 0.1 * self.pace))
             if self.found is not None:
                 raise self.found
-            self._acknowledged.append((self.scheduler.now, self.oracle.acknowledged))
+
+    def _await(self, condition: Callable[[], bool]) -> None:
+        deadline = self.scheduler.now + SETTLE_S * self.pace
+        while not condition():
+            if self.scheduler.now >= deadline:
+                check(self.history)  # It may know the cause.
+                raise Violation("no progress", f"{SETTLE_S} s after everything healed: {self._describe()}")
+            self._until(self.scheduler.now + 0.1 * self.pace)
+
+    def _check_conservation(self) -> None:
+        """A node can't know of a connection that died unseen, so all that are left are reset first."""
+        for process in list(self.clients.values()):
+            self._client_ended(process, 0)
+        self.network.drop_connections_to(API_PORT)
+        self.network.digesting = False  # The metrics include those of the real process.
+        self.start_client("accountant", Accountant)
+        self._await(lambda: not self.clients)
+        self.network.drop_connections_to(API_PORT)
+        self._until(self.scheduler.now + 0.1 * self.pace)
+        for process, budget in self.budgets:
+            if process.alive and budget.taken:
+                raise Violation("conservation", f"{process.name} holds {budget.taken} of {budget.most}")
 
     def _heal(self) -> None:
         self.log("heal")
-        self.settling = True
+        self.stopping = True
         self.faults.heal()
         for node in self.nodes.values():
             node.start()
@@ -185,7 +242,7 @@ class World:
 
     def end(self) -> None:
         for node in self.nodes.values():
-            node.end(power_cut=False)
+            node.end(power_cut=True)
         for process in self.clients.values():
             process.kill()
 
@@ -199,18 +256,19 @@ class World:
         host = self.network.add_host(name, f"10.0.1.{number}", rng)
         process = Process(host, self.scheduler, rng, on_end=self._client_ended, on_error=self.failed)
         self.clients[name] = process
-        process.start(self._live(name, lambda: make(self, name, rng)))
+        process.start(self._live(process, lambda: make(self.workload, name, rng)))
 
-    async def _live(self, name: str, make: Callable[[], Any]) -> None:
+    async def _live(self, process: Process, make: Callable[[], Any]) -> None:
         try:
-            while self.shape.token and not self.oracle.machine.tokens.count:
-                await asyncio.sleep(0.05)
+            machine = self.committed_log.machine
+            while not machine.revision or (self.token and not machine.tokens.count):
+                await asyncio.sleep(0.05 * self.pace)
             try:
                 await make().run()
             except* Violation as group:
-                (self.found, *_) = group.exceptions  # type: ignore[assignment]
+                self.found = _first(group)
         except Exception as error:  # noqa: BLE001 a bug of the simulation
-            self.failed(self.clients[name], error)
+            self.failed(process, error)
 
     def _client_ended(self, process: Process, code: int) -> None:
         process.kill()
@@ -223,10 +281,15 @@ class World:
         self._known[system.running.name] = self.endpoints
         return Client(self.endpoints, timeout_s=timeout_s, token=self.shape.token or None)
 
+    def tls(self, alpn: str) -> None:
+        """The simulated network has no TLS."""
+
     @property
     def endpoints(self) -> list[str]:
-        """Of the members."""
+        """Of the members. After the faults, a member whose lost disk was never replaced is left out."""
         members = self.founders if self.committed is None else self.committed.members
+        if self.stopping:
+            members = [each for each in members if self.is_member(self.nodes[each.name])] or members
         return [each.client_url for each in members]
 
     # --- what nodes tell ------------------------------------------------------------------------------------
@@ -237,7 +300,7 @@ class World:
             self.committed = decode_membership(payload)
             self.invariants.voters = self._disks_of_voters(self.committed)
             self.log("membership", self.committed.voters, self.committed.learners)
-        return self.oracle.apply(index, payload)
+        return self.committed_log.apply(index, payload)
 
     def _disks_of_voters(self, membership: Membership) -> list[str]:
         return [membership.instance(name) or "" for name in membership.voters]
@@ -265,10 +328,12 @@ class World:
         self.start_later(node, seconds)
 
     def start_later(self, node: Node, seconds: float) -> None:
-        self.scheduler.after(0.0 if self.settling else seconds, None, node.start)
+        self.scheduler.after(0.0 if self.stopping else seconds, None, node.start)
 
     def failed(self, process: Process, error: BaseException) -> None:
-        """Something was raised that nobody caught."""
+        """Something was raised that nobody caught, or that was only logged."""
+        if not process.alive:
+            return  # The garbage collector is closing its coroutines.
         if self._transcript is not None:
             traceback.print_exception(error)
         self.found = Violation("exception", f"{process.name}: {type(error).__name__}: {error}")
@@ -288,12 +353,12 @@ class World:
 
     def trouble(self, lasts_s: float) -> None:
         """Something goes wrong for that long: writes may end in doubt."""
-        oracle, ends = self.oracle, self.scheduler.now + lasts_s
-        oracle.quiet_since = ends if oracle.quiet_since == math.inf else max(oracle.quiet_since, ends)
+        now = self.scheduler.now
+        self.history.faults.append((now, now + lasts_s + QUIET_S * self.pace))
 
-    def disturb(self, name: str) -> None:
-        """Whoever waits for that node's answer at this moment may have to wait longer, or for ever."""
-        self._disturbed_at[name] = self.scheduler.now
+    def disturb(self, name: str, lasts_s: float = 0.0) -> None:
+        """Whoever waits for that node's response meanwhile may have to wait longer, or forever."""
+        self._disturbed_at[name] = max(self._disturbed_at.get(name, 0.0), self.scheduler.now + lasts_s)
 
     def may_be_late(self, client: str, origin: str, since: float) -> bool:
         """Whether an answer of that node to what it was asked then may have been lost or held back."""
@@ -338,7 +403,7 @@ class World:
         nothing had come that far."""
         self.log("disaster")
         self.counts["disaster"] += 1
-        self.oracle.judge()
+        check(self.history)
         for process in list(self.clients.values()):
             self._client_ended(process, 0)
         self.faults.heal()
@@ -347,7 +412,7 @@ class World:
         try:
             (index,) = {self.restore(node) for node in self.nodes.values()}
         except SnapshotMissing:
-            self._check_loss(self.oracle, 0)
+            self._check_loss(self.history, 1)
             return False
         assert index is not None
         self._continue_from(index)
@@ -358,11 +423,11 @@ class World:
 
     def _continue_from(self, index: int) -> None:
         """What is judged from here on begins with what was restored."""
-        before, lost = self.invariants, self.oracle
-        self.oracle = Oracle(
-            lost.clock, lost.pace, first_number=lost.next_number, quiet_since=self.scheduler.now
-        )
-        self.oracle.jumped_ms = lost.jumped_ms
+        before, lost = self.invariants, self.history
+        self.workload = Workload(self, self.workload.numbers)
+        self._begin_history()
+        self.history.clock_jumps_s = lost.clock_jumps_s
+        self.trouble(0.0)
         self.invariants = Invariants(self._apply)
         assert self.committed is not None
         self.invariants.voters = self._disks_of_voters(self.committed)
@@ -372,15 +437,24 @@ class World:
             )
         for at, entry in enumerate(before.committed[:index], 1):
             self.invariants.committed.append(entry)
-            self.invariants.fingerprints.append(self.oracle.apply(at, entry.payload))
-        self.oracle.acknowledged = self.oracle.machine.revision
-        self._check_loss(lost, self.oracle.machine.revision)
+            self.invariants.fingerprints.append(self.committed_log.apply(at, entry.payload))
+        restored = self.committed_log.machine.revision
+        self._check_loss(lost, restored)
+        newest = max(restored, lost.log[-1].number if lost.log else 0)
+        self.history.restored = restored
+        self.start_client("former", partial(FormerHolder, calls=lost.calls))
+        for after in (restored, newest):
+            self.start_client("watcher", partial(Watcher, after=after))
 
-    def _check_loss(self, lost: Oracle, restored_revision: int) -> None:
+    def _check_loss(self, lost: History, restored: int) -> None:
         due = self.scheduler.now - self.shape.archive_interval_s - STORE_LAG_S
-        promised = max((revision for when, revision in self._acknowledged if when <= due), default=0)
-        if promised > restored_revision and due > lost.quiet_since:
-            raise Violation("restore", f"revision {promised} is lost, which was acknowledged by {due:.3f} s")
+        promised = max((revision.number for revision in lost.log if revision.seen <= due), default=0)
+        if promised > restored and lost.is_calm(due + QUIET_S, math.inf):
+            raise Violation("restore", f"revision {promised} is lost, which was committed by {due:.3f} s")
+
+
+def _first(error: Any) -> Violation:
+    return _first(error.exceptions[0]) if isinstance(error, BaseExceptionGroup) else error
 
 
 # --- a run, from seed to result -----------------------------------------------------------------------------
@@ -446,17 +520,18 @@ def _run_program(seed: int, nodes: int, transcript: Callable[[str], None] | None
                 stack.enter_context(node_logs(world))
             stack.callback(world.end)
             world.run()
-    except Violation as found:
+    except (Violation, RaftViolation) as found:
         violation, message = found.kind, str(found)
     finally:
         shutil.rmtree(directory)
+    world.counts.update(call.attempts[-1] for call in world.history.calls if call.response)
     return Result(
         seed,
         violation,
         message,
         f"{world.network.digest:x}",
         world.scheduler.events,
-        len(world.oracle.writes),
+        len(world.history.calls),
         world.invariants.last_committed,
         0,
         dict(world.counts),

@@ -1,0 +1,145 @@
+"""A client that records what it does.
+
+It behaves like clients in the field: it picks any node, sometimes hangs up early, and retries elsewhere. It
+retries a write that may have happened only under an idempotency key.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
+from random import Random
+
+from tests.campaigns.plain_http import NoAnswer, NotSent
+from tests.model.etcd import Gateway, Grpc
+from tests.model.history import Call, Failure, Response, Violation
+from tests.model.protocol import Attempt, Cluster, Protocol
+from tests.model.rest import Rest
+from tests.model.store import Append, Get, KeepAlive, ListChanges, Lock, Operation, Put
+
+TIMEOUTS_S = (0.3, 1.0, 3.0)
+SLACK_S = 0.5  # How long after its deadline a response may arrive.
+BATCH_SLACK_S = 1.5  # A follower gives a silent leader one more second.
+BATCH_IN_FLIGHT_MIN = 2  # Each line's deadline starts when there is room for it.
+
+
+class Client:
+    def __init__(self, cluster: Cluster, name: str, rng: Random) -> None:
+        self.name = name
+        self.cluster = cluster
+        self.history = cluster.history
+        self.rng = rng
+        self.rest, self.grpc, self.gateway = Rest(cluster, rng), Grpc(cluster, rng), Gateway(cluster, rng)
+        everything: list[Protocol] = [self.rest, self.grpc, self.gateway]
+        self.protocols = rng.choice(([self.rest], [self.grpc], [self.grpc], [self.gateway], everything))
+        self.impatience = rng.choice((0.0, 0.0, 0.3))  # The share of requests that it abandons early.
+        self.revision = 1  # The highest that it has seen.
+
+    def close(self) -> None:
+        for protocol in (self.rest, self.grpc, self.gateway):
+            protocol.close()
+
+    def protocol_for(self, operation: Operation) -> Protocol:
+        """Prefers the client's own protocols."""
+        own = [protocol for protocol in self.protocols if protocol.supports(operation)]
+        return self.rng.choice(own or [each for each in (self.rest, self.grpc) if each.supports(operation)])
+
+    async def call(
+        self,
+        operation: Operation,
+        *,
+        attempts: int = 1,
+        idempotency_key: str | None = None,
+        node: str = "",
+        timeout_s: float = 0.0,
+    ) -> Call:
+        """Tries until there is a response. With an idempotency key, it sometimes asks again after that."""
+        call = self.history.begin(self.name, operation)
+        repeatable = idempotency_key is not None or isinstance(operation, Get | ListChanges | KeepAlive)
+        for number in range(attempts):
+            if number:
+                await asyncio.sleep(self.rng.uniform(0.0, 0.1))
+            await self.attempt(call, idempotency_key, node, timeout_s)
+            if call.response is not None and (idempotency_key is None or self.rng.random() < 0.8):
+                break
+            if call.unresolved and not repeatable:
+                break
+        return call
+
+    async def attempt(
+        self, call: Call, idempotency_key: str | None = None, node: str = "", timeout_s: float = 0.0
+    ) -> None:
+        operation = call.operation
+        protocol = self.protocol_for(operation) if idempotency_key is None else self.rest
+        timeout_s = timeout_s or self.rng.choice(TIMEOUTS_S)
+        due_s = timeout_s + SLACK_S
+        if isinstance(operation, Lock) and protocol is self.rest:
+            due_s += timeout_s  # It may wait that long as well.
+        # etcd's Lock waits without limit, and a stream of keepalives has no deadline.
+        has_deadline = protocol is self.rest or not isinstance(operation, Lock | KeepAlive)
+
+        async def send(attempt: Attempt) -> list[Response | Failure]:
+            return [await protocol.request(operation, attempt)]
+
+        attempt = Attempt(node or self.rng.choice(self.cluster.endpoints), timeout_s, due_s, idempotency_key)
+        await self._send([call], send, attempt, type(protocol).__name__, has_deadline=has_deadline)
+
+    async def batch(self, writes: Sequence[Put | Append], idempotency_key: str | None) -> None:
+        calls = [self.history.begin(self.name, write) for write in writes]
+        timeout_s = self.rng.choice(TIMEOUTS_S)
+        due_s = timeout_s * math.ceil(len(writes) / BATCH_IN_FLIGHT_MIN) + BATCH_SLACK_S * self.cluster.pace
+        attempt = Attempt(self.rng.choice(self.cluster.endpoints), timeout_s, due_s, idempotency_key)
+        await self._send(calls, partial(self.rest.batch, writes), attempt, "batch", has_deadline=True)
+        revisions = [call.response.revision or 0 for call in calls if call.response is not None]
+        if revisions != sorted(revisions):
+            raise Violation("batch", f"the lines happened in another order: {revisions}")
+
+    async def _send(
+        self,
+        calls: list[Call],
+        send: Callable[[Attempt], Awaitable[list[Response | Failure]]],
+        attempt: Attempt,
+        label: str,
+        *,
+        has_deadline: bool,
+    ) -> None:
+        cluster, sent = self.cluster, self.history.now()
+        if self.rng.random() < self.impatience:
+            attempt.patience_s, has_deadline = self.rng.uniform(0.0, 0.1), False
+        cluster.log(self.name, "sends", label, calls[0].operation, attempt)
+        for call in calls:
+            call.attempts.append(label)
+            call.unresolved += 1
+        try:
+            outcomes = await send(attempt)
+        except Failure as failure:
+            outcomes = [failure] * len(calls)
+        except NotSent as error:
+            cluster.log(self.name, "sent nothing:", error)
+            for call in calls:
+                call.unresolved -= 1
+            return
+        except NoAnswer as error:
+            cluster.log(self.name, "got no response:", error)
+            timed_out = has_deadline and isinstance(error.__cause__, TimeoutError)
+            if timed_out and not cluster.may_be_late(self.name, attempt.node, sent):
+                raise Violation("deadline", f"no response to {label} {attempt} of {calls[0]}") from None
+            return
+        for call, outcome in zip(calls, outcomes, strict=True):
+            self.record(call, outcome)
+
+    def record(self, call: Call, outcome: Response | Failure) -> None:
+        """Ends an attempt that was counted as unresolved."""
+        self.cluster.log(self.name, "gets", repr(outcome))
+        if isinstance(outcome, Failure):
+            call.failures.append((self.history.now(), outcome))
+            call.unresolved -= not outcome.unknown
+            return
+        call.unresolved -= 1
+        if call.response is None:
+            call.response, call.completed = outcome, self.history.now()
+        elif outcome != call.response:
+            raise Violation("idempotency", f"a repeat got {outcome}: {call}")
+        self.revision = max(self.revision, outcome.revision or 0)

@@ -1,0 +1,143 @@
+"""A small gRPC channel on asyncio streams.
+
+grpcio has its own threads and sockets, so it can't run in the simulation, and it retries behind the caller's
+back. This channel leaves HTTP/2 to the h2 library, which also validates the node's frames.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+from collections.abc import Mapping
+from urllib.parse import unquote
+
+import h2.config
+import h2.connection
+import h2.events
+import h2.exceptions
+import h2.settings
+
+from tests.campaigns.plain_http import Address
+
+PREFIX_BYTES = 5  # Each message has a flag byte and its length before it.
+
+
+class GrpcError(Exception):
+    """The server ended a stream with a status other than OK."""
+
+    def __init__(self, code: int, message: str) -> None:
+        super().__init__(code, message)
+        self.code = code
+        self.message = message
+
+
+class Channel(asyncio.Protocol):
+    """One HTTP/2 connection. A small `window_bytes` makes the node feel backpressure early."""
+
+    def __init__(self, address: Address, scheme: str, window_bytes: int) -> None:
+        self.closed = False
+        self._authority = f"{address[0]}:{address[1]}"
+        self._scheme = scheme
+        self._streams: dict[int, Stream] = {}
+        self._transport: asyncio.Transport
+        self.http2 = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="latin-1"))
+        self.http2.initiate_connection()
+        self.http2.update_settings({h2.settings.SettingCodes.INITIAL_WINDOW_SIZE: window_bytes})
+
+    @classmethod
+    async def connect(cls, address: Address, tls: ssl.SSLContext | None, window_bytes: int) -> Channel:
+        """`tls` must offer h2."""
+        loop, scheme = asyncio.get_running_loop(), "https" if tls else "http"
+        _, channel = await loop.create_connection(
+            lambda: cls(address, scheme, window_bytes), *address, ssl=tls
+        )
+        return channel
+
+    def open(self, path: str, metadata: Mapping[str, str]) -> Stream:
+        stream = Stream(self, self.http2.get_next_available_stream_id())
+        self._streams[stream.id] = stream
+        headers = {":method": "POST", ":scheme": self._scheme, ":path": path, ":authority": self._authority}
+        headers |= {"content-type": "application/grpc", "te": "trailers", **metadata}
+        self.http2.send_headers(stream.id, list(headers.items()))
+        return stream
+
+    def flush(self) -> None:
+        if not self.closed and (data := self.http2.data_to_send()):
+            self._transport.write(data)
+
+    def close(self) -> None:
+        self._transport.abort()
+        self.connection_lost(None)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = transport  # type: ignore[assignment]
+        self.flush()
+
+    def connection_lost(self, error: Exception | None) -> None:
+        self.closed = True
+        for stream in self._streams.values():
+            stream.events.put_nowait(None)
+        self._streams.clear()
+
+    def data_received(self, data: bytes) -> None:
+        try:
+            events = self.http2.receive_data(data)
+        except h2.exceptions.ProtocolError:
+            if self.http2.state_machine.state is not h2.connection.ConnectionState.CLOSED:
+                raise
+            events = [h2.events.ConnectionTerminated()]  # h2 accepts no frame after a GOAWAY.
+        for event in events:
+            stream = self._streams.get(getattr(event, "stream_id", 0))
+            if isinstance(event, h2.events.ConnectionTerminated):
+                self.close()
+            elif stream is not None:
+                stream.events.put_nowait(event)
+                if isinstance(event, h2.events.StreamEnded | h2.events.StreamReset):
+                    del self._streams[stream.id]
+        self.flush()
+
+
+class Stream:
+    def __init__(self, channel: Channel, id: int) -> None:
+        self.id = id
+        self.events: asyncio.Queue[h2.events.Event | None] = asyncio.Queue()
+        self._channel = channel
+        self._buffer = b""
+        self._headers: dict[str, str] = {}
+
+    def send(self, message: bytes, *, last: bool = False) -> None:
+        """Requests are small, so this doesn't wait for flow control. Raises ConnectionError."""
+        try:
+            self._channel.http2.send_data(self.id, b"\0" + len(message).to_bytes(4) + message, last)
+        except h2.exceptions.ProtocolError as error:
+            raise ConnectionError(repr(error)) from error
+        self._channel.flush()
+
+    async def receive(self) -> bytes | None:
+        """Returns the next message, or None after the status OK. Raises GrpcError or ConnectionError."""
+        while len(self._buffer) < (end := PREFIX_BYTES + int.from_bytes(self._buffer[1:PREFIX_BYTES])):
+            match await self.events.get():
+                case h2.events.DataReceived(data=data, flow_controlled_length=length):
+                    self._buffer += data
+                    if not self._channel.closed:
+                        self._channel.http2.acknowledge_received_data(length, self.id)
+                        self._channel.flush()
+                case (
+                    h2.events.ResponseReceived(headers=headers) | h2.events.TrailersReceived(headers=headers)
+                ):
+                    self._headers.update((str(name), str(value)) for name, value in headers)
+                case h2.events.StreamEnded():
+                    if code := int(self._headers["grpc-status"]):
+                        raise GrpcError(code, unquote(self._headers["grpc-message"]))
+                    return None
+                case h2.events.StreamReset() | None:
+                    raise ConnectionError("the stream was reset")
+        message, self._buffer = self._buffer[PREFIX_BYTES:end], self._buffer[end:]
+        return message
+
+    def cancel(self) -> None:
+        try:
+            self._channel.http2.reset_stream(self.id, 8)  # CANCEL
+        except h2.exceptions.ProtocolError:
+            return  # It has ended already.
+        self._channel.flush()

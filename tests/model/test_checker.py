@@ -1,0 +1,195 @@
+"""The checker accepts a correct history, and rejects each way of breaking it."""
+
+from __future__ import annotations
+
+import itertools
+
+import pytest
+
+from tests.model.checker import check
+from tests.model.history import Event, Failure, History, Message, Response, Revision, Violation, Watch
+from tests.model.store import (
+    Delete,
+    Get,
+    Grant,
+    Increment,
+    Item,
+    KeepAlive,
+    Lock,
+    Put,
+    Range,
+    Revoke,
+    Transaction,
+    execute,
+)
+
+A, ALL = Range.key("a"), Range("a", "z")
+
+
+class Run:
+    """Writes a history by hand. Each step takes a millisecond, and there are no faults."""
+
+    def __init__(self):
+        self.offset_s = 0.0
+        ticks = itertools.count()
+        self.history = History(lambda: next(ticks) / 1000 + self.offset_s, history_changes_max=1000)
+        self.state = {}
+        self.revision = 1
+
+    def commit(self, operation, *, expired=False):
+        result, changes = execute(self.state, operation, self.revision + 1)
+        if changes:
+            self.revision += 1
+            self.history.log.append(Revision(self.revision, changes, self.history.now(), expired))
+            self.state = {key: item for key, item in (self.state | changes).items() if item}
+        return result
+
+    def respond(self, call, result, revision=None):
+        call.response, call.completed = Response(result, revision), self.history.now()
+
+    def call(self, operation, result=None):
+        """Runs the operation on the model, unless the result is given."""
+        call = self.history.begin("client", operation)
+        if result is None:
+            self.respond(call, self.commit(operation), self.revision)
+        else:
+            self.respond(call, result)
+        return call
+
+    def lose_response(self, operation):
+        self.history.begin("client", operation).unresolved = 1
+
+    def watch(self, after, *messages):
+        watch = Watch("client", ALL, after, self.history.now(), messages=list(messages))
+        for message in messages:
+            message.received = self.history.now()
+        self.history.watches.append(watch)
+
+    def events(self, *revisions):
+        log = {revision.number: revision for revision in self.history.log}
+        events = [Event(number, *change) for number in revisions for change in log[number].changes.items()]
+        return Message("events", revisions[-1], events)
+
+    def is_rejected(self, kind):
+        with pytest.raises(Violation) as caught:
+            check(self.history)
+        return caught.value.kind == kind
+
+
+@pytest.fixture
+def run():
+    """Revision 2 puts a, revision 3 puts b and c, and revision 4 puts a again."""
+    run = Run()
+    run.call(Put("a", "1"))
+    run.call(Transaction(success=(Put("b", "2"), Put("c", "3"))))
+    run.call(Put("a", "4"))
+    return run
+
+
+def test_correct_history_is_accepted(run):
+    run.call(Get(ALL, limit=2))
+    run.call(Get(A, stale=True), {"items": [{"value": "1"}]})
+    run.call(Get(A, revision=3), {"items": [Item("a", "1", 2, 2, 1)]})
+    run.watch(1, run.events(2, 3), Message("progress", 3), run.events(4))
+    check(run.history)
+
+
+def test_stale_read_is_rejected(run):
+    run.call(Get(A), {"items": [{"value": "1"}]})
+    assert run.is_rejected("response")
+
+
+def test_read_must_not_go_back_behind_another_read(run):
+    run.lose_response(Put("a", "5"))
+    run.commit(Put("a", "5"))
+    run.call(Get(A), {"items": [{"value": "4"}]})
+    run.call(Get(A), {"items": [{"value": "5"}]})
+    check(run.history)
+    run.call(Get(A), {"items": [{"value": "4"}]})
+    assert run.is_rejected("response")
+
+
+def test_list_must_show_the_revision_that_it_reports(run):
+    call = run.history.begin("client", Get(ALL))
+    result = run.commit(Get(ALL))
+    run.call(Put("d", "5"))
+    run.respond(call, result, run.revision)
+    assert run.is_rejected("response")
+
+
+def test_truncated_delete_is_rejected(run):
+    call = run.history.begin("client", Delete(ALL))
+    run.respond(call, {"deleted": run.commit(Delete(ALL, limit=2))["deleted"]}, run.revision)
+    assert run.is_rejected("response")
+
+
+def test_write_with_unknown_outcome_happens_at_most_once(run):
+    run.lose_response(Increment("n", 1))
+    check(run.history)
+    run.commit(Increment("n", 1))
+    check(run.history)
+    run.commit(Increment("n", 1))
+    assert run.is_rejected("write")
+
+
+def test_write_reported_as_not_applied_must_not_happen(run):
+    run.history.begin("client", Put("a", "5")).failures.append((1.0, Failure("no_leader", unknown=False)))
+    run.commit(Put("a", "5"))
+    assert run.is_rejected("write")
+
+
+def test_ambiguous_deletes_are_matched_with_their_revisions(run):
+    """The newer request explains both revisions, and the older one only the first."""
+    run.call(Delete(Range("b", "z")))
+    run.lose_response(Delete(A))
+    run.lose_response(Delete(ALL))
+    run.commit(Delete(A))
+    run.call(Put("b", "5"))
+    run.commit(Delete(ALL))
+    check(run.history)
+
+
+@pytest.mark.parametrize(
+    "messages",
+    [
+        pytest.param(lambda run: [run.events(2), run.events(4)], id="gap"),
+        pytest.param(lambda run: [run.events(2, 3), run.events(3)], id="repeat"),
+        pytest.param(lambda run: [run.events(3, 2, 4)], id="order"),
+        pytest.param(lambda run: [run.events(2), Message("events", 3, run.events(3).events[:1])], id="split"),
+        pytest.param(lambda run: [run.events(2), Message("progress", 3)], id="early progress"),
+        pytest.param(lambda run: [run.events(2, 3), Message("progress", 2)], id="progress goes back"),
+    ],
+)
+def test_broken_watch_is_rejected(run, messages):
+    run.watch(1, *messages(run))
+    assert run.is_rejected("watch")
+
+
+def test_watch_must_not_be_compacted_without_reason(run):
+    run.watch(2, Message("compacted"))
+    assert run.is_rejected("compaction")
+
+
+@pytest.mark.parametrize(("after_s", "accepted"), [(1.0, False), (2.0, True), (10.0, False)])
+def test_lease_ends_neither_early_nor_much_later(run, after_s, accepted):
+    run.call(Grant(7, 2), {})
+    run.call(Put("a", "5", lease=7))
+    run.offset_s += 1.5
+    run.call(KeepAlive(7), {})
+    run.offset_s += after_s
+    run.commit(Revoke(7), expired=True)
+    if accepted:
+        check(run.history)
+    else:
+        assert run.is_rejected("lease")
+
+
+def test_lock_goes_only_to_the_oldest_claim(run):
+    for lease in (7, 8):
+        run.call(Grant(lease, 60), {})
+        call = run.history.begin("client", Lock("lock", lease))
+        run.commit(Put(f"lock/{lease}", "", lease))
+        run.respond(call, {"token": run.revision})
+        if lease == 7:
+            check(run.history)
+    assert run.is_rejected("response")

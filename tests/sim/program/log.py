@@ -1,0 +1,63 @@
+"""Turns committed Raft entries into the log of changes that the checker verifies.
+
+The entries go through a state machine that never crashes. The checker trusts nothing that it computes.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Hashable
+
+from raftkv.kv import command, record
+from raftkv.kv.history import EXPIRED, is_gone
+from raftkv.kv.machine import Machine
+from tests.model.history import History, Revision, Violation
+from tests.model.store import Item
+from tests.sim.node import fingerprint
+
+LOG_TIME_SLACK_MS = 100
+CLOCK_RATE_MAX = 1.06
+
+
+class CommittedLog:
+    def __init__(self, history: History) -> None:
+        self.machine = Machine()
+        self._history = history
+
+    def apply(self, index: int, payload: bytes) -> Hashable:
+        """Takes the next committed entry, and returns a fingerprint of the state after it."""
+        machine = self.machine
+        if payload[:1] != b"\x00":
+            machine.advance(index)
+            return fingerprint(machine)
+        log_time_ms, commands = command.decode_entry(payload[1:])
+        self._check_log_time(log_time_ms)
+        for each in commands:
+            before = max(machine.revision, 1)
+            machine.apply(index, log_time_ms, each)
+            if machine.revision > before:
+                self._record(before)
+        return fingerprint(machine)
+
+    def _record(self, after: int) -> None:
+        """Reads the changes before the entry ends, since a small history may drop them then."""
+        revisions = {self.machine.revision: {}}
+        expired = set()
+        for revision, key, _, new in self.machine.open_history.new:
+            if revision > after:
+                revisions.setdefault(revision, {})[key.decode()] = None if is_gone(new) else _item(key, new)
+                if new == EXPIRED:
+                    expired.add(revision)
+        for number in sorted(revisions):
+            self._history.log.append(
+                Revision(number, revisions[number], self._history.now(), number in expired)
+            )
+
+    def _check_log_time(self, log_time_ms: int) -> None:
+        """Outcomes of idempotent writes expire by log time, so it must not run faster than the clocks."""
+        now = self._history.clock()
+        if log_time_ms > (now * CLOCK_RATE_MAX + self._history.clock_jumps_s) * 1000 + LOG_TIME_SLACK_MS:
+            raise Violation("log time", f"it is at {log_time_ms} ms after {now:.3f} s")
+
+
+def _item(key: bytes, stored: bytes) -> Item:
+    return Item(key.decode(), record.value(stored).decode(), *record.revisions(stored), record.lease(stored))

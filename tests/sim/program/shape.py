@@ -1,0 +1,101 @@
+"""What kind of run a seed is: its story, and the settings of its nodes.
+
+The shape depends on the seed alone, and not on raftkv's code. So a search for a planted bug can skip the
+seeds that can't show it, however the code has changed.
+"""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+
+from raftkv.config.limits import Limits
+from tests.sim.program import thresholds
+
+OUTCOMES_FEW_BYTES = 4_000
+TOKEN = f"rkv_administrator_{'0' * 64}"
+ABSENCE_PACE = 50.0  # At this pace, a pause that outlasts idempotency keys is cheap to simulate.
+
+# What a run is about -> how often it is drawn.
+STORIES = {
+    "faults": 9.5,  # Random faults of all kinds.
+    "members": 4,  # The same, while members come and go.
+    "disaster": 1.5,  # The same, and half way the cluster is restored from its backups.
+    "absence": 0.5,  # A follower is paused for minutes.
+    "calm": 1.5,  # Nothing goes wrong, so the checker's strict rules apply.
+    "distance": 0.5,  # The same, with distant members and many leases.
+    "handovers": 0.5,  # The same, while the leadership moves more often than a lease lasts.
+    "queue": 0.5,  # The leader is lost again and again while etcd's clients wait for a lock.
+    "partition": 0.5,  # A node is cut off from its peers for long, while clients watch there.
+}
+WITHOUT_FAULTS = ("calm", "distance", "handovers")
+
+
+@dataclass(frozen=True, slots=True)
+class Shape:
+    """The limits are small, so that a few requests reach them."""
+
+    story: str
+    archive_interval_s: float
+    token: str  # The administrator's, or "" if the cluster needs none.
+    election_timeout_ms: int
+    heartbeat_ms: int
+    snapshot_entries_max: int
+    segment_bytes_max: int
+    limits: Limits
+    route: str
+    read_lease: bool
+    workers: int
+    busy: bool  # The nodes' event loops take time.
+    thresholds: dict[str, float]
+
+    @property
+    def pace(self) -> float:
+        """How many times longer than usual everything takes."""
+        return ABSENCE_PACE if self.story == "absence" else 1.0
+
+    @property
+    def duration_s(self) -> float:
+        return {"handovers": 7.0, "partition": 10.0}.get(self.story, 4.0) * self.pace
+
+    @property
+    def has_store(self) -> bool:
+        return self.story == "disaster"
+
+    @property
+    def keeps_few_outcomes(self) -> bool:
+        """Then most writes with an idempotency key are rejected for as long as the run lasts."""
+        return self.limits.idempotency_bytes_max == OUTCOMES_FEW_BYTES
+
+    @classmethod
+    def of(cls, seed: int) -> Shape:
+        rng = random.Random(f"{seed} shape")
+        story = rng.choices(list(STORIES), list(STORIES.values()))[0]
+        pace = ABSENCE_PACE if story == "absence" else 1.0
+        election_timeout_ms, heartbeat_ms = rng.choice(((200, 40), (200, 40), (500, 100)))
+        if story == "distance":
+            election_timeout_ms, heartbeat_ms = 500, 100
+        roomy = story in ("distance", "handovers")
+        limits = Limits(
+            writes_in_flight_max=10_000 if roomy else rng.choice((2, 5, 10_000, 10_000)),
+            batch_in_flight_max=rng.choice((2, 5, 256)),
+            timeout_seconds=rng.choice((1, 2, 5)),
+            idempotency_bytes_max=OUTCOMES_FEW_BYTES if rng.random() < 0.1 and not roomy else 256 << 20,
+            history_changes_max=rng.choice((10, 50, 100_000)),
+            delete_keys_max=rng.choice((5, 10_000)),
+        )
+        return cls(
+            story=story,
+            archive_interval_s=rng.choice((0.1, 0.5)),
+            token=TOKEN if rng.random() < 0.15 else "",
+            election_timeout_ms=int(election_timeout_ms * pace),
+            heartbeat_ms=int(heartbeat_ms * pace),
+            snapshot_entries_max=rng.choice((10, 30, 100, 100_000)),
+            segment_bytes_max=rng.choice((1024, 4096, 1 << 16)),
+            limits=limits,
+            route=rng.choice(("forward", "forward", "redirect")),
+            read_lease=rng.random() < 0.25,
+            workers=rng.choice((0, 0, 0, 2)),
+            busy=rng.random() < 0.5,
+            thresholds=thresholds.draw(rng) | {"RANGE_KEYS_MAX": limits.delete_keys_max},
+        )

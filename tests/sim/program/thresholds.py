@@ -1,0 +1,71 @@
+"""Shrinks raftkv's internal thresholds, so that 20 keys cross the borders that real data crosses at 10,000.
+
+A threshold is found by its name in every module of raftkv, since modules import such constants by value.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+from collections.abc import Iterator
+from types import ModuleType
+from unittest import mock
+
+# Each seed shrinks about half of these, to one of the given values.
+SMALL: dict[str, tuple[float, ...]] = {
+    "KEYS_PER_STEP": (2, 5),  # Keys that a range reads in one step.
+    "ROUND_S": (0.0,),  # How long such steps may keep the loop before other work runs.
+    "AT_ONCE": (3,),  # Keys that the gateway encodes in one step.
+    "PAGE_ITEMS": (1, 4),  # Items in one message at the start of a watch.
+    "PAGE_RECORDS": (3,),  # Records in one page of a snapshot.
+    "STREAMED_BYTES_MIN": (100,),  # A larger list is streamed.
+    "PART_BYTES": (50,),
+    "RANGE_KEYS_LONG": (3,),  # A write to more keys waits for its turn.
+    "LONG_BYTES": (200,),  # So does a request with more bytes.
+    "SEGMENT_CHANGES": (2, 7),  # Changes in one segment of the history.
+    "STEPS_AT_ONCE": (1,),  # Segments that a read of the past takes in one step.
+    "SCANNED_AT_ONCE": (3,),
+    "PIECE_BYTES": (50, 300),  # What a watch gets at once.
+    "STEP_WORK": (1, 3),
+    "LOOKUPS_MAX": (2,),
+    "QUEUED_RESPONSES_MAX": (1, 3),  # On one stream of etcd watches.
+    "QUEUED_BYTES_MAX": (100,),
+    "PIECES_KEPT": (1,),
+    "TURN_WORK": (1, 3),
+    "FIRST_WORK": (0, 1),
+    "FRAGMENT_BYTES": (100,),
+    "PROGRESS_S": (1,),
+    "PART_LINES_MAX": (3,),  # Lines of a batch that are proposed together.
+    "MESSAGE_WRITES_MAX": (1, 3),  # Writes that a follower forwards together.
+    "APPLY_COMMANDS_MAX": (1, 3),
+    "BATCH_COMMANDS_MAX": (2,),
+    "LONG_ENTRY_KEYS": (3,),  # An entry that touches more keys is applied in a thread.
+    "BUFFERED_PARTS_MAX": (1,),  # A longer etcd range is encoded while it is sent.
+    "RENEWALS_PER_COMMAND": (2,),
+    "_PARTS_AT_ONCE": (3,),  # Of the state hash.
+    "READ_A_TICK": (1,),  # Leases that a new leader looks at in one tick.
+    "ENDS_A_TICK_MAX": (2,),
+}
+
+
+def draw(rng: random.Random) -> dict[str, float]:
+    """A stream of its own for each name, so that a new threshold doesn't change the others."""
+    salt = rng.getrandbits(64)
+    dice = {name: random.Random(f"{salt} {name}") for name in SMALL}
+    return {name: dice[name].choice(values) for name, values in SMALL.items() if dice[name].random() < 0.5}
+
+
+@contextlib.contextmanager
+def shrunk(thresholds: dict[str, float]) -> Iterator[None]:
+    with contextlib.ExitStack() as stack:
+        for name, value in thresholds.items():
+            for module in modules_with(name):
+                stack.enter_context(mock.patch.object(module, name, value))
+        yield
+
+
+def modules_with(name: str) -> list[ModuleType]:
+    return [
+        module for path, module in sys.modules.items() if path.startswith("raftkv.") and name in vars(module)
+    ]
