@@ -211,9 +211,9 @@ def test_a_failed_node_stops_serving_and_raises_at_the_end(tmp_path: Path, monke
         node = block.enter_context(Node(data_dir=tmp_path))
         node.client.put("hello", "world")
         break_the_disk(monkeypatch)
-        with pytest.raises(ClientError):
-            node.client.put("hello", "lost", timeout_s=1)
-        node.stopped.exception(HANG_S)
+        while not node.stopped.done():
+            with pytest.raises(ClientError):
+                node.client.put("hello", "lost", timeout_s=0.5)
         with pytest.raises(Unavailable):
             node.client.get("hello", stale=True, timeout_s=0.1)
         with pytest.raises(Fatal, match="Input/output error"):
