@@ -11,8 +11,6 @@ The schedule, and what a set of faults leaves standing, are pure; `Campaign` act
 from __future__ import annotations
 
 import asyncio
-import hashlib
-import http.client
 import itertools
 import random
 import shutil
@@ -28,15 +26,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from typing import Literal, TypeVar, assert_never
-from urllib.parse import urlsplit
 
 import click
-import msgspec
 
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from tests.campaigns import network
 from tests.campaigns.network import Link, Network, both_ways
-from tests.campaigns.plain_http import Address
 from tests.campaigns.traffic import Traffic
 from tests.model.checker import check
 from tests.model.history import Violation
@@ -469,39 +464,6 @@ def standing_stretches(changes: Sequence[tuple[float, bool]], end: float) -> lis
     if since is not None and since < end:
         stretches.append((since, end))
     return stretches
-
-
-def endpoints(cluster: LocalCluster) -> dict[str, Address]:
-    found = {}
-    for name in cluster.names:
-        parts = urlsplit(cluster.api_url(name))
-        assert parts.hostname is not None
-        assert parts.port is not None
-        found[name] = (parts.hostname, parts.port)
-    return found
-
-
-def export(api_url: str, timeout_s: float = 60.0) -> tuple[int, int, str]:
-    """(items, revision, sha256 of their lines) of a node's whole export; ValueError where it was cut."""
-    parts = urlsplit(api_url)
-    assert parts.hostname is not None
-    connection = http.client.HTTPConnection(parts.hostname, parts.port, timeout=timeout_s)
-    try:
-        connection.request("GET", "/v1/export")
-        answer = connection.getresponse()
-        digest = hashlib.sha256()
-        line, count = b"", 0
-        for following in answer:
-            if line:
-                digest.update(line)
-                count += 1
-            line = following
-    finally:
-        connection.close()
-    last = msgspec.json.decode(line) if line else {}
-    if answer.status != 200 or not last.get("_end") or last.get("count") != count:
-        raise ValueError(f"{api_url}/v1/export: status {answer.status}, {count} items, then {line!r}")
-    return count, last["revision"], digest.hexdigest()
 
 
 # --- the run, from directory to report -------------------------------------------------------------------

@@ -25,9 +25,8 @@ import click
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from tests.campaigns import history
 from tests.campaigns.history import Record, Recorder, Violation
-from tests.campaigns.nemesis import endpoints
 from tests.campaigns.plain_http import Answer, Connection, NoAnswer, NotSent
-from tests.campaigns.workload import Client, Load
+from tests.campaigns.workload import Client, Load, endpoints
 
 CLIENTS = 12
 ATTEMPT_SECONDS = 2.0

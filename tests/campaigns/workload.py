@@ -9,6 +9,8 @@ Every value that is written is unique, so a compare-and-set by revision (`If-Mat
 from __future__ import annotations
 
 import asyncio
+import hashlib
+import http.client
 import itertools
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -18,6 +20,7 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
+from cluster.local import LocalCluster
 from tests.campaigns.history import TOKEN_END, Kind, Outcome, Record, Recorder
 from tests.campaigns.plain_http import Address, Answer, Connection, NoAnswer, NotSent
 
@@ -391,3 +394,36 @@ class Load:
                 await client.compare_and_set(key, client.token(), keying=keying, route=route)
         else:
             await client.delete(key, keying=keying, route=route)
+
+
+def endpoints(cluster: LocalCluster) -> dict[str, Address]:
+    found = {}
+    for name in cluster.names:
+        parts = urlsplit(cluster.api_url(name))
+        assert parts.hostname is not None
+        assert parts.port is not None
+        found[name] = (parts.hostname, parts.port)
+    return found
+
+
+def export(api_url: str, timeout_s: float = 60.0) -> tuple[int, int, str]:
+    """(items, revision, sha256 of their lines) of a node's whole export; ValueError where it was cut."""
+    parts = urlsplit(api_url)
+    assert parts.hostname is not None
+    connection = http.client.HTTPConnection(parts.hostname, parts.port, timeout=timeout_s)
+    try:
+        connection.request("GET", "/v1/export")
+        answer = connection.getresponse()
+        digest = hashlib.sha256()
+        line, count = b"", 0
+        for following in answer:
+            if line:
+                digest.update(line)
+                count += 1
+            line = following
+    finally:
+        connection.close()
+    last = msgspec.json.decode(line) if line else {}
+    if answer.status != 200 or not last.get("_end") or last.get("count") != count:
+        raise ValueError(f"{api_url}/v1/export: status {answer.status}, {count} items, then {line!r}")
+    return count, last["revision"], digest.hexdigest()

@@ -31,8 +31,7 @@ from cluster.local import find_base_port
 from raftkv.client import SyncClient
 from tests.campaigns import history
 from tests.campaigns.history import Recorder
-from tests.campaigns.nemesis import export
-from tests.campaigns.workload import Client, Load
+from tests.campaigns.workload import Client, Load, export
 from tests.docker import ROOT, Docker, some_docker
 
 SIZE_BYTES_MAX = 190_000_000

@@ -23,10 +23,9 @@ import pytest
 from cluster.local import LocalCluster, find_base_port
 from tests.campaigns import history, network
 from tests.campaigns.history import Record, Recorder
-from tests.campaigns.nemesis import endpoints
 from tests.campaigns.network import HUB_ADDRESS, Network, both_ways
 from tests.campaigns.plain_http import Address
-from tests.campaigns.workload import Client
+from tests.campaigns.workload import Client, endpoints
 from tests.cluster.unreliable import unreliable_endpoints
 
 WHY_NO_PARTITIONS = network.unavailable()

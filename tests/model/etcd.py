@@ -25,6 +25,7 @@ from tests.model.store import Item, Operation, Range, Result
 # The name of a request -> its gRPC method, and its path in the gateway.
 METHODS = {
     "Range": ("/etcdserverpb.KV/Range", "/v3/kv/range"),
+    "RangeStream": ("/etcdserverpb.KV/RangeStream", ""),
     "Put": ("/etcdserverpb.KV/Put", "/v3/kv/put"),
     "DeleteRange": ("/etcdserverpb.KV/DeleteRange", "/v3/kv/deleterange"),
     "Txn": ("/etcdserverpb.KV/Txn", "/v3/kv/txn"),
@@ -33,6 +34,7 @@ METHODS = {
     "LeaseRevoke": ("/etcdserverpb.Lease/LeaseRevoke", "/v3/lease/revoke"),
     "LeaseKeepAlive": ("/etcdserverpb.Lease/LeaseKeepAlive", "/v3/lease/keepalive"),
     "Lock": ("/v3lockpb.Lock/Lock", "/v3/lock/lock"),
+    "Campaign": ("/v3electionpb.Election/Campaign", "/v3/election/campaign"),
     "Unlock": ("/v3lockpb.Lock/Unlock", "/v3/lock/unlock"),
     "Watch": ("/etcdserverpb.Watch/Watch", "/v3/watch"),
 }
@@ -67,6 +69,8 @@ class Etcd(Protocol):
 
     async def request(self, operation: Operation, attempt: Attempt) -> Response:
         request: Any = _request(operation)
+        if isinstance(operation, store.Lock) and self._rng.random() < 0.3:  # An election is a lock.
+            request = pb.CampaignRequest(name=request.name, lease=request.lease)
         name = type(request).__name__.removesuffix("Request")
         try:
             response = await self._call(name, request, attempt)
@@ -76,7 +80,9 @@ class Etcd(Protocol):
             return Response(_result(operation, response), response.header.revision)
         if isinstance(operation, store.KeepAlive) and response.TTL <= 0:
             return Response({"rejected": "lease_not_found"})
-        if isinstance(operation, store.Lock):
+        if name == "Campaign":
+            return Response({"key": response.leader.key.decode(), "token": response.leader.rev})
+        if name == "Lock":
             return Response({"key": response.key.decode()})
         return Response({}, response.header.revision if isinstance(operation, store.Revoke) else None)
 
@@ -161,6 +167,8 @@ class Grpc(Etcd):
 
     async def _call(self, name: str, request: Any, attempt: Attempt) -> Any:
         channel = stream = None
+        if name == "Range" and not (request.sort_order or request.sort_target) and self._rng.random() < 0.3:
+            name = "RangeStream"
         try:
             async with asyncio.timeout(attempt.patience_s):
                 channel = await self._channel(attempt.node)
@@ -168,9 +176,14 @@ class Grpc(Etcd):
                     return await self._keep_alive(channel, request)
                 stream = self._open(channel, name, {"grpc-timeout": f"{int(attempt.timeout_s * 1000)}m"})
                 stream.send(request.SerializeToString(), last=True)
-                message = await stream.receive()
-                if message is None or await stream.receive() is not None:
-                    raise Violation("response", f"{name} got no message, or several")
+                messages = []
+                while (message := await stream.receive()) is not None:
+                    messages.append(message)
+                if (
+                    name == "RangeStream"
+                ):  # Its messages have the layout of ResponseOp, and parsing merges them.
+                    return pb.ResponseOp.FromString(b"".join(messages)).response_range
+                (message,) = messages
                 return getattr(pb, f"{name}Response").FromString(message)
         except OSError as error:  # TimeoutError is one.
             if channel is None:

@@ -136,6 +136,8 @@ class Rest(Protocol):
                         query | self._rng.choice(({}, {"format": "json"})),
                         b"",
                     )
+                if keys == Range.prefix(keys.start) and not (limit or revision) and self._rng.random() < 0.2:
+                    return "GET", "/v1/export", query | _range(keys), b""
                 return "GET", "/v1/kv", query | _range(keys) | {"limit": limit}, b""
             case Put(key, value, lease, previous):
                 query = {"lease": lease and f"{lease:x}", "prev": previous and "true"}
@@ -236,6 +238,9 @@ def _decode(operation: Operation, answer: Answer) -> Response:
     if isinstance(operation, Get) and operation.keys.is_key and "json" not in answer.headers["content-type"]:
         item = {"value": answer.body.decode(), "mod_revision": int(answer.headers["etag"].strip('"'))}
         return Response({"items": [item]})
+    if answer.headers["content-type"] == "application/x-ndjson":  # An export.
+        *lines, end = map(decode, answer.body.splitlines())
+        return Response({"items": [_item(line) for line in lines], "count": end["count"]}, end["revision"])
     body = decode(answer.body)
     match operation:
         case Get(keys) if keys.is_key:

@@ -18,6 +18,7 @@ SMALL: dict[str, tuple[float, ...]] = {
     "ROUND_S": (0.0,),  # How long such steps may keep the loop before other work runs.
     "AT_ONCE": (3,),  # Keys that the gateway encodes in one step.
     "PAGE_ITEMS": (1, 4),  # Items in one message at the start of a watch.
+    "EXPORT_ITEMS": (3,),
     "PAGE_RECORDS": (3,),  # Records in one page of a snapshot.
     "STREAMED_BYTES_MIN": (100,),  # A larger list is streamed.
     "PART_BYTES": (50,),
