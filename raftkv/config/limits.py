@@ -69,6 +69,12 @@ class Limits:
     def flag(self, name: str) -> str:
         return LIMIT_BY_NAME[name].flag
 
+    @property
+    def etcd_value_bytes_max(self) -> int:
+        """etcd's clients expect its limit of 1.5 MiB, unless the operator has chosen another one."""
+        is_default = self.value_bytes_max == LIMIT_BY_NAME["value_bytes_max"].default
+        return 3 << 19 if is_default else self.value_bytes_max
+
 
 LIMITS: tuple[Limit, ...] = (
     Limit("key_bytes_max", 4096, 1, 4096, "bytes", "Bytes of a key."),
