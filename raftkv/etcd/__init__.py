@@ -13,7 +13,7 @@ API uses, and their result into etcd's message. Before and after it, its call go
     api.py        all of it, for `http/app.py`
     methods.py    the table of methods: path, message, who may call it, which function answers
     ranges.py     reads of one key or a range
-    keys.py       puts, deletes, transactions, compaction
+    keys.py       gets, puts, deletes, compaction; `transactions.py`: transactions
     watching.py   all watches of one stream
     leases.py     leases; `locks.py`: locks and elections
     members.py    membership; `snapshots.py`: snapshots in etcd's format (`snapshot_file.py`, `bbolt.py`)

@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 
 from raftkv.api.request import Call, Lookup, Write
 from raftkv.api.routes import Access, Effect
-from raftkv.etcd import cluster, keys, leases, locks, members, ranges, snapshots
+from raftkv.etcd import cluster, keys, leases, locks, members, ranges, snapshots, transactions
 from raftkv.etcd import messages_pb2 as messages
 from raftkv.etcd.responses import LargeMessage
 
@@ -126,10 +126,10 @@ def methods() -> tuple[Method, ...]:
             "Txn",
             ("/kv/txn",),
             messages.TxnRequest,
-            keys.transact,
+            transactions.transact,
             "write",
             access="operations",
-            plan=keys.plan_transaction,
+            plan=transactions.plan,
         ),
         Method(
             KV, "Compact", ("/kv/compaction",), messages.CompactionRequest, keys.compact, "write", "cluster"

@@ -1,10 +1,14 @@
-"""The forms in which a method returns a response that is already encoded."""
+"""Responses that a method encodes itself, without building message objects."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
+
+from raftkv.etcd.answers import header
+from raftkv.etcd.encoding import varint
+from raftkv.service.kv_service import KVService
 
 MESSAGE: Final = "application/x-protobuf"
 
@@ -16,3 +20,18 @@ class LargeMessage:
     size_bytes: int
     chunks: AsyncIterator[bytes]
     holds: int = 0
+
+
+# The header without its revision, and the leadership and cluster that it was encoded for.
+_encoded_ids: list[tuple[object, str, bytes]] = [(None, "", b"")]
+
+
+def header_field(service: KVService, revision: int) -> bytes:
+    """Returns `answers.header`, encoded as the first field of any response."""
+    consensus = service.consensus
+    leadership, cluster, ids = _encoded_ids[0]
+    if leadership is not consensus.leadership or cluster != consensus.machine.open_history.cluster:
+        ids = header(service, 0).SerializeToString()
+        _encoded_ids[0] = consensus.leadership, consensus.machine.open_history.cluster, ids
+    number = varint(revision)
+    return b"\x0a%c%b\x18%b" % (len(ids) + 1 + len(number), ids, number)

@@ -1,5 +1,7 @@
 """The listeners and connections of the API port.
 
+**The problem.** One thread serves every client, so no client may make it wait or hold unbounded memory.
+
     app.py               the server: builds the pipeline, and owns what connections share
     listeners.py         the listening sockets
     connection.py        what both versions of HTTP have in common; `response_heads.py` has their headers

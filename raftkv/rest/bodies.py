@@ -109,18 +109,19 @@ def _given(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> di
             given["value"], given["content_type"] = _value(*said, at, limits)
             continue
         found = getattr(body, each.name)
-        most = getattr(limits, each.limit) if each.limit else each.most
         if found is UNSET:
-            found = most if each.limit and not each.unbounded else each.missing
+            found = getattr(limits, each.limit) if each.limit and not each.unbounded else each.missing
         elif each.kind == "ttl":
             found = ttl_ms_of(found, f"{at}.{each.name}")
         elif each.kind == "lease":
             found = lease_of(found, f"{at}.{each.name}")
-        elif each.kind == "integer" and not each.least <= found <= most:
-            raise BadRequest(
-                f"{at}.{each.name}: {found} is not allowed; "
-                f"allowed is a whole number from {each.least} to {most}"
-            )
+        elif each.kind == "integer":
+            most = getattr(limits, each.limit) if each.limit else each.most
+            if not each.least <= found <= most:
+                raise BadRequest(
+                    f"{at}.{each.name}: {found} is not allowed; "
+                    f"allowed is a whole number from {each.least} to {most}"
+                )
         given[each.name] = found
     return given
 
@@ -228,21 +229,31 @@ def _count(body: TransactionBody, depth: int) -> int:
     """Counts compares and operations, including those of nested transactions."""
     if depth > TRANSACTION_DEPTH_MAX:
         raise BadRequest(f"body: transactions are nested more than {TRANSACTION_DEPTH_MAX} deep")
-    operations = [*body.success, *body.failure]
-    within = (each.txn for each in operations if not isinstance(each.txn, UnsetType))
-    return len(body.compare) + len(operations) + sum(_count(each, depth + 1) for each in within)
+    count = len(body.compare)
+    for each in body.success + body.failure:
+        count += 1 if each.txn is UNSET else 1 + _count(each.txn, depth + 1)
+    return count
 
 
 def _transaction(body: TransactionBody, at: str, limits: Limits, *, within: bool = False) -> Transaction:
     """`within`: it is nested in another transaction, so it must have the type that an operation can have."""
-    success = tuple(_operation(each, f"{at}success[{n}]", limits) for n, each in enumerate(body.success))
-    failure = tuple(_operation(each, f"{at}failure[{n}]", limits) for n, each in enumerate(body.failure))
-    compares = [_compare(each, f"{at}compare[{n}]", limits) for n, each in enumerate(body.compare)]
-    plain = tuple(each for each in compares if isinstance(each, Compare))
-    ranges = tuple(each for each in compares if isinstance(each, RangeCompare))
+    success = _branch(body.success, at + "success", limits)
+    failure = _branch(body.failure, at + "failure", limits) if body.failure else ()
+    plain: list[Compare] = []
+    ranges: list[RangeCompare] = []
+    for number, each in enumerate(body.compare):
+        compare = _compare(each, f"{at}compare[{number}]", limits)
+        if isinstance(compare, Compare):
+            plain.append(compare)
+        else:
+            ranges.append(compare)
     if ranges or within:
-        return RangeTransaction(plain, success, failure, ranges=ranges)
-    return Transaction(plain, success, failure)
+        return RangeTransaction(tuple(plain), success, failure, ranges=tuple(ranges))
+    return Transaction(tuple(plain), success, failure)
+
+
+def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[Step, ...]:
+    return tuple([_operation(each, f"{at}[{number}]", limits) for number, each in enumerate(operations)])
 
 
 def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
@@ -253,11 +264,13 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
     said, at = getattr(body, name), f"{at}.{name}"
     if isinstance(said, TransactionBody):
         return _transaction(said, f"{at}.", limits, within=True)
-    if name in ON_RANGE and _named(said, "key", at) is None:
+    if name not in ON_RANGE:
+        return _on_key(name, said, None, at, limits)
+    if _named(said, "key", at) is None:
         start, end = _range(said, at, limits)
         ranged = ON_RANGE[name]
         return ranged.of(start, end, _given(said, ranged.takes, at, limits), limits)
-    for each in ON_RANGE[name].takes if name in ON_RANGE else ():
+    for each in ON_RANGE[name].takes:
         if each not in ON_KEY[name].takes and getattr(said, each.name) not in (UNSET, False, each.default):
             raise BadRequest(f"{at}.{each.name}: it is for ranges; allowed with prefix, or start and end")
     return _on_key(name, said, None, at, limits)
@@ -283,7 +296,7 @@ def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | No
 
 def _compare(body: CompareBody, at: str, limits: Limits) -> Compare | RangeCompare:
     target, value = _compared(body, at)
-    if _named(body, "key", at) is not None and target != "lease":
+    if target != "lease" and (body.key is not UNSET or body.key_base64 is not UNSET):
         return Compare(_key(body, at, limits), target, body.op, value)
     start, end = _range(body, at, limits)
     return RangeCompare(start, end, target, body.op, value)
@@ -462,6 +475,14 @@ def _idempotency_key(key: str) -> bytes:
 
 
 def _key(body: _KeyBody, at: str, limits: Limits) -> bytes:
+    text = body.key
+    if (
+        type(text) is str
+        and text.isascii()
+        and body.key_base64 is UNSET
+        and 0 < len(text) <= limits.key_bytes_max
+    ):
+        return text.encode()
     key = _named(body, "key", at)
     if key is None:
         raise BadRequest(f"{at}: it names no key; allowed is key, or key_base64")

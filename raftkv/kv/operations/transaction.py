@@ -17,10 +17,12 @@ from raftkv.kv.operations.operation import (
     RANGE_KEYS_MAX,
     Idempotency,
     Incoming,
+    KeyOperation,
     Operation,
     Rights,
     Sizes,
 )
+from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
 from raftkv.model import Refused, Result
 
@@ -45,9 +47,6 @@ class Compare(msgspec.Struct, frozen=True, array_like=True, gc=False):
     target: CompareTarget
     operator: CompareOperator
     value: bytes | bool | int
-
-    def holds(self, machine: Machine) -> bool:
-        return _compares(self, machine.lookup(self.key))
 
 
 class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -84,6 +83,9 @@ class TooMuchToRead(Refused, frozen=True, gc=False, tag="m!"):
 
 
 class Transaction(Operation, frozen=True, tag="t"):
+    """Most transactions have one or two operations. The methods that run for each request use plain loops,
+    since a generator would cost more than the work."""
+
     compare: tuple[Compare, ...]
     success: tuple[operations.Step, ...]
     failure: tuple[operations.Step, ...]
@@ -93,16 +95,29 @@ class Transaction(Operation, frozen=True, tag="t"):
         """Every branch is chosen before anything is done."""
         if not machine.level and self.searched(machine) > RANGE_KEYS_MAX:
             return TooMuchToRead("keys", RANGE_KEYS_MAX)
-        plan = self.plan(machine)
+        succeeded = self.holds(machine)
+        branch = self.success if succeeded else self.failure
+        # An operation on one key is atomic by itself, so it needs no undo log. Below level 5 it gets one all
+        # the same: that changes the order in which a lease's changes enter the state hash.
+        if len(branch) == 1 and isinstance(branch[0], KeyOperation) and machine.level:
+            result = branch[0].apply(machine, revision)
+            return (
+                result
+                if isinstance(result, Refused)
+                else TransactionDone(succeeded, machine.revision, (result,))
+            )
+        plan = succeeded, _planned(branch, machine)
         return machine.all_or_nothing(lambda: _follow(plan, machine, revision))
 
     def plan(self, machine: Machine) -> Plan:
         succeeded = self.holds(machine)
-        branch = self.success if succeeded else self.failure
-        return succeeded, [each.plan(machine) if isinstance(each, Transaction) else each for each in branch]
+        return succeeded, _planned(self.success if succeeded else self.failure, machine)
 
     def holds(self, machine: Machine) -> bool:
-        return all(each.holds(machine) for each in self.compare)
+        for each in self.compare:  # noqa: SIM110
+            if not _compares(each, machine.lookup(each.key)):
+                return False
+        return True
 
     def permit(self, caller: Rights) -> None:
         for compare in self.compare:
@@ -119,31 +134,44 @@ class Transaction(Operation, frozen=True, tag="t"):
         return more
 
     def answer_bytes(self, incoming: Incoming) -> int:
-        return max(
-            sum(each.answer_bytes(incoming) for each in branch) for branch in (self.success, self.failure)
-        )
+        success = failure = 0
+        for each in self.success:
+            success += each.answer_bytes(incoming)
+        for each in self.failure:
+            failure += each.answer_bytes(incoming)
+        return max(success, failure)
 
     @property
     def only_reads(self) -> bool:
-        return all(each.only_reads for each in chain(self.success, self.failure))
+        for each in self.success + self.failure:  # noqa: SIM110
+            if not each.only_reads:
+                return False
+        return True
 
     def searched(self, machine: Machine) -> int:
         return max(sum(each.searched(machine) for each in branch) for branch in (self.success, self.failure))
 
     def range_keys(self, machine: Machine) -> int:
-        branches = (self.success, self.failure)
-        return max(sum(each.range_keys(machine) for each in branch) for branch in branches)
+        success = failure = 0
+        for each in self.success:
+            success += each.range_keys(machine)
+        for each in self.failure:
+            failure += each.range_keys(machine)
+        return max(success, failure)
 
     def meant(self) -> Self:
         success, failure = (tuple(map(_meant, branch)) for branch in (self.success, self.failure))
         return msgspec.structs.replace(self, success=success, failure=failure)
 
     def leases(self) -> Iterable[int]:
-        return chain.from_iterable(each.leases() for each in chain(self.success, self.failure))
+        return [lease for each in self.success + self.failure for lease in each.leases()]
 
     @property
     def level(self) -> int:
-        return max((each.level for each in chain(self.success, self.failure)), default=self.since)
+        level = self.since
+        for each in self.success + self.failure:
+            level = max(level, each.level)
+        return level
 
 
 class RangeTransaction(Transaction, frozen=True, tag="T"):
@@ -155,7 +183,9 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
     ranges: tuple[RangeCompare, ...] = ()
 
     def holds(self, machine: Machine) -> bool:
-        return super().holds(machine) and all(each.holds(machine) for each in self.ranges)
+        return super().holds(machine) and (
+            not self.ranges or all(each.holds(machine) for each in self.ranges)
+        )
 
     def searched(self, machine: Machine) -> int:
         count = machine.items.count_within
@@ -163,17 +193,15 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
         return compared + super().searched(machine)
 
     def range_keys(self, machine: Machine) -> int:
-        count = machine.items.count_within
-        return sum(count(each.start, each.end) for each in self.ranges) + super().range_keys(machine)
+        keys = super().range_keys(machine)
+        for each in self.ranges:
+            keys += machine.items.count_within(each.start, each.end)
+        return keys
 
     def permit(self, caller: Rights) -> None:
         super().permit(caller)
         for each in self.ranges:
             caller.check_range("read", beginning(each.start, each.end))
-
-    @property
-    def level(self) -> int:
-        return max(self.since, super().level)
 
 
 def _meant(step: operations.Step) -> operations.Step:
@@ -182,6 +210,10 @@ def _meant(step: operations.Step) -> operations.Step:
     if isinstance(step, Append):
         return msgspec.structs.replace(step, value_bytes_max=VALUE_BYTES_MAX_BEFORE)
     return step.meant()
+
+
+def _planned(branch: tuple[operations.Step, ...], machine: Machine) -> list[Any]:
+    return [each.plan(machine) if isinstance(each, Transaction) else each for each in branch]
 
 
 def _follow(plan: Plan, machine: Machine, revision: int) -> Result:
@@ -194,9 +226,10 @@ def _follow(plan: Plan, machine: Machine, revision: int) -> Result:
         if isinstance(response, Refused):
             return response
         responses.append(response)
-        size += _size_of(response)
-        if size > ANSWER_BYTES_MAX:
-            return TooMuchToRead("bytes", ANSWER_BYTES_MAX)
+        if type(response) is not Written:
+            size += _size_of(response)
+            if size > ANSWER_BYTES_MAX:
+                return TooMuchToRead("bytes", ANSWER_BYTES_MAX)
     return TransactionDone(succeeded, machine.revision, tuple(responses))
 
 
@@ -224,7 +257,7 @@ def _compares(compare: Compare | RangeCompare, found: Record | None) -> bool:
         case "create_revision":
             actual = 0 if found is None else record.revisions(found)[0]
         case "mod_revision":
-            actual = 0 if found is None else record.revisions(found)[1]
+            actual = 0 if found is None else record.mod_revision(found)
         case "version":
             actual = 0 if found is None else record.revisions(found)[2]
         case "lease":

@@ -55,9 +55,9 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             Edit(
                 keys,
-                "_delete",
+                "delete_of",
                 "return DeleteRange(start, end, ALL)",
-                "return DeleteRange(start, end, operations.operation.RANGE_KEYS_MAX)",
+                "return DeleteRange(start, end, RANGE_KEYS_MAX)",
             ),
         ),
         shows_in=lambda shape: shape.thresholds["RANGE_KEYS_MAX"] < 10,

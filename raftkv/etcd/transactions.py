@@ -1,0 +1,317 @@
+"""`Txn`: translates the request into one of our transactions, and encodes its result."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from functools import partial
+from typing import Final, NamedTuple
+
+from raftkv.api.request import Call, Write
+from raftkv.errors import BadRequest
+from raftkv.etcd import keys
+from raftkv.etcd.answers import unsigned
+from raftkv.etcd.encoding import field, varint
+from raftkv.etcd.errors import DUPLICATE_KEY, KEY_NOT_FOUND, TOO_MANY_OPERATIONS, Refused
+from raftkv.etcd.messages_pb2 import Compare, RangeRequest, RequestOp, ResponseHeader, TxnRequest
+from raftkv.etcd.ranges import bounds, get_range, range_response, select
+from raftkv.etcd.responses import MESSAGE, header_field
+from raftkv.kv import operations
+from raftkv.kv.operations import Get, GetRange, RangeCompare, RangeTransaction, Step
+from raftkv.kv.operations.delete import Deleted, RangeDeleted
+from raftkv.kv.operations.get import Got, GotRange
+from raftkv.kv.operations.put import Written
+from raftkv.kv.operations.transaction import CompareOperator, RangeTarget, TransactionDone
+from raftkv.kv.record import Key
+from raftkv.model import Item, Result
+from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.scans import KEYS_PER_STEP
+from raftkv.service.writes import too_much_to_answer
+from raftkv.wire.responses import Answer
+
+Past = dict[bytes, GotRange]  # what was read at an earlier revision, by its encoded request
+
+# Our name for each target, which is also the name of the field that holds the value to compare with.
+TARGETS: Final[dict[int, RangeTarget]] = {
+    Compare.VERSION: "version",
+    Compare.CREATE: "create_revision",
+    Compare.MOD: "mod_revision",
+    Compare.VALUE: "value",
+    Compare.LEASE: "lease",
+}
+OPERATORS: Final[dict[int, CompareOperator]] = {
+    Compare.EQUAL: "==",
+    Compare.GREATER: ">",
+    Compare.LESS: "<",
+    Compare.NOT_EQUAL: "!=",
+}
+
+# Tags of TxnResponse and ResponseOp; see `encoding.py`.
+_SUCCEEDED: Final = b"\x10\x01"
+_RESPONSES: Final = b"\x1a"
+_RANGE, _PUT, _DELETE, _TXN = b"\x0a", b"\x12", b"\x1a", b"\x22"
+
+
+def plan(call: Call, request: TxnRequest) -> Write | None:
+    """Plans a transaction that needs no read first, and whose response is small."""
+    translation = _Translation(call, keys.find_nothing)
+    command = translation.transaction(request)
+    if translation.keeps or translation.past_reads or translation.large:
+        return None
+    return Write(command, partial(_encode, request), len(call.value))
+
+
+def _encode(request: TxnRequest, call: Call, result: TransactionDone) -> Answer:
+    return Answer(200, _response(header_field(call.service, result.revision), request, result, {}), MESSAGE)
+
+
+async def transact(call: Call, request: TxnRequest) -> bytes:
+    translation = _Translation(call, keys.find_nothing)
+    translation.transaction(request)
+    past = await _read_past(call, translation.past_reads)
+    result = await keys.write_keeping(
+        call,
+        lambda find: _Translation(call, find).transaction(request),
+        keeps=translation.keeps,
+        size_bytes=request.ByteSize(),
+    )
+    assert isinstance(result, TransactionDone)
+    encode = partial(_response, header_field(call.service, result.revision), request, result, past)
+    count = keys.items_in(result) + sum(map(keys.items_in, past.values()))
+    return await asyncio.to_thread(encode) if count > KEYS_PER_STEP else encode()
+
+
+async def _read_past(call: Call, reads: Sequence[RangeRequest]) -> Past:
+    """Reads the ranges that name a revision, as etcd's `concurrency.STM` sends them. The past doesn't change,
+    so they need not be read together with the writes."""
+    for each in reads:
+        call.permit(get_range(each))
+    if reads:
+        call.check_writable()
+        await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    past: Past = {}
+    size_bytes, most = 0, call.service.writes.range_answer_bytes_max
+    for each in reads:
+        selection = await select(call, each)
+        size_bytes += sum(map(len, selection.keys)) + (
+            0 if each.keys_only else sum(map(len, selection.records))
+        )
+        if size_bytes > most:
+            raise too_much_to_answer(most)
+        items = partial(tuple[Item, ...], selection.items(keys_only=each.keys_only))
+        found = await asyncio.to_thread(items) if len(selection.keys) > KEYS_PER_STEP else items()
+        past[each.SerializeToString()] = GotRange(found, selection.count)
+    return past
+
+
+# --- the request -----------------------------------------------------------------------------------------
+
+
+class _Translation:
+    """Checks and translates one request in a single pass, since each access to a protobuf field is slow.
+
+    Afterwards, `keeps` tells whether a put keeps a key's value or lease, `large` whether the response may
+    have many keys, and `past_reads` has the ranges that name a revision.
+    """
+
+    __slots__ = ("_by_key", "_find", "_limits", "_may_collide", "_uncounted", "keeps", "large", "past_reads")
+
+    def __init__(self, call: Call, find: keys.Find) -> None:
+        self.keeps = self.large = False
+        self.past_reads: list[RangeRequest] = []
+        self._limits = call.pipeline.limits
+        self._find = find
+        self._uncounted: TxnRequest | None = None
+        self._may_collide = False
+        # Operations on one key are cheaper than the equivalent ranges. But the fingerprint under an
+        # idempotency key must stay the one that earlier releases made, and they always used ranges.
+        self._by_key = "Idempotency-Key" not in call.head.headers
+
+    def transaction(self, request: TxnRequest) -> RangeTransaction:
+        """Raises Refused, BadRequest, KeyTooLarge or ValueTooLarge."""
+        self._uncounted = request
+        command = self._transaction(request, self._limits.transaction_operations_max)
+        if self._may_collide:
+            _written_by(request.success)
+            _written_by(request.failure)
+        return command
+
+    def _transaction(self, request: TxnRequest, most: int) -> RangeTransaction:
+        """`most` is the length that each list may have. Nested transactions get what the longest leaves."""
+        compare, success, failure = request.compare, request.success, request.failure
+        operations_max = max(len(success), len(failure))
+        most -= max(len(compare), operations_max)
+        if most < 0:
+            raise Refused(TOO_MANY_OPERATIONS)
+        if operations_max > 1:
+            self._may_collide = True
+        by_key: list[operations.Compare] = []
+        by_range: list[RangeCompare] = []
+        for each in compare[:]:  # iterating the container itself ends with a slow exception
+            self._compare(each, by_key, by_range)
+        return RangeTransaction(
+            tuple(by_key),
+            tuple([self._step(each, most) for each in success[:]]),
+            tuple([self._step(each, most) for each in failure[:]]),
+            None,
+            tuple(by_range),
+        )
+
+    def _compare(
+        self, request: Compare, by_key: list[operations.Compare], by_range: list[RangeCompare]
+    ) -> None:
+        range_end = request.range_end
+        start, end = bounds(request.key, range_end)
+        target, operator = TARGETS.get(request.target), OPERATORS.get(request.result)
+        if target is None or operator is None:
+            raise BadRequest("a compare must have one of the targets and results of etcd 3.5")
+        value = getattr(request, target)
+        if target == "value" and operator == "!=":  # in etcd, no comparison of an absent key's value holds
+            by_range.append(RangeCompare(start, end, "exists", "==", True))
+        if target == "lease":
+            by_range.append(RangeCompare(start, end, target, operator, unsigned(value)))
+        elif range_end or not self._by_key:
+            by_range.append(RangeCompare(start, end, target, operator, value))
+        else:
+            by_key.append(operations.Compare(start, target, operator, value))
+
+    def _step(self, request: RequestOp, most: int) -> Step:
+        match request.WhichOneof("request"):
+            case "request_put":
+                put = keys.put_of(request.request_put, self._limits, self._find)
+                self.keeps |= put.condition is not None
+                return put
+            case "request_range":
+                return self._range(request.request_range)
+            case "request_delete_range":
+                delete = keys.delete_of(request.request_delete_range)
+                self.large |= type(delete) is RangeTransaction
+                return delete
+            case "request_txn":
+                if self._uncounted is not None:
+                    _check_count(self._uncounted, 3 * self._limits.transaction_operations_max)
+                    self._uncounted = None
+                return self._transaction(request.request_txn, most)
+            case _:
+                raise Refused(KEY_NOT_FOUND)
+
+    def _range(self, request: RangeRequest) -> Step:
+        """etcd always counts the whole range, while a `GetRange` counts only what passes its filters."""
+        if self._by_key and (key := keys.single_key(request)) is not None:
+            return Get(key)
+        read = get_range(request)
+        count = GetRange(read.start, read.end, 0, 1)
+        self.large |= bool(request.range_end) and not 0 < request.limit <= KEYS_PER_STEP
+        if request.revision > 0:
+            self.past_reads.append(request)
+            return count
+        if request.count_only:
+            return count
+        if read.create_revisions == read.mod_revisions == (0, 0):
+            return read
+        return RangeTransaction((), (read, count), ())
+
+
+def _check_count(request: TxnRequest, most: int) -> None:
+    """Nested transactions must not multiply the work that one request can cause. Raises Refused."""
+    waiting = [request]
+    while waiting:
+        each = waiting.pop()
+        most -= len(each.compare) + len(each.success) + len(each.failure)
+        if most < 0:
+            raise Refused(TOO_MANY_OPERATIONS)
+        waiting += [
+            step.request_txn for step in (*each.success, *each.failure) if step.HasField("request_txn")
+        ]
+
+
+class _Written(NamedTuple):
+    """What a branch writes."""
+
+    puts: set[Key]
+    deletes: list[tuple[Key, Key | None]]
+
+    def add_puts(self, puts: set[Key]) -> None:
+        """etcd lets a put pass that only a delete without an end covers."""
+        ranges = [(start, end) for start, end in self.deletes if end is not None]
+        if not self.puts.isdisjoint(puts) or any(start <= key < end for key in puts for start, end in ranges):
+            raise Refused(DUPLICATE_KEY)
+        self.puts.update(puts)
+
+
+def _written_by(branch: Sequence[RequestOp]) -> _Written:
+    """Raises Refused if a key is put twice, or both put and deleted."""
+    deletes = [each.request_delete_range for each in branch if each.HasField("request_delete_range")]
+    written = _Written(set(), [bounds(each.key, each.range_end) for each in deletes])
+    for each in branch:
+        if each.HasField("request_txn"):
+            one, other = _written_by(each.request_txn.success), _written_by(each.request_txn.failure)
+            written.add_puts(one.puts | other.puts)  # only one of the two branches runs
+            written.deletes.extend(one.deletes + other.deletes)
+    for each in branch:
+        if each.HasField("request_put"):
+            written.add_puts({each.request_put.key})
+    return written
+
+
+# --- the response ----------------------------------------------------------------------------------------
+
+
+def _response(header: bytes, request: TxnRequest, done: TransactionDone, past: Past) -> bytes:
+    before = done.revision - 1 if _changes(done) else done.revision
+    return header + _Encoder(before, done.revision, past).body(request, done)
+
+
+class _Encoder:
+    """Each operation's response has a header with the revision at that moment, which Kubernetes reads. It is
+    `before` until the first change, and `after` from then on."""
+
+    __slots__ = ("_after", "_past", "_revision")
+
+    def __init__(self, before: int, after: int, past: Past) -> None:
+        self._revision = before
+        self._after = after
+        self._past = past
+
+    def body(self, request: TxnRequest, done: TransactionDone) -> bytes:
+        """Returns a `TxnResponse` without its header."""
+        parts = [_SUCCEEDED] if done.succeeded else []
+        for at, result in enumerate(done.responses):
+            if type(result) is Written:
+                self._revision = self._after
+                header = field(b"\x0a", b"\x18" + varint(self._after))
+                response = field(_PUT, keys.put_response(header, result))
+            else:
+                response = self._other((request.success if done.succeeded else request.failure)[at], result)
+            parts.append(field(_RESPONSES, response))
+        return b"".join(parts)
+
+    def _other(self, step: RequestOp, result: Result) -> bytes:
+        if step.HasField("request_txn"):
+            assert isinstance(result, TransactionDone)
+            return field(_TXN, field(b"\x0a", b"") + self.body(step.request_txn, result))
+        if _changes(result):
+            self._revision = self._after
+        header = ResponseHeader(revision=self._revision)
+        if step.HasField("request_delete_range"):
+            return field(_DELETE, keys.delete_response(header, result).SerializeToString())
+        read = step.request_range
+        found = self._past[read.SerializeToString()] if read.revision > 0 else _found(result)
+        return field(_RANGE, range_response(header, read, found).SerializeToString())
+
+
+def _found(result: Result) -> GotRange:
+    match result:
+        case Got(item=item):
+            return GotRange((), 0) if item is None else GotRange((item,), 1)
+        case TransactionDone(responses=(GotRange(items=items), GotRange(count=count))):
+            return GotRange(items, count)
+        case _:
+            assert isinstance(result, GotRange)
+            return result
+
+
+def _changes(result: Result) -> bool:
+    if isinstance(result, TransactionDone):
+        return any(map(_changes, result.responses))
+    return isinstance(result, Written) or (isinstance(result, Deleted | RangeDeleted) and result.deleted > 0)
