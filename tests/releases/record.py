@@ -11,7 +11,7 @@ import socket
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -19,8 +19,11 @@ from tests.releases.history import RELEASES, Build, MixedCluster, Release, check
 from tests.releases.stored_data import record_data
 
 
-def surface_of(build: Build, directory: Path, expected_metrics: Iterable[str] = ()) -> dict[str, Any]:
-    """Starts three nodes of this build with TLS, tokens and a backup store, and collects its surface."""
+def surface_of(
+    build: Build, directory: Path, expected_metrics: Iterable[str] = (), nodes: Sequence[Build] = ()
+) -> dict[str, Any]:
+    """Starts three nodes with TLS, tokens and a backup store, and collects the build's surface. `nodes` are
+    the builds that the nodes run, by default the same one."""
     store = f"file://{directory}/store"
     # A busy machine must not cause elections, which would change what the commands print.
     settings = [
@@ -34,6 +37,7 @@ def surface_of(build: Build, directory: Path, expected_metrics: Iterable[str] = 
     cluster = MixedCluster(directory, build, tls=True, auth=True, extra_args=settings)
     with cluster, socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
+        cluster.builds |= zip(cluster.names, nodes, strict=False)
         cluster.start_all()
         cluster.wait_ready()
         cluster.wait_level()

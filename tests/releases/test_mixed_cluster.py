@@ -23,6 +23,7 @@ class Upgrade:
     def __init__(self, cluster: MixedCluster, store: str) -> None:
         self.cluster = cluster
         self.store = store
+        self._has_leases = min(build.level for build in cluster.builds.values()) > 1
         self.rolling = Rolling(cluster, seed=1, clients=2)
         self.written: dict[str, int] = {}  # keys with their revisions
 
@@ -56,6 +57,18 @@ class Upgrade:
             key = f"marker/{len(self.written)}"
             with SyncClient(url, timeout_s=100) as client:
                 self.written[key] = client.put(key, VALUE).revision
+                if self._has_leases:
+                    self._use_leases(client, key)
+
+    def _use_leases(self, client: SyncClient, key: str) -> None:
+        """Level 5 changed how leases and locks are logged, which must wait for that level."""
+        lease = client.grant_lease(3600)
+        client.put(f"leased/{key}", "v", lease=lease)
+        client.keep_lease(lease)
+        with client.lock("job", ttl_s=3600):
+            assert client.lock_holder("job") is not None
+        client.end_lease(lease)
+        assert list(client.list("leased/")) == []
 
     def assert_restores(self, build: Build, directory: Path, last_key: str) -> None:
         """Restores the revision of `last_key` with this build, which needs a snapshot and the log."""

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import json
 import re
+from pathlib import Path
 from typing import Any
 
 import pytest
 
-from tests.releases.history import RELEASES, TODAY, Release
+from tests.releases.history import RELEASES, TODAY, Release, checkout
 from tests.releases.record import surface_of
 from tests.releases.surface import incompatibilities
 
@@ -50,6 +51,20 @@ def test_nothing_that_a_release_offered_is_gone(release: Release, today: dict[st
 
     assert [each for each in found if not any(re.search(pattern, each) for pattern in allowed)] == []
     assert [pattern for pattern in allowed if not any(re.search(pattern, each) for each in found)] == []
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("upgraded", [2, 3])
+@pytest.mark.parametrize("release", RELEASES, ids=str)
+def test_the_command_of_a_release_works_during_and_after_an_upgrade(
+    release: Release, upgraded: int, tmp_path: Path
+) -> None:
+    old = checkout(release)
+    found = surface_of(old, tmp_path, nodes=[TODAY] * upgraded)["output"]
+    # Commands that read files or the store themselves need the new release once the level has risen.
+    recorded = recorded_surface(release)["output"]
+    through_nodes = {line: each for line, each in recorded.items() if not re.search(r"\$(STORE|DATA)", line)}
+    assert list(incompatibilities(through_nodes, found)) == []
 
 
 @pytest.mark.parametrize(
