@@ -68,6 +68,7 @@ SLOW = {
 
 # Files that take about a minute or more. They come first, so that none of them runs alone at the end.
 LONG = [
+    "releases/test_mixed_cluster.py",
     "chart/test_pods.py",
     "cluster/test_restore.py",
     "cluster/test_documentation.py",

@@ -304,8 +304,8 @@ SETTINGS: tuple[Setting, ...] = (
         parse_hosts,
         "a host name",
         "kv.example.com",
-        "A name by which clients call this node, such as that of a load balancer. Needed only without tokens "
-        "and TLS, for names with a dot. Can be repeated.",
+        "A name by which browsers reach this node, such as that of a load balancer. Needed only without "
+        "tokens and TLS, for names with a dot. Can be repeated.",
         (),
         repeated=True,
     ),

@@ -11,7 +11,7 @@ from cluster.local import LocalCluster, find_base_port
 from tests.campaigns.rolling import Rolling
 
 
-# test_upgrade.py restarts nodes that don't drain.
+# tests/releases/test_mixed_cluster.py restarts nodes that don't drain.
 @pytest.mark.parametrize("drain", ["300ms", pytest.param("0", marks=pytest.mark.soak)])
 def test_no_request_fails_while_every_node_is_restarted(drain: str, tmp_path: Path) -> None:
     with LocalCluster(tmp_path, base_port=find_base_port(), extra_args=("--drain-seconds", drain)) as cluster:
