@@ -25,7 +25,7 @@ from raftkv.etcd.cluster import VERSION
 from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, status_of
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
 from raftkv.etcd.responses import MESSAGE, LargeMessage
-from raftkv.etcd.watching import Watching
+from raftkv.etcd.watching import WatchStream
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire.parsing import body_too_large
 from raftkv.wire.problems import PROBLEM
@@ -211,8 +211,10 @@ async def watch(call: Call) -> Streamed:
     """Serves one watch, whose request is the whole body."""
     request = await _read_json(call, messages.WatchRequest)
     wants_leader = call.headers.get("Grpc-Metadata-Hasleader") == "true"
-    watching = Watching(call.service, call.permit, partial(_check_listens, call), wants_leader=wants_leader)
-    watching.ask(request)
+    watching = WatchStream(
+        call.service, call.permit, partial(_check_listens, call), wants_leader=wants_leader
+    )
+    watching.handle(request)
     return Streamed(Answer(200, content_type=JSON), _lines(messages.WatchResponse, watching.responses()))
 
 

@@ -27,7 +27,7 @@ from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, Watch
 from raftkv.etcd.methods import OBSERVE, WATCH, methods
 from raftkv.etcd.metrics import EtcdMetrics
 from raftkv.etcd.responses import MESSAGE
-from raftkv.etcd.watching import Watching
+from raftkv.etcd.watching import WatchStream
 from raftkv.kv.operations import GetRange
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire import grpc
@@ -285,16 +285,16 @@ class EtcdGrpc:
             call.permit(operation)
             call.record(200)
 
-        def has_place(count: int) -> bool:
+        def reserve_slots(count: int) -> bool:
             """The stream keeps its connection slots until it ends."""
             place = stream.place
             return place is not None and (count <= place.size or place.resize(count))
 
-        watching = Watching(
+        watching = WatchStream(
             call.service,
             permit,
             lambda: call.admission.still(call.caller),
-            has_place=has_place,
+            reserve_slots=reserve_slots,
             wants_leader="hasleader" in stream.headers,
         )
 
@@ -302,8 +302,8 @@ class EtcdGrpc:
             """Who asks for nothing more still wants to hear: the stream ends when the client leaves."""
             try:
                 async for message in _messages(stream):
-                    watching.ask(_read_watch(message))
-                    await watching.keep_pace()
+                    watching.handle(_read_watch(message))
+                    await watching.wait_for_room()
             except RaftkvError as error:
                 watching.end(error)
             except StreamEnded:

@@ -149,7 +149,9 @@ def put_of(request: PutRequest, limits: Limits, find: Find) -> Put:
         raise Refused(VALUE_GIVEN)
     if keeps_lease and lease:
         raise Refused(LEASE_GIVEN)
-    if len(value) > limits.value_bytes_max:
+    if (
+        len(value) > limits.value_bytes_max and len(value) > limits.etcd_value_bytes_max
+    ):  # the first is faster
         raise value_too_large(limits, len(value))
     kind, condition = DEFAULT_CONTENT_TYPE, None
     if keeps_value or keeps_lease:

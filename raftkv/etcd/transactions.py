@@ -90,7 +90,7 @@ async def _read_past(call: Call, reads: Sequence[RangeRequest]) -> Past:
         call.check_writable()
         await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
     past: Past = {}
-    size_bytes, most = 0, call.service.writes.range_answer_bytes_max
+    size_bytes, most = 0, call.service.writes.etcd_response_bytes_max
     for each in reads:
         selection = await select(call, each)
         size_bytes += sum(map(len, selection.keys)) + (

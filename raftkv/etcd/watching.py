@@ -62,7 +62,7 @@ class Watch:
 
     feed: Feed
 
-    def __init__(self, stream: Watching, id: int, position: int, request: WatchCreateRequest) -> None:
+    def __init__(self, stream: WatchStream, id: int, position: int, request: WatchCreateRequest) -> None:
         self.id = id
         self.position = position
         self.start_revision = request.start_revision
@@ -82,11 +82,11 @@ class Watch:
         self._stream.fail(error)
 
 
-class Watching:
-    """Pass the stream's requests to `ask`, and send what `responses` yields.
+class WatchStream:
+    """Pass the stream's requests to `handle`, and send what `responses` yields.
 
     `permit` raises if the caller may not read a range, and `recheck_token` if its token is no longer valid.
-    `has_place(slots)` reserves connection slots for the stream. `wants_leader` is etcd's `hasleader`.
+    `reserve_slots(slots)` reserves connection slots for the stream. `wants_leader` is etcd's `hasleader`.
     """
 
     def __init__(
@@ -95,13 +95,13 @@ class Watching:
         permit: Callable[[GetRange], None],
         recheck_token: Callable[[], None],
         *,
-        has_place: Callable[[int], bool] = lambda slots: True,
+        reserve_slots: Callable[[int], bool] = lambda slots: True,
         wants_leader: bool = False,
     ) -> None:
         self._service = service
         self._permit = permit
         self._recheck_token = recheck_token
-        self._has_place = has_place
+        self._reserve_slots = reserve_slots
         self._wants_leader = wants_leader
         self._watches: dict[int, Watch] = {}
         # Watches start only once `responses` runs, because nothing else would end them.
@@ -118,7 +118,7 @@ class Watching:
 
     # --- requests ----------------------------------------------------------------------------------
 
-    def ask(self, request: WatchRequest) -> None:
+    def handle(self, request: WatchRequest) -> None:
         if self._ended:
             return
         match request.WhichOneof("request_union"):
@@ -130,7 +130,7 @@ class Watching:
                 self._progress_requested = True
                 self._woken.set()
 
-    async def keep_pace(self) -> None:
+    async def wait_for_room(self) -> None:
         """Returns once the queue has room for the response to another request."""
         if len(self._queue) >= QUEUED_RESPONSES_MAX:
             self._drained.clear()
@@ -190,7 +190,7 @@ class Watching:
             raise Refused(DUPLICATE_WATCH)
         self._permit(GetRange(start, end, 1, 1))
         check_kept(self._service.machine)
-        if not self._has_place(1 + len(self._watches) // WATCHES_PER_SLOT):
+        if not self._reserve_slots(1 + len(self._watches) // WATCHES_PER_SLOT):
             raise Overloaded("too many connections and watches are open")
         return start, end
 

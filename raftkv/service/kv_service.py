@@ -138,7 +138,7 @@ class KVService:
         if turn is not None:
             await turn()
         machine = self.machine
-        self.writes.check_answer(command, command.answer_bytes(Incoming(machine)))
+        self.writes.check_response_size(command, command.answer_bytes(Incoming(machine)))
         if not machine.level or command.range_keys(machine) <= RANGE_KEYS_MAX:
             return Applied(machine.applied_index, command.apply(machine, machine.revision))
         async with self._long_read:  # one at a time, since each holds its whole result in memory

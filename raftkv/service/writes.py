@@ -73,7 +73,7 @@ class Writes:
         self._in_flight_max = in_flight_max
         self._bytes_in_flight_max = bytes_in_flight_max
         self._answer_bytes_max = answer_bytes_max
-        self.range_answer_bytes_max = max(answer_bytes_max, min(bytes_in_flight_max, ANSWER_BYTES_MAX))
+        self.etcd_response_bytes_max = max(answer_bytes_max, min(bytes_in_flight_max, ANSWER_BYTES_MAX))
         # Checks a forwarded write against this node's tokens, which may be newer than the follower's.
         self.authorize_forwarded: Callable[[str, Command], None] | None = None
         consensus.on_forwarded(self._accept_forwarded)
@@ -252,11 +252,11 @@ class Writes:
             raise told from error
         return count
 
-    def check_answer(self, command: Command, size_bytes: int) -> None:
+    def check_response_size(self, command: Command, size_bytes: int) -> None:
         """Raises BadRequest if the command's result may not be that large. etcd has no such limit, so from
         level 5 on its transactions are bounded only by the memory for writes in flight."""
         etcds = type(command) is RangeTransaction and self._consensus.machine.level
-        most = self.range_answer_bytes_max if etcds else self._answer_bytes_max
+        most = self.etcd_response_bytes_max if etcds else self._answer_bytes_max
         if size_bytes > most:
             raise too_much_to_answer(most)
 
@@ -269,7 +269,7 @@ class Writes:
                 continue
             size = command.answer_bytes(Incoming(machine))
             if size > most and not number:
-                self.check_answer(command, size)
+                self.check_response_size(command, size)
                 total = size
                 commands = commands[:1]
                 break

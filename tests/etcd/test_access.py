@@ -19,7 +19,7 @@ from raftkv.etcd.api import etcd_api
 from raftkv.etcd.errors import Code
 from raftkv.etcd.gateway import VERSIONS
 from raftkv.etcd.methods import OBSERVE, RANGE, WATCH, Method, methods
-from raftkv.etcd.watching import QUEUED_RESPONSES_MAX, WATCHES_PER_SLOT, Watching
+from raftkv.etcd.watching import QUEUED_RESPONSES_MAX, WATCHES_PER_SLOT, WatchStream
 from raftkv.kv.operations.put import LeasedPut
 from raftkv.net.tls.credentials import Security
 from tests.contract.conftest import start_node
@@ -242,11 +242,11 @@ async def test_opening_a_watch_with_a_revoked_token_is_unauthenticated() -> None
 async def test_a_client_that_reads_no_answers_can_not_pile_them_up() -> None:
     node = await start_node(Limits(), other=etcd_api())
     node.consensus.keep_history()
-    watching = Watching(node.service, lambda _: None, lambda: None)
+    watching = WatchStream(node.service, lambda _: None, lambda: None)
     for _ in range(QUEUED_RESPONSES_MAX):
-        await asyncio.wait_for(watching.keep_pace(), 20)
-        watching.ask(watched(b"a"))
-    waits = asyncio.create_task(watching.keep_pace())
+        await asyncio.wait_for(watching.wait_for_room(), 20)
+        watching.handle(watched(b"a"))
+    waits = asyncio.create_task(watching.wait_for_room())
     answers = watching.responses()
     for number in range(QUEUED_RESPONSES_MAX):
         assert not waits.done()

@@ -137,7 +137,7 @@ async def test_members_are_listed_without_a_leader_unless_the_list_must_be_the_n
 
 async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(node: Node) -> None:
     """Each range by itself has room."""
-    node.service.writes.range_answer_bytes_max = 50
+    node.service.writes.etcd_response_bytes_max = 50
     await node.http("PUT", "/v1/kv/a", b"123")
     caller = Caller(node.api.port)
     read = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", revision=2))

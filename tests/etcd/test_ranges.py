@@ -185,3 +185,21 @@ async def test_a_compaction_that_comes_too_late_raises_an_alarm(node: Node, clie
     for revision, expected in ((2, ["history_cut"]), (6, [])):
         await client.ask(f"{KV}/Compact", etcd.CompactionRequest(revision=revision), etcd.CompactionResponse)
         assert await alarms() == expected
+
+
+@pytest.mark.parametrize(("limits", "most"), [(Limits(), 3 << 19), (Limits(value_bytes_max=1000), 1000)])
+async def test_a_value_may_be_as_large_as_in_etcd_unless_the_limit_is_set(limits: Limits, most: int) -> None:
+    node = await start_node(limits, other=etcd_api())
+    node.consensus.keep_history()
+    client = Caller(node.api.port)
+    stored, rejected = [
+        await client.ask(f"{KV}/Put", etcd.PutRequest(key=b"a", value=bytes(size)), etcd.PutResponse)
+        for size in (most, most + 1)
+    ]
+    assert (stored.header.revision, rejected) == (
+        2,
+        (Code.INVALID_ARGUMENT, "etcdserver: request is too large"),
+    )
+    assert len((await node.http("GET", "/v1/kv/a")).body) == most
+    await client.close()
+    await node.close()

@@ -38,13 +38,13 @@ async def node() -> AsyncIterator[Node]:
 
 class Stream:
     def __init__(self, node: Node, *, wants_leader: bool) -> None:
-        self.watching = watching.Watching(
+        self.watching = watching.WatchStream(
             node.service, lambda _: None, lambda: None, wants_leader=wants_leader
         )
         self.responses: Any = self.watching.responses()
 
     async def create(self, **options: Any) -> Any:
-        self.watching.ask(etcd.WatchRequest(create_request=options))
+        self.watching.handle(etcd.WatchRequest(create_request=options))
         return await self.read()
 
     async def read(self) -> Any:
@@ -74,7 +74,7 @@ async def test_a_watch_gets_no_progress_before_its_start_revision(node: Node) ->
         await stream.create(key=b"a", start_revision=3, progress_notify=True)
         await stream.create(key=b"b", progress_notify=True)
         await until(lambda: all_caught_up(node))
-        stream.watching.ask(PROGRESS)
+        stream.watching.handle(PROGRESS)
         for _ in range(watches.PROGRESS_S):
             node.service.watches.check_freshness()
         assert (await stream.read()).watch_id == 1
@@ -87,7 +87,7 @@ async def test_progress_follows_the_events_of_a_client_that_is_behind(node: Node
     async with opened(node) as stream:
         await stream.create(key=b"a")
         await write(node, *[Put(b"a", b"x" * 40_000)] * 5)
-        stream.watching.ask(PROGRESS)
+        stream.watching.handle(PROGRESS)
         revisions = []
         while (response := await stream.read()).events:
             revisions += [event.kv.mod_revision for event in response.events]
@@ -99,8 +99,8 @@ async def test_resumed_watches_take_turns_with_other_work(node: Node) -> None:
     async with opened(node) as stream:
         for number in range(90):
             request = {"key": b"quiet/%d" % number, "start_revision": 2}
-            stream.watching.ask(etcd.WatchRequest(create_request=request))
-        stream.watching.ask(PROGRESS)
+            stream.watching.handle(etcd.WatchRequest(create_request=request))
+        stream.watching.handle(PROGRESS)
         for _ in range(90):
             assert (await stream.read()).created
         reading, turns = asyncio.create_task(stream.read()), 0
@@ -130,7 +130,7 @@ async def test_a_stream_ends_on_a_member_that_is_cut_off(
 
 async def test_a_stream_that_is_never_read_leaves_no_watcher_behind(node: Node) -> None:
     async with opened(node) as stream:
-        stream.watching.ask(etcd.WatchRequest(create_request={"key": b"a"}))
+        stream.watching.handle(etcd.WatchRequest(create_request={"key": b"a"}))
     assert not node.service.watches.count
 
 

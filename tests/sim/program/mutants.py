@@ -94,20 +94,20 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "progress-overtakes-events",
         "an etcd progress request gets its response while events wait",
-        (Edit(watching.Watching, "_report_progress", "reached(each.feed, each) is not None", "True"),),
+        (Edit(watching.WatchStream, "_report_progress", "reached(each.feed, each) is not None", "True"),),
         shows_in=lambda shape: "QUEUED_RESPONSES_MAX" in shape.thresholds,
     ),
     Mutant(
         "progress-below-start",
         "a node that lags reports progress below the revision where a watch starts",
-        (Edit(watching.Watching, "_report_progress", "revision >= each.start_revision", "True"),),
+        (Edit(watching.WatchStream, "_report_progress", "revision >= each.start_revision", "True"),),
     ),
     Mutant(
         "revision-split",
         "the events of one revision are spread over two messages",
         (
             Edit(
-                watching.Watching,
+                watching.WatchStream,
                 "_send",
                 "self._queue.append((response, events))",
                 "self._queue += [(response, part) for part in split_events(events, 100)] if events "
