@@ -39,9 +39,10 @@ returns to the loop as a callback. So no code here needs a lock. Most syncs of t
 kernel tells the loop when they are done.
 
 Life of a PUT
-    1. http/ parses the request, checks its limits, and builds an operation (`kv/operations/`).
-    2. service/ accepts or refuses it at once. If its idempotency key is known, the answer comes from memory.
-       A follower forwards the write to the leader (`api/forwarding/`).
+    1. http/ parses the request, and rest/ or etcd/ decodes it to an operation (`kv/operations/`). The
+       pipeline (`api/pipeline.py`) authenticates and authorizes it.
+    2. service/ admits or rejects it at once. If its idempotency key is known, the response comes from memory.
+       A follower forwards it to the leader, and responds when it has applied it (`raft/forwarding.py`).
     3. The engine (`raft/engine.py`) puts the command into the next batch. Commands that arrive while the disk
        is busy share one log entry and one fdatasync.
     4. The entry goes to the followers and to the leader's disk at the same time. A follower answers once its

@@ -224,12 +224,16 @@ class Pipeline:
         self._finish(call, response)
 
     def _finish(self, call: Call, response: Answer) -> None:
-        if call.touched is not None:
-            call.record(response.status)
-        if response.status == 429 and "Raftkv-Forwarded-By" not in call.headers:
-            call.connection.throttle()  # a relaying node's connection carries other clients' requests too
-        call.answer = response
-        call.connection.answered(call)
+        """Never raises, since the engine may be the caller, and an exception there would stop the node."""
+        try:
+            if call.touched is not None:
+                call.record(response.status)
+            if response.status == 429 and "Raftkv-Forwarded-By" not in call.headers:
+                call.connection.throttle()  # a relaying node's connection carries other clients' requests too
+            call.answer = response
+            call.connection.answered(call)
+        except Exception:
+            log.exception("internal_error request_id=%s route=%s", call.request_id, call.endpoint.label)
 
     # --- in a task ---------------------------------------------------------------------------------
 

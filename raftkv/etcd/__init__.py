@@ -1,12 +1,11 @@
-"""etcd's API, version 3, on the port of ours: what speaks to etcd speaks to raftkv.
+"""etcd's API, version 3, on the port of ours.
 
 **The problem.** Patroni, Kubernetes and clients in every language speak etcd's protocol, and rely on its
 exact answers, down to the words of its errors. But there is one store: a key that was written through one API
 is read, watched, locked and expired through the other, under the same tokens, limits and quota.
 
-So nothing here has a state or a rule of its own. A method turns its message into the operations that our own
-API uses, and their result into etcd's message. Before and after it, its call goes the same way as every other
-(`http/app.py`): who asks, how much at once, on to the leader, metrics, audit.
+So a method only decodes its message to the operations that our own API uses, and encodes their result.
+Everything between happens in `api/pipeline.py`, as for any other request.
 
 **Where to start.**
 
@@ -20,7 +19,7 @@ API uses, and their result into etcd's message. Before and after it, its call go
     cluster.py    status, alarms, hashes, sign-in
     probes.py     health probes; `metrics.py`: metrics under etcd's names
     answers.py    what answers are made of: headers, items, ids
-    encoding.py   stored records as protobuf, for lists and watches
+    encoding.py   stored records as protobuf, for lists and watches; `responses.py`: whole responses
     errors.py     our errors in etcd's words
     gateway.py    carries messages as JSON; `grpc.py`: over gRPC
     messages.proto

@@ -28,7 +28,7 @@ from raftkv.errors import NotReady
 from raftkv.http.connection import AnyConnection
 from raftkv.http.http1_connection import Connection
 from raftkv.http.http2_connection import Http2Connection
-from raftkv.http.listeners import Listeners, address_named, connections_within, raise_open_files_limit
+from raftkv.http.listeners import Listeners, address_named
 from raftkv.http.response_heads import ResponseHeads
 from raftkv.metrics import Metrics
 from raftkv.net.tls.credentials import Security
@@ -43,8 +43,6 @@ from raftkv.wire.http2.streams import Grpc
 from raftkv.wire.origins import Sites
 from raftkv.wire.pause_detector import AWAY_S, Presence
 from raftkv.wire.request_head import Heads
-
-__all__ = ["ApiServer", "connections_within", "raise_open_files_limit"]
 
 log = logging.getLogger("raftkv.http")
 
@@ -122,7 +120,6 @@ class ApiServer:
         self.heads = Heads(limits, sites)
         self._operations = node.Operations()
         self.pipeline = self._make_pipeline(route, other)
-        self.causes = self.pipeline.causes
         self.planned = {} if tasks_only else self.pipeline.router.planned()
         self.grpc = Grpc() if other is None else other.grpc(self)
 

@@ -20,7 +20,7 @@ import uvloop
 from raftkv.config.limits import without_workers
 from raftkv.config.load import Config
 from raftkv.errors import ConfigError, Fatal, SnapshotDamaged
-from raftkv.http.app import raise_open_files_limit
+from raftkv.http.listeners import raise_open_files_limit
 from raftkv.kv import collector
 from raftkv.server import allocator
 from raftkv.server.log_setup import configure_log

@@ -32,7 +32,8 @@ from raftkv.config.limits import without_workers
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, Fatal, NotAMember
 from raftkv.etcd.api import etcd_api
-from raftkv.http.app import ApiServer, connections_within
+from raftkv.http.app import ApiServer
+from raftkv.http.listeners import connections_within
 from raftkv.metrics import Metrics
 from raftkv.net.tls.credentials import Security
 from raftkv.node.raft_node import RaftNode
@@ -195,14 +196,14 @@ class NodeServer:
         if issuers is not None:
             self.security.issuer_errors = issuers.errors
             stack.callback(asyncio.create_task(issuers.keep_fresh()).cancel)
-        fronts = None
+        workers = None
         if config.workers:
             from raftkv.server import worker_main
-            from raftkv.workers.processes import Fronts
+            from raftkv.workers.processes import Workers
 
-            fronts = Fronts(config.workers, partial(worker_main.encoded, config))
-            stack.push_async_callback(fronts.close)
-            self._on_reload.append(fronts.hang_up)
+            workers = Workers(config.workers, partial(worker_main.encoded, config))
+            stack.push_async_callback(workers.close)
+            self._on_reload.append(workers.hang_up)
         self._api = api = ApiServer(
             service,
             limits=connections_within(config.limits, self._open_files),
@@ -218,7 +219,7 @@ class NodeServer:
             audit=audit,
         )
         stack.push_async_callback(api.close)
-        await api.open(*config.api, ops=config.ops_listen, listen=None if fronts is None else fronts.start)
+        await api.open(*config.api, ops=config.ops_listen, listen=None if workers is None else workers.start)
         return api
 
     async def _report_ready(self, service: KVService) -> None:

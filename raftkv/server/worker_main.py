@@ -24,12 +24,12 @@ import uvloop
 from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.config.limits import Limits
 from raftkv.config.load import Config
-from raftkv.http.app import connections_within, raise_open_files_limit
+from raftkv.http.listeners import connections_within, raise_open_files_limit
 from raftkv.kv import collector
 from raftkv.server.log_setup import configure_log, hide_in_log
 from raftkv.server.wiring import notes_of, secrets_of, security_of, spans_of
 from raftkv.watched_files import Watcher
-from raftkv.workers.server import FrontServer, start_front
+from raftkv.workers.server import WorkerServer, start_worker
 
 KILLED_EARLY: Final = "500"  # /proc/self/oom_score_adj: clients can come again, and the node's data can't
 SIGNAL_AT_PARENTS_DEATH: Final = 1  # prctl(2)
@@ -105,7 +105,7 @@ async def run(start: Start) -> None:
         if notes is not None:
             keys.on_change.append(notes.set_secrets)
     spans = spans_of(config, lambda: (server.service.leadership.role, server.service.machine.revision))
-    server: FrontServer = await start_front(
+    server: WorkerServer = await start_worker(
         start.address,
         [socket.socket(fileno=each) for each in start.sockets],
         name=config.name,
@@ -126,7 +126,7 @@ async def run(start: Start) -> None:
         spans.close()
 
 
-def _leave_at_once(server: FrontServer) -> None:
+def _leave_at_once(server: WorkerServer) -> None:
     """The node is gone, and with it every answer that clients wait for. A reset tells them that they have
     none."""
     for connection in list(server.connections):

@@ -1,6 +1,6 @@
-"""The node's end of a link: carries out what a front asks for.
+"""The node's end of a link: carries out what a worker asks for.
 
-Requests of one turn of the front's loop arrive as one message. Those with the same timeout and the same
+Requests of one turn of the worker's loop arrive as one message. Those with the same timeout and the same
 caller go to the service together, as the lines of a batch do. Their answers leave in one message as well.
 """
 
@@ -39,7 +39,7 @@ from raftkv.workers.frames import (
     Denied,
     Failure,
     Follow,
-    FromFront,
+    FromWorker,
     Known,
     Leads,
     Message,
@@ -56,10 +56,10 @@ from raftkv.workers.frames import (
 
 RECORD_BYTES_MAX = 4 << 10  # of a record that is not the next one that its client waits for
 FOUND_BYTES_MAX = 1 << 20  # of records in one message
-TELL_S = 0.02  # between looks at what the front has to know: nobody says when it changes
-COUNT_S = 1.0  # for a front to say what it has counted
+TELL_S = 0.02  # between looks at what the worker has to know: nobody says when it changes
+COUNT_S = 1.0  # for a worker to say what it has counted
 
-_decode = msgspec.msgpack.Decoder(FromFront).decode
+_decode = msgspec.msgpack.Decoder(FromWorker).decode
 _same_terms = itemgetter(1, 2, 4)
 _same_freshness = itemgetter(1, 4, 5)
 
@@ -73,7 +73,7 @@ class Link:
         self._service = server.service
         self._transport = transport
         self._stay = server.presence.stay()
-        self._leadership: Leadership | None = None  # as the front knows it
+        self._leadership: Leadership | None = None  # as the worker knows it
         self._tokens: tuple[object, int] = (None, 0)  # the same of the tokens: the table and its version
         self._tokens_number = 0
         self._counts: dict[int, asyncio.Future[Counted]] = {}
@@ -86,14 +86,14 @@ class Link:
         self._failed: list[tuple[int, int, Failure]] = []
         self._reached: list[Read] = []  # reads for which the state is fresh enough
         self._long: dict[str, deque[tuple[float, int, bytes]]] = {}  # those of long records: see `_send_long`
-        self._has_room = asyncio.Event()  # the front has taken what was sent
+        self._has_room = asyncio.Event()  # the worker has taken what was sent
         self._has_room.set()
         self._flush_is_due = False
         self._following = Following(self._service.watches, server.followers, self._tell_next)
         server.connections.add(self)
         self._tell_again()
 
-    # --- what the front asks -----------------------------------------------------------------------
+    # --- what the worker asks -----------------------------------------------------------------------
 
     def take(self, payload: bytes) -> None:
         if self._server.presence.stay() != self._stay:
@@ -129,7 +129,7 @@ class Link:
                 self._carry_out([], [read])
 
     def _is_still_permitted(self, guard: Guard, request: Write | Read, operation: Command | Get) -> bool:
-        """The front let it in before it learned of newer tokens. Refuses it if these forbid it."""
+        """The worker let it in before it learned of newer tokens. Refuses it if these forbid it."""
         try:
             operation.permit(guard.by_id(request[2]))
         except RaftkvError as error:
@@ -226,14 +226,14 @@ class Link:
 
     async def _send_long(self) -> None:
         """Sends long records, one after the other. Each takes a turn, as if the node answered the client
-        itself, and then waits until the front has taken the one before. So nobody's short answers are behind
+        itself, and then waits until the worker has taken the one before. So nobody's short answers are behind
         the thousand long ones that another client has asked for."""
         while self._long:
             caller = next(iter(self._long))
             until, number, key = self._long[caller][0]
             if monotonic() < until:
                 await self._has_room.wait()
-                await asyncio.sleep(0)  # first, the node reads what the front has asked meanwhile
+                await asyncio.sleep(0)  # first, the node reads what the worker has asked meanwhile
                 await self._server.pipeline.turns.take(caller)
             if self._lost:
                 return
@@ -255,7 +255,7 @@ class Link:
 
     def _tell_next(self, answer: Next) -> None:
         """Long ones go one by one, so that short answers to others are not behind many of them."""
-        self.tell()  # the front checks with its tokens who may still read
+        self.tell()  # the worker checks with its tokens who may still read
         self.send(answer)
         if len(answer.message) > PIECE_BYTES:
             self._following.paused = True
@@ -265,14 +265,15 @@ class Link:
         if not self._paused:
             self._following.resume()
 
-    # --- what the front has to know ----------------------------------------------------------------
+    # --- what the worker has to know ----------------------------------------------------------------
 
     def _tell_again(self) -> None:
         self.tell()
         self._telling = asyncio.get_running_loop().call_later(TELL_S, self._tell_again)
 
     def tell(self) -> None:
-        """Tells the front who leads, which tokens there are, and that the node will stop, if that is news."""
+        """Tells the worker who leads, which tokens there are, and that the node will stop, if that is
+        news."""
         if self._server.closing and not self._retired:
             self._retired = True
             self.send(Retire())
@@ -311,7 +312,7 @@ class Link:
         self.send(Known(authorization, caller.id, expires_s))
 
     async def count(self) -> Counted | None:
-        """What the front has counted. None if it doesn't answer in time."""
+        """What the worker has counted. None if it doesn't answer in time."""
         number = len(self._counts) and max(self._counts) + 1
         waiting: asyncio.Future[Counted] = asyncio.get_running_loop().create_future()
         self._counts[number] = waiting
@@ -352,7 +353,7 @@ class Link:
             self._flush_soon()
 
     def pause(self) -> None:
-        """The front is slower than this node, which takes no more from it until it has caught up."""
+        """The worker is slower than this node, which takes no more from it until it has caught up."""
         self._paused = self._following.paused = True
         self._has_room.clear()
         self._transport.pause_reading()
@@ -361,7 +362,7 @@ class Link:
         self._paused = False
         self._has_room.set()
         self._transport.resume_reading()
-        # First, the node reads what the front has asked meanwhile.
+        # First, the node reads what the worker has asked meanwhile.
         asyncio.get_running_loop().call_soon(self._tell_watches_again)
         self._flush_soon()
 
@@ -374,7 +375,7 @@ class Link:
         """It flushes by itself."""
 
     def close_if_idle(self) -> None:
-        """The front closes it, once its clients have their answers."""
+        """The worker closes it, once its clients have their answers."""
         if not self._closing:
             self._closing = True
             self.send(Close())
@@ -386,11 +387,11 @@ class Link:
         self._transport.abort()
 
     def lost(self) -> None:
-        """Writes of this front go on. Nobody learns of their outcome here."""
+        """Writes of this worker go on. Nobody learns of their outcome here."""
         self._lost = True
         self._has_room.set()
         self._telling.cancel()
         self._following.close()
         self._server.connections.discard(self)
         for waiting in [each for each in self._counts.values() if not each.done()]:
-            waiting.set_exception(ConnectionResetError("the front is gone"))
+            waiting.set_exception(ConnectionResetError("the worker is gone"))

@@ -1,8 +1,8 @@
-"""What the watches of a front get next, at the node's end.
+"""What the watches of a worker get next, at the node's end.
 
-A front asks once for all of its watches that have the same ranges and form, and everything up to the same
-revision. A `FrontWatcher` stands for them here: a watcher of the node like any other (`service/watches.py`),
-which ends with its first message. The front asks again as soon as its clients have that. So the node holds
+A worker asks once for all of its watches that have the same ranges and form, and everything up to the same
+revision. A `WorkerWatcher` stands for them here: a watcher of the node like any other (`service/watches.py`),
+which ends with its first message. The worker asks again as soon as its clients have that. So the node holds
 nothing for clients that read slowly.
 """
 
@@ -26,12 +26,12 @@ class Following:
     def __init__(self, watches: Watches, followers: object, send: Callable[[Next], None]) -> None:
         self.watches = watches
         self.send = send
-        self.paused = False  # the front is too slow to take more
-        self.watchers: set[FrontWatcher] = set()
-        self.held: list[FrontWatcher] = []  # their turn came while it was paused
+        self.paused = False  # the worker is too slow to take more
+        self.watchers: set[WorkerWatcher] = set()
+        self.held: list[WorkerWatcher] = []  # their turn came while it was paused
 
     def begin(self, wanted: Wanted) -> None:
-        FrontWatcher(self, *wanted)
+        WorkerWatcher(self, *wanted)
 
     def resume(self) -> None:
         self.paused = False
@@ -44,7 +44,7 @@ class Following:
             watcher.abort()
 
 
-class FrontWatcher:
+class WorkerWatcher:
     __slots__ = ("_following", "_form", "_number", "feed", "position")
 
     def __init__(
@@ -86,7 +86,7 @@ class FrontWatcher:
             self._end(Next(self._number, revision, self._form.progress(revision)))
 
     def abort(self) -> None:
-        """Without an answer: the front is gone."""
+        """Without an answer: the worker is gone."""
         following = self._following
         following.watchers.remove(self)
         following.watches.leave(self.feed, self)

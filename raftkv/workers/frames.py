@@ -1,26 +1,26 @@
-"""What a node and its fronts send each other over a Unix socket. PURE.
+"""What a node and its workers send each other over a Unix socket. PURE.
 
     frame = length u32 | kind u8 | `length` bytes        little endian
 
-Each connection begins with a frame of kind LINK or OPEN, from the front, and is for one purpose.
+Each connection begins with a frame of kind LINK or OPEN, from the worker, and is for one purpose.
 
-A link carries batches. A front has one:
+A link carries batches. A worker has one:
 
     LINK                 nothing: this connection is the link
     MESSAGE              one of the messages below, in msgpack
 
-The others carry clients' connections that the front lends to the node, one after the other:
+The others carry clients' connections that the worker lends to the node, one after the other:
 
-    front to node        OPEN       `Client`: whose bytes follow
+    worker to node       OPEN       `Client`: whose bytes follow
                          DATA       bytes of the client
                          EOF        the client will send nothing more
-                         BACK       the front has the connection again
-    node to front        DATA       bytes for the client
+                         BACK       the worker has the connection again
+    node to worker       DATA       bytes for the client
                          IDLE       u64: this many bytes of the client are answered, and nothing is left to do
                          END        the node has closed the connection
-                         HOLD       `Watch`: the front goes on with the connection, whose answer has no end
+                         HOLD       `Watch`: the worker goes on with the connection, whose answer has no end
 
-IDLE is an offer. If the front has sent more bytes than that, it ignores the offer, and the node goes on.
+IDLE is an offer. If the worker has sent more bytes than that, it ignores the offer, and the node goes on.
 After END and HOLD, the node ignores everything up to the next OPEN.
 """
 
@@ -135,8 +135,8 @@ Wanted = tuple[int, tuple[Range, ...], Form, int]
 
 
 class Asked(Message, frozen=True, gc=False, tag="a"):
-    """Requests that came in one turn of a front's loop. Writes are in their order, and their numbers have no
-    gaps. `tokens`: the number of the newest `Tokens` that the front had when it let them in. `who`: the last
+    """Requests that came in one turn of a worker's loop. Writes are in their order, and their numbers have no
+    gaps. `tokens`: the number of the newest `Tokens` that the worker had when it let them in. `who`: the last
     one who asked, as `Connection.who`."""
 
     tokens: int
@@ -160,7 +160,7 @@ class Who(Message, frozen=True, gc=False, tag="w"):
 
 
 class Denied(Message, frozen=True, gc=False, tag="d"):
-    """The front has refused a request, which the node has to record. Fields as `Audit.denied` takes them."""
+    """The worker has refused a request, which the node has to record. Fields as `Audit.denied` takes them."""
 
     who: str
     what: str
@@ -178,7 +178,7 @@ class Counted(Message, frozen=True, gc=False, tag="c"):
     causes: list[tuple[str, str, int]]
 
 
-FromFront = Asked | Follow | Who | Denied | Counted
+FromWorker = Asked | Follow | Who | Denied | Counted
 
 
 class Answered(Message, frozen=True, gc=False, tag="A"):
@@ -249,7 +249,7 @@ class Close(Message, frozen=True, gc=False, tag="X"):
     """Close everything."""
 
 
-ToFront = Answered | Next | Leads | Tokens | Known | Count | Retire | Close
+ToWorker = Answered | Next | Leads | Tokens | Known | Count | Retire | Close
 
 
 class Failure(Message, frozen=True, gc=False):

@@ -1,6 +1,6 @@
-"""Clients' connections that a front has lent to the node, at the front's end.
+"""Clients' connections that a worker has lent to the node, at the worker's end.
 
-The front copies bytes in both directions, and understands none of them. A Unix connection to the node serves
+The worker copies bytes in both directions, and understands none of them. A Unix connection to the node serves
 one client at a time, and is used again for the next.
 """
 
@@ -40,7 +40,7 @@ _decode_watch = msgspec.msgpack.Decoder(Watch).decode
 
 
 class Borrower(Protocol):
-    """Whose connection it is: the front's own `Connection`."""
+    """Whose connection it is: the worker's own `Connection`."""
 
     def received(self, size: int) -> bool:
         """So many bytes have come. False: this process was away, and has reset the connection. See
@@ -48,7 +48,7 @@ class Borrower(Protocol):
         ...
 
     def returned(self, sent: int) -> None:
-        """Every request is answered, with so many bytes. The connection is the front's again."""
+        """Every request is answered, with so many bytes. The connection is the worker's again."""
         ...
 
     def ended(self) -> None:
@@ -56,7 +56,7 @@ class Borrower(Protocol):
         ...
 
     def hold(self, watch: Watch, *, paused: bool) -> None:
-        """The node has begun a watch, and the front goes on with it. `paused`: the client has yet to take
+        """The node has begun a watch, and the worker goes on with it. `paused`: the client has yet to take
         more of what was written."""
         ...
 
@@ -191,7 +191,7 @@ class LentClient(asyncio.Protocol):
 
 
 class NodeStreams:
-    """This front's connections to the node for lent clients. `address`: where the node listens."""
+    """This worker's connections to the node for lent clients. `address`: where the node listens."""
 
     def __init__(self, address: bytes) -> None:
         self.idle: set[NodeStream] = set()

@@ -1,7 +1,7 @@
-"""Clients' connections that a front has lent to the node, at the node's end.
+"""Clients' connections that a worker has lent to the node, at the node's end.
 
 `LentTransport` stands in for the client's socket. So the node's own `Connection` answers on it: HTTP/1.1,
-HTTP/2 and streams. Watches begin here, and the front goes on with them.
+HTTP/2 and streams. Watches begin here, and the worker goes on with them.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from raftkv.workers.frames import COUNT, END, HOLD, IDLE, Client, Watch, data_fr
 
 class LentTransport(asyncio.Transport):
     """`stream`: the Unix connection that carries the client's bytes. Calls `on_end` once the node has closed
-    the client's connection, and the front has everything that was written."""
+    the client's connection, and the worker has everything that was written."""
 
     def __init__(self, client: Client, stream: asyncio.Transport, server: Server) -> None:
         super().__init__()
@@ -32,21 +32,21 @@ class LentTransport(asyncio.Transport):
         self._protocol: asyncio.Protocol = LentConnection(server)
         self._protocol.connection_made(self)
 
-    # --- what the front sends ----------------------------------------------------------------------
+    # --- what the worker sends ----------------------------------------------------------------------
 
     def receive(self, data: bytes) -> None:
         if not self._closing:
             self._taken += len(data)
             counted = self._server.bytes_received
             self._protocol.data_received(data)
-            self._server.bytes_received = counted  # the front counts them
+            self._server.bytes_received = counted  # the worker counts them
 
     def receive_end(self) -> None:
         if not self._closing and not self._protocol.eof_received():
             self.close()
 
     def lose(self, error: Exception | None = None) -> None:
-        """The client is gone, or the front goes on with it."""
+        """The client is gone, or the worker goes on with it."""
         if not self.ended:
             self._closing = self.ended = True
             self._protocol.connection_lost(error)
@@ -73,7 +73,7 @@ class LentTransport(asyncio.Transport):
             self._stream.write(data_frames(data))
 
     def close(self, last: bytes = frame(END)) -> None:
-        """Everything that was written still reaches the front. `last`: the frame after it."""
+        """Everything that was written still reaches the worker. `last`: the frame after it."""
         if self._closing:
             return
         self._closing = True

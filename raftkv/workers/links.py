@@ -1,7 +1,7 @@
-"""All fronts that are connected to the node, and what they have counted.
+"""All workers that are connected to the node, and what they have counted.
 
-Every request is counted by the process that answers it. The node asks its fronts whenever somebody reads the
-metrics. If a front dies, the counters keep what it said last.
+Every request is counted by the process that answers it. The node asks its workers whenever somebody reads the
+metrics. If a worker dies, the counters keep what it said last.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from raftkv.workers.frames import Counted
 
 class Links:
     def __init__(self) -> None:
-        self.processes: dict[Link, int] = {}  # the id of each front's
-        self.heard: dict[Link, float] = {}  # when each front answered last, by the monotonic clock
+        self.processes: dict[Link, int] = {}  # the id of each worker's
+        self.heard: dict[Link, float] = {}  # when each worker answered last, by the monotonic clock
         self._counted: dict[Link, Counted] = {}  # what each said last
         self._requests: dict[tuple[str, str], RequestTimes] = {}  # of those that are gone
         self._counters: dict[tuple[str, ...], Sample] = {}  # the same, by name and labels
@@ -48,7 +48,7 @@ class Links:
 
     async def gather(self, causes: Causes) -> None:
         """Asks them all. What `requests` and `samples` return is from the last time. `causes` gets what they
-        say of causes: each front forgets small ones, so a sum of their counters could go back."""
+        say of causes: each worker forgets small ones, so a sum of their counters could go back."""
         links = list(self._counted)
         for link, counted in zip(links, await asyncio.gather(*(link.count() for link in links)), strict=True):
             for cause in counted.causes if counted is not None else ():
@@ -58,7 +58,7 @@ class Links:
                 self.heard[link] = monotonic()
 
     async def requests_in_flight(self, causes: Causes) -> int:
-        """How many the fronts have now. `causes`: as for `gather`."""
+        """How many the workers have now. `causes`: as for `gather`."""
         await self.gather(causes)
         return int(sum(each.value for each in self.samples() if each.name == "http_requests_in_flight"))
 
@@ -72,7 +72,7 @@ class Links:
 
 
 def counted(number: int, requests: Requests, samples: Iterable[Sample], causes: Causes) -> Counted:
-    """A front's answer."""
+    """A worker's answer."""
     return Counted(
         number,
         [

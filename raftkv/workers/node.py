@@ -1,4 +1,4 @@
-"""The node, as a front sees it: the other end of its link.
+"""The node, as a worker sees it: the other end of its link.
 
 `NodeService` has the interface of the service layer, and sends on what it is asked. All requests that begin
 in one turn of the loop leave in one write.
@@ -35,14 +35,14 @@ from raftkv.workers.frames import (
     Count,
     Counted,
     Frames,
-    FromFront,
+    FromWorker,
     Known,
     Leads,
     Next,
     Read,
     Retire,
-    ToFront,
     Tokens,
+    ToWorker,
     Write,
     encode,
     frame,
@@ -50,7 +50,7 @@ from raftkv.workers.frames import (
 )
 from raftkv.workers.watches import HeldWatches
 
-_decode = msgspec.msgpack.Decoder(ToFront).decode
+_decode = msgspec.msgpack.Decoder(ToWorker).decode
 
 Found = Callable[[Record | RaftkvError | None], None]
 
@@ -119,7 +119,7 @@ class Node(asyncio.Protocol):
         stale = freshness.consistency == "stale"
         self._reads.append((number, timeout_s, caller, key, freshness.max_staleness_ms, stale, whole))
 
-    def send(self, message: FromFront) -> None:
+    def send(self, message: FromWorker) -> None:
         self._transport.write(frame(MESSAGE, encode(message)))
 
     def _flush_soon(self) -> None:
@@ -190,13 +190,13 @@ class Node(asyncio.Protocol):
 
 
 class NodeService(KVService):
-    """What a front's server asks. It has no parts of its own: the node has them all."""
+    """What a worker's server asks. It has no parts of its own: the node has them all."""
 
     def __init__(self, node: Node, name: str) -> None:
         self.name = name
         self.retiring = False
         self.node = node
-        self.consensus = cast(Consensus, node)  # as far as a front needs it: the machine, and who leads
+        self.consensus = cast(Consensus, node)  # as far as a worker needs it: the machine, and who leads
         self.check_leads = self._check_leads
         self.write_soon = self._write_soon
         self.held = HeldWatches(node.send, lambda turn: asyncio.get_running_loop().call_soon(turn))
@@ -219,7 +219,7 @@ class NodeService(KVService):
         forward: bool = False,
         origin: Origin | None = None,
     ) -> int:
-        """As `Writes.write_soon`. A front has one command at a time."""
+        """As `Writes.write_soon`. A worker has one command at a time."""
         if forward and not self.node.forwards_writes:
             self._check_leads()  # so that this process relays the request
         self.node.write(commands[0], done, timeout_s=timeout_s, caller=owner, forward=forward)

@@ -1,8 +1,8 @@
-"""The Unix socket at which a node's fronts reach it.
+"""The Unix socket at which a node's workers reach it.
 
 It has a name in the abstract namespace, so nothing is left in a directory. The kernel says which process is
-at the other end, and only the node's own fronts get an answer. That is why the node believes them whose bytes
-they bring, and who a caller is.
+at the other end, and only the node's own workers get an answer. That is why the node believes them whose
+bytes they bring, and who a caller is.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid: struct ucred in unix(7)
 _decode_client = msgspec.msgpack.Decoder(Client).decode
 
 
-class FrontStream(asyncio.Protocol):
-    """One connection of a front: its link, or one that carries clients' connections."""
+class WorkerStream(asyncio.Protocol):
+    """One connection of a worker: its link, or one that carries clients' connections."""
 
-    def __init__(self, server: ApiServer, links: Links, is_front: Callable[[int], bool]) -> None:
+    def __init__(self, server: ApiServer, links: Links, is_worker: Callable[[int], bool]) -> None:
         self._server = server
         self._links = links
-        self._is_front = is_front
+        self._is_worker = is_worker
         self._frames = Frames()
         self._transport: asyncio.Transport
         self._process = 0
@@ -47,8 +47,8 @@ class FrontStream(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._process = process_of(transport.get_extra_info("socket"))
-        if not self._is_front(self._process):
-            log.warning("stranger_at_front_socket pid=%d", self._process)
+        if not self._is_worker(self._process):
+            log.warning("stranger_at_worker_socket pid=%d", self._process)
             self._transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
@@ -101,9 +101,9 @@ def process_of(connection: socket.socket) -> int:
     return int(_CREDENTIALS.unpack(found)[0])
 
 
-async def open_front_port(server: ApiServer, links: Links, is_front: Callable[[int], bool]) -> bytes:
-    """Listens until the server closes. Returns the address. `links` always has the fronts that are connected,
-    and the server's metrics have what they count."""
+async def open_worker_port(server: ApiServer, links: Links, is_worker: Callable[[int], bool]) -> bytes:
+    """Listens until the server closes. Returns the address. `links` always has the workers that are
+    connected, and the server's metrics have what they count."""
     server.workers = lambda: links.count
     server.in_flight_elsewhere = partial(links.requests_in_flight, server.pipeline.causes)
     server.metrics.gather = partial(links.gather, server.pipeline.causes)
@@ -113,7 +113,7 @@ async def open_front_port(server: ApiServer, links: Links, is_front: Callable[[i
     listening.bind(b"")  # Linux draws a name (unix(7), autobind)
     address: bytes = listening.getsockname()
     listener = await asyncio.get_running_loop().create_unix_server(
-        lambda: FrontStream(server, links, is_front), sock=listening, backlog=BACKLOG
+        lambda: WorkerStream(server, links, is_worker), sock=listening, backlog=BACKLOG
     )
     server.listeners.add(listener)
     return address

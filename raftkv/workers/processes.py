@@ -1,11 +1,11 @@
-"""Starts a node's fronts, each in a process of its own, and starts them again if they die or hang.
+"""Starts a node's workers, each in a process of its own, and starts them again if they die or hang.
 
 The node opens a listening socket for each of them and keeps it open. They share one port (SO_REUSEPORT), and
-the kernel spreads connections over them. If a front dies, new connections to its socket wait for the next
+the kernel spreads connections over them. If a worker dies, new connections to its socket wait for the next
 one.
 
-A front runs the code that is installed when it starts. If that is another release by then, the two wouldn't
-understand each other. So the node goes on with the fronts that it has, until it is restarted.
+A worker runs the code that is installed when it starts. If that is another release by then, the two wouldn't
+understand each other. So the node goes on with the workers that it has, until it is restarted.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from raftkv.metrics import Sample
 from raftkv.net.addresses import both_families
 from raftkv.wire.pause_detector import AWAY_S
 from raftkv.workers.links import Links
-from raftkv.workers.port import open_front_port
+from raftkv.workers.port import open_worker_port
 
 log = logging.getLogger("raftkv.http")
 
-RESTART_S: Final = 1.0  # between two starts of the same front, so that one that can't start costs little
+RESTART_S: Final = 1.0  # between two starts of the same worker, so that one that can't start costs little
 LOOK_S: Final = 5.0  # between checks whether they answer
-HANGS_S: Final = AWAY_S  # after such a silence, a front would reset all its connections anyway
-END_S: Final = 2.0  # for a front to end after its clients have their answers
+HANGS_S: Final = AWAY_S  # after such a silence, a worker would reset all its connections anyway
+END_S: Final = 2.0  # for a worker to end after its clients have their answers
 
 
 def _installed() -> str | None:
@@ -49,12 +49,12 @@ def _installed() -> str | None:
 RELEASE: Final = _installed()  # that this process runs
 
 
-class Fronts:
+class Workers:
     """Pass `start` to `ApiServer.open`. Call `close` after the server is closed."""
 
     def __init__(self, count: int, settings: Callable[[bytes, list[int]], bytes]) -> None:
-        """`settings` returns what a front reads from its stdin, for the node's address and the numbers of the
-        front's listening sockets."""
+        """`settings` returns what a worker reads from its stdin, for the node's address and the numbers of
+        the worker's listening sockets."""
         self.count = count
         self.restarts = 0
         self._links = Links()
@@ -69,7 +69,7 @@ class Fronts:
     async def start(self, server: ApiServer, host: str, port: int) -> int:
         """Returns the port. Raises OSError if it can't be listened on."""
         self._sockets = listening_sockets(host, port, self.count)
-        self._address = await open_front_port(server, self._links, lambda pid: pid in self._processes)
+        self._address = await open_worker_port(server, self._links, lambda pid: pid in self._processes)
         server.metrics.source(self._samples)
         server.service.takes_clients = lambda: self._links.count > 0
         loop = asyncio.get_running_loop()
@@ -101,7 +101,7 @@ class Fronts:
                 await asyncio.sleep(next_s - loop.time())
 
     async def _run(self, number: int) -> None:
-        """One front, from its start to its end."""
+        """One worker, from its start to its end."""
         files = [each.fileno() for each in self._sockets[number]]
         process = await asyncio.create_subprocess_exec(
             *(
@@ -122,8 +122,8 @@ class Fronts:
             log.error("worker_died number=%d pid=%d code=%s", number, process.pid, process.returncode)
 
     async def _end_hanging(self, gather: Callable[[], Awaitable[None]]) -> None:
-        """The kernel would go on giving connections to a front that hangs, and their clients would wait.
-        `gather` asks all fronts."""
+        """The kernel would go on giving connections to a worker that hangs, and their clients would wait.
+        `gather` asks all workers."""
         while True:
             await asyncio.sleep(LOOK_S)
             await gather()

@@ -1,11 +1,11 @@
-"""The HTTP server of a front: the node's own, with two differences.
+"""The HTTP server of a worker: the node's own, with two differences.
 
 - A small request for one key or a small transaction is decoded and authorized here. The node gets only its
   command or key.
 - With any other request, the client's connection is lent to the node until that request is answered. HTTP/2
   is lent for good.
 
-What this front can't decide alone is also left to the node: tokens that it doesn't know, callers with a rate
+What this worker can't decide alone is also left to the node: tokens that it doesn't know, callers with a rate
 limit, and every refusal of access, which the node records.
 """
 
@@ -56,7 +56,7 @@ class WorkerPipeline(Pipeline):
     """Starts the requests that need none of the node's data to be decoded and authorized. The node carries
     out their commands and looks their keys up. Any other request makes the connection go to the node."""
 
-    server: FrontServer
+    server: WorkerServer
 
     def _guard_forwarded_writes(self, guard: Guard) -> None:
         """Followers forward to the node, not to its workers."""
@@ -113,7 +113,7 @@ class WorkerPipeline(Pipeline):
             self._fetch(call, whole=True)
 
 
-class FrontConnection(Connection):
+class WorkerConnection(Connection):
     __slots__ = ()
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
@@ -154,13 +154,13 @@ class FrontConnection(Connection):
             self._pipeline.spawn(self._lend_later(client, data))
 
     def _lend_now(self, client: Client, data: bytes) -> bool:
-        streams = cast(FrontServer, self.server).streams
+        streams = cast(WorkerServer, self.server).streams
         if streams.idle:
             self._transport.resume_reading()  # it may have waited for earlier answers
         return streams.lend(self, self._transport, client, data, ended=self._client_ended)
 
     async def _lend_later(self, client: Client, data: bytes) -> None:
-        streams = cast(FrontServer, self.server).streams
+        streams = cast(WorkerServer, self.server).streams
         try:
             await streams.open()
             while self.state is LENT and not self._lend_now(client, data):
@@ -188,7 +188,7 @@ class FrontConnection(Connection):
         self._transport.set_protocol(self)
         if self.gone:
             return
-        server = cast(FrontServer, self.server)
+        server = cast(WorkerServer, self.server)
         check = still(server.admission.guard, watch)
         follower = WatchStream(server, watch.ranges, watch.form, watch.position, check, watch.who)
         self._leave_to(follower)
@@ -221,8 +221,8 @@ class ToldAudit(Audit):
         self._node.send(Denied(who, what, Failure.of(error), request_id))
 
 
-class FrontServer(ApiServer):
-    """Made by `start_front`. `node`: the link. `streams`: for connections that are lent."""
+class WorkerServer(ApiServer):
+    """Made by `start_worker`. `node`: the link. `streams`: for connections that are lent."""
 
     pipeline_class = WorkerPipeline
 
@@ -244,7 +244,7 @@ class FrontServer(ApiServer):
 
     def connect(self, *, ops: bool = False) -> Connection:
         self.connections_accepted += 1
-        return FrontConnection(self, ops=ops)
+        return WorkerConnection(self, ops=ops)
 
     def start_closing(self) -> None:
         self._closing = asyncio.get_running_loop().create_task(self._close_all())
@@ -294,14 +294,14 @@ class FrontServer(ApiServer):
         return counted(number, self.metrics.requests, samples, self.pipeline.causes)
 
 
-async def start_front(
+async def start_worker(
     address: bytes,
     sockets: Sequence[socket.socket],
     *,
     name: str,
-    on_lost: Callable[[FrontServer], None],
+    on_lost: Callable[[WorkerServer], None],
     **options: Any,
-) -> FrontServer:
+) -> WorkerServer:
     """Connects to the node and begins to accept clients. `name`: the node's. `options`: as `ApiServer` has
     them. `on_lost`: the node is gone; whatever it was asked has an unknown outcome.
 
@@ -309,7 +309,7 @@ async def start_front(
     """
     streams = NodeStreams(address)
     node = Node(lambda: server.presence.stay(), lambda: server.asked or "")
-    server = FrontServer(node, name, streams, **options)
+    server = WorkerServer(node, name, streams, **options)
     node.on_lost = lambda: on_lost(server)
     await connected(address, lambda: node)
     await node.ready.wait()

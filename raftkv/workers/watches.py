@@ -1,6 +1,6 @@
-"""Watches that a front holds: the node says what they get next, and the front sends it to each client.
+"""Watches that a worker holds: the node says what they get next, and the worker sends it to each client.
 
-A client has the same `WatchStream` here as on a node without fronts. `HeldWatches` stands for the node's own
+A client has the same `WatchStream` here as on a node without workers. `HeldWatches` stands for the node's own
 `Watches`. It asks the node once for all followers that have the same ranges and form, and everything up to
 the same revision. It asks again only after all of them have taken the answer, so they stay together.
 """

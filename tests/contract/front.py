@@ -7,9 +7,9 @@ from typing import Any
 
 from raftkv.http.app import ApiServer
 from raftkv.workers.links import Links
-from raftkv.workers.port import open_front_port
+from raftkv.workers.port import open_worker_port
 from raftkv.workers.processes import listening_sockets
-from raftkv.workers.server import FrontServer, start_front
+from raftkv.workers.server import WorkerServer, start_worker
 
 OF_THE_NODE = ("audit", "issuers", "metrics", "ops", "other")  # `worker.py` has none of these
 
@@ -17,17 +17,17 @@ OF_THE_NODE = ("audit", "issuers", "metrics", "ops", "other")  # `worker.py` has
 class Fronted:
     """Pass `listen` to `ApiServer.open`. `options`: as `ApiServer` has them."""
 
-    front: FrontServer
+    front: WorkerServer
 
     def __init__(self, name: str, **options: Any) -> None:
         self._name = name
         self._options = {key: value for key, value in options.items() if key not in OF_THE_NODE}
 
     async def listen(self, server: ApiServer, host: str, port: int) -> int:
-        address = await open_front_port(server, Links(), lambda pid: pid == os.getpid())
+        address = await open_worker_port(server, Links(), lambda pid: pid == os.getpid())
         ((listening,),) = listening_sockets(host, port, 1)
-        self.front = await start_front(
-            address, [listening], name=self._name, on_lost=FrontServer.start_closing, **self._options
+        self.front = await start_worker(
+            address, [listening], name=self._name, on_lost=WorkerServer.start_closing, **self._options
         )
         return int(listening.getsockname()[1])
 

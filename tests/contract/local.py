@@ -160,7 +160,7 @@ class LocalConsensus:
     def on_applied(self, told: Callable[[], None]) -> None:
         self._applied_told.append(told)
 
-    forwards_writes = False  # as below level 5; `test_forwarded_writes.py` has real members
+    forwards_writes = False  # as below level 5; `tests/unit/test_forwarding.py` has real members
 
     def forward_soon(self, command: Command, done: Done, *, timeout_s: float, owner: str) -> None:
         raise NotImplementedError

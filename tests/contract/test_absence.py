@@ -22,7 +22,7 @@ from raftkv.errors import NotLeader, Overloaded
 from raftkv.wire.pause_detector import Presence
 from raftkv.workers.frames import DATA, OPEN, Client, encode, frame
 from raftkv.workers.links import Links
-from raftkv.workers.port import open_front_port
+from raftkv.workers.port import open_worker_port
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, request
 from tests.waiting import until
@@ -140,7 +140,7 @@ async def test_a_connection_that_waited_long_to_be_accepted_is_reset(node: Node)
 async def test_a_request_that_waited_between_a_worker_and_the_node_is_not_done(waited_s: float) -> None:
     """The node was stopped, and its worker was not."""
     node = await start_node(Limits())
-    address = await open_front_port(node.api, Links(), lambda pid: True)
+    address = await open_worker_port(node.api, Links(), lambda pid: True)
     with socket.socket(socket.AF_UNIX) as worker:
         worker.setblocking(False)
         worker.connect(address)

@@ -26,12 +26,12 @@ from raftkv.net.tls.credentials import Security
 from raftkv.server.worker_main import share_of
 from raftkv.workers import processes
 from raftkv.workers.batches import Link
-from raftkv.workers.frames import LINK, Answered, Asked, Frames, ToFront, Watch, encode, frame
+from raftkv.workers.frames import LINK, Answered, Asked, Frames, ToWorker, Watch, encode, frame
 from raftkv.workers.lending import LentClient
 from raftkv.workers.links import Links
-from raftkv.workers.port import FrontStream, open_front_port
-from raftkv.workers.processes import Fronts, listening_sockets
-from raftkv.workers.server import FrontConnection
+from raftkv.workers.port import WorkerStream, open_worker_port
+from raftkv.workers.processes import Workers, listening_sockets
+from raftkv.workers.server import WorkerConnection
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, request
 from tests.contract.test_http_watch import LINES, followers, progress, watching
@@ -59,9 +59,9 @@ def written(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
         def __getattr__(self, name: str) -> Any:
             return getattr(self._transport, name)
 
-    connection_made = FrontStream.connection_made
+    connection_made = WorkerStream.connection_made
     monkeypatch.setattr(
-        FrontStream, "connection_made", lambda self, transport: connection_made(self, Noted(transport))
+        WorkerStream, "connection_made", lambda self, transport: connection_made(self, Noted(transport))
     )
     return writes
 
@@ -122,7 +122,7 @@ async def test_a_read_that_waited_for_its_turn_is_as_new_as_its_headers_say(node
     async with node.http.connect() as reader:
         reader.send(request("PUT", "/v1/kv/a", headers, b"v"))
         assert (await reader.reply()).status == 201
-        (slow,) = [each for each in node.fronted.front.connections if isinstance(each, FrontConnection)]
+        (slow,) = [each for each in node.fronted.front.connections if isinstance(each, WorkerConnection)]
         reader.send(request("GET", "/v1/kv/a", headers) * PIPELINED)
         async with asyncio.timeout(DEADLINE_S):
             while not slow.unanswered:  # noqa: ASYNC110  # `until` looks too seldom: they are answered in 1 ms
@@ -158,7 +158,7 @@ class SlowFront(asyncio.Transport):
 
     def write(self, data: Any) -> None:
         for _, payload in self._frames.take(data):
-            message = decode(payload, type=ToFront)
+            message = decode(payload, type=ToWorker)
             if isinstance(message, Answered):
                 self.found += [number for number, _ in message.found]
         if len(data) >= 1 << 20:
@@ -382,7 +382,7 @@ def test_a_machine_without_ipv6_has_workers_too(monkeypatch: pytest.MonkeyPatch)
 
 
 async def test_the_socket_is_for_the_nodes_own_processes(node: Node) -> None:
-    address = await open_front_port(node.api, Links(), lambda pid: False)
+    address = await open_worker_port(node.api, Links(), lambda pid: False)
     with socket.socket(socket.AF_UNIX) as stranger:
         stranger.setblocking(False)
         stranger.connect(address)
@@ -415,7 +415,7 @@ async def test_a_front_that_hangs_is_replaced(
     """Otherwise the kernel would go on giving it clients."""
     monkeypatch.setattr(processes, "LOOK_S", 0)
     process = await asyncio.create_subprocess_exec("sleep", "60")
-    fronts = Fronts(1, lambda address, sockets: b"")
+    fronts = Workers(1, lambda address, sockets: b"")
     fronts._processes[process.pid] = process
     (link,) = [each for each in node.api.connections if isinstance(each, Link)]
     fronts._links.add(link, process.pid)
@@ -425,7 +425,7 @@ async def test_a_front_that_hangs_is_replaced(
     async def gather() -> None:
         nonlocal looks
         if answers:
-            await fronts._links.gather(node.api.causes)
+            await fronts._links.gather(node.api.pipeline.causes)
         looks += 1
 
     looking = asyncio.create_task(fronts._end_hanging(gather))
@@ -440,7 +440,7 @@ async def test_a_node_whose_workers_can_not_start_is_not_ready() -> None:
     """Its port for operations would go on saying that it is, and clients would be sent to it."""
     node = await start_node(Limits())
     assert (await node.http("GET", "/readyz")).status == 200
-    fronts = Fronts(1, lambda address, sockets: b"")  # without settings, a worker ends at once
+    fronts = Workers(1, lambda address, sockets: b"")  # without settings, a worker ends at once
     await fronts.start(node.api, "127.0.0.1", 0)
     refused = await node.http("GET", "/readyz")
     assert (refused.status, "worker" in refused.json["detail"]) == (503, True)
@@ -454,7 +454,7 @@ async def test_no_worker_is_started_from_a_release_that_was_installed_over_the_n
     """It would reset the connections of its clients, for ever. The kernel gives them to the others."""
     node = await start_node(Limits())
     monkeypatch.setattr(processes, "_installed", lambda: "9.9")
-    fronts = Fronts(1, lambda address, sockets: b"")
+    fronts = Workers(1, lambda address, sockets: b"")
     port = await fronts.start(node.api, "127.0.0.1", 0)
     async with asyncio.timeout(DEADLINE_S):
         await asyncio.wait(fronts._tasks)

@@ -1,0 +1,131 @@
+"""Every protocol's writes take the same path: a follower forwards them as operations, if it may."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from raftkv.config.limits import Limits
+from raftkv.errors import Forbidden, Unauthenticated
+from raftkv.etcd import messages_pb2 as etcd
+from raftkv.etcd.api import etcd_api
+from raftkv.etcd.methods import PUT
+from raftkv.kv.operations import EndLease, GrantLease, LeasedPut, Put
+from raftkv.net.tls.credentials import Security
+from raftkv.raft.protocol import WITH_FORWARDING
+from tests.contract.conftest import Node, start_node
+from tests.contract.plain import request
+from tests.contract.tokens import admit, make, revoke
+from tests.etcd.peers import Caller
+from tests.unit.fake_node import FakeNode, written
+from tests.waiting import until
+
+WRITES = {
+    "put": ("PUT", "/v1/kv/a", b"v"),
+    "large put": ("PUT", "/v1/kv/a", bytes(100_000)),
+    "put with a ttl": ("PUT", "/v1/kv/a?ttl=1h", b"v"),
+    "increment": ("POST", "/v1/kv/a?op=incr", b""),
+    "transaction": ("POST", "/v1/txn", b'{"success": [{"put": {"key": "a", "value": "v"}}]}'),
+    "batch": ("POST", "/v1/batch", b'{"key": "a", "value": "v"}\n'),
+    "gateway": ("POST", "/v3/kv/put", b'{"key": "YQ=="}'),
+}
+
+
+@pytest.fixture
+async def leader() -> AsyncIterator[FakeNode]:
+    """Gets the requests that are relayed whole."""
+    async with FakeNode(written()) as made:
+        yield made
+
+
+@pytest.fixture
+async def follower(leader: FakeNode, fronted: bool) -> AsyncIterator[Node]:
+    """A follower at level 5, whose forwarded operations are applied at once."""
+    node = await start_node(Limits(), "n2", fronted=fronted, other=etcd_api())
+    consensus = node.consensus
+    consensus.keep_history()
+    consensus.follow("n1", leader.url)
+    consensus.leadership = replace(consensus.leadership, level=WITH_FORWARDING)
+    consensus.forwards_writes = True
+
+    def forward_soon(command: Any, done: Any, *, timeout_s: float, owner: str) -> None:
+        consensus.proposed.append(command)
+        consensus._start(consensus._commit([command], timeout_s), done)
+
+    consensus.forward_soon = forward_soon
+    if node.fronted is not None:
+        await until(lambda: node.holder.service.accepts_writes and not node.holder.service.leads)
+    yield node
+    await node.close()
+
+
+@pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
+@pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
+async def test_a_follower_forwards_a_write_as_an_operation(
+    follower: Node, leader: FakeNode, write: Any
+) -> None:
+    reply = await follower.http(*write)
+    assert reply.status in (200, 201)
+    assert follower.consensus.machine.get(b"a") is not None
+    assert [each.idempotency for each in follower.consensus.proposed] == [None]
+    assert leader.requests == []
+
+
+async def test_a_follower_forwards_a_grpc_write_as_an_operation(follower: Node, leader: FakeNode) -> None:
+    caller = Caller(follower.api.port)
+    response = await caller.ask(PUT, etcd.PutRequest(key=b"a", value=b"v"), etcd.PutResponse)
+    await caller.close()
+    assert (response.header.revision, follower.consensus.proposed) == (2, [Put(b"a", b"v")])
+    assert leader.requests == []
+
+
+@pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
+@pytest.mark.parametrize(
+    ("header", "status", "relayed"),
+    [
+        (("Raftkv-Route", "redirect"), 307, 0),
+        (("Raftkv-Route", "local"), 503, 0),
+        (("Raftkv-Forwarded-By", "n3"), 503, 0),
+        (("Authorization", "Bearer for a leader that checks tokens"), 201, 1),
+    ],
+)
+async def test_a_write_that_must_not_be_forwarded_is_not(
+    follower: Node, leader: FakeNode, header: tuple[str, str], status: int, relayed: int
+) -> None:
+    assert (await follower.http("PUT", "/v1/kv/a", b"v", [header])).status == status
+    assert (follower.consensus.proposed, len(leader.requests)) == ([], relayed)
+
+
+async def test_a_forwarded_write_does_not_overtake_a_relayed_one(follower: Node, leader: FakeNode) -> None:
+    seen: list[int] = []
+    forward = follower.consensus.forward_soon
+    follower.consensus.forward_soon = lambda *a, **k: (seen.append(len(leader.requests)), forward(*a, **k))
+    async with follower.http.connect() as connection:
+        connection.send(
+            request("PUT", "/v1/kv/a", [("Authorization", "Bearer t")], b"1")
+            + request("PUT", "/v1/kv/a", [], b"2")
+        )
+        assert [(await connection.reply()).status for _ in range(2)] == [201, 201]
+    assert seen == [1]
+
+
+async def test_the_leader_checks_a_forwarded_write_against_its_own_tokens_and_leases() -> None:
+    node = await start_node(Limits(), security=Security(auth="tokens"))
+    node.consensus.keep_history()
+    admit(make(("admin", b"")), node)
+    token = admit(make(("write", b"mine/")), node)
+    machine, authorize = node.consensus.machine, node.service.writes.authorize_forwarded
+    for command in (GrantLease(60_000, 7), LeasedPut(b"theirs", b"", lease=7)):
+        machine.apply(machine.applied_index + 1, 0, command)
+    authorize(token.record.id, Put(b"mine/a", b""))
+    for command in (Put(b"theirs", b""), LeasedPut(b"mine/a", b"", lease=7), EndLease(7)):
+        with pytest.raises(Forbidden):
+            authorize(token.record.id, command)
+    revoke(token, node)
+    for owner in (token.record.id, ""):
+        with pytest.raises(Unauthenticated):
+            authorize(owner, Put(b"mine/a", b""))
+    await node.close()
