@@ -61,6 +61,7 @@ class Machine:
         "_own_leases",
         "_undo",
         "applied_index",
+        "frozen",
         "items",
         "leases",
         "log_time_ms",
@@ -83,6 +84,7 @@ class Machine:
         self.revision = 0
         self.log_time_ms = 0
         self.applied_index = 0
+        self.frozen = False  # a thread is applying the next entry to a copy (`raft/long_entries.py`)
 
     def outcome(self, keyed: Keyed) -> Applied | None:
         """The answer for this key if the command must not run; None if it would run. Only committed commands

@@ -70,5 +70,5 @@ class LongEntries:
                 self.running, self._prepared = False, outcome
 
         machine.advance(machine.applied_index)  # completes the entry before this one
-        self.running = True
+        self.running = machine.frozen = True  # the copy is not frozen, so the swap ends that
         self._ports.run("snapshot", work, lambda outcome: self._handle(lambda: finish(outcome)))

@@ -198,6 +198,8 @@ class Watches:
 
     def check_freshness(self) -> None:
         """Starts the read barrier that is due every `TICK_S`."""
+        if self._machine().frozen:
+            return  # every node is busy with the same long entry, so no other one is further ahead
         self._unconfirmed_ticks += 1
         try:
             self._read_barrier(self._barrier_ended, STALE_S)

@@ -390,6 +390,14 @@ def test_a_watch_survives_an_election() -> None:
     assert reader.error is None
 
 
+def test_a_watch_waits_for_an_entry_that_takes_long_to_apply() -> None:
+    machine, loop, node = started()
+    reader = Reader(node, (prefix(b""),), 1)
+    machine.frozen, loop.barrier_error = True, NotReady("the barrier waits for that entry")
+    loop.pass_seconds(2 * watches.STALE_S)
+    assert (reader.error, reader.progressed) == (None, [])
+
+
 def test_a_waiting_watcher_whose_position_a_restore_takes_back_is_compacted() -> None:
     """It reconnected before the restored cluster had elected a leader."""
     machine, loop, node = started()
