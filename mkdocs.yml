@@ -73,4 +73,4 @@ nav:
   - Compare: compare.md
   - Internals:
       - Journal format: journal-format.md
-      - Changes in PySyncObj: pysyncobj.md
+      - PySyncObj: pysyncobj.md

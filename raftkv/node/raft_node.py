@@ -195,7 +195,7 @@ class RaftNode:
             history=settings.history,
             lasting_history=settings.lasting_history,
             unix_time=time.time,
-            elsewhere=self.snapshots.published(),
+            backup_store=self.snapshots.published(),
         )
         self.snapshots.begin_backup(
             engine,

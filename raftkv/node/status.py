@@ -17,7 +17,7 @@ from raftkv.raft.status import JournalStatus, Leadership, PeerStatus, Role, Snap
 
 def journal_status(wal: Wal, data_dir: Path) -> JournalStatus:
     free, total = measures.disk_room(data_dir)
-    first, last, term = (wal[0][1], wal[-1][1], wal[-1][2]) if len(wal) else (0, 0, 0)
+    first, last, term = (wal.base_index, wal[-1][1], wal[-1][2]) if len(wal) else (0, 0, 0)
     return JournalStatus(
         first_index=first,
         last_index=last,

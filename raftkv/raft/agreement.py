@@ -22,7 +22,7 @@ from raftkv.raft.status import AgreementStatus, Divergence
 
 log = logging.getLogger("raftkv.raft")
 
-TELL_S = 1.0
+HASH_INTERVAL_S = 1.0
 
 
 class Agreement:
@@ -41,12 +41,12 @@ class Agreement:
         self.mismatches = 0
         self.divergence: Divergence | None = None
 
-    def tell_followers(self) -> None:
+    def send_hash(self) -> None:
         """Sends the leader's hash if one is due. Call it before the commit index is broadcast."""
         core = self._core
         if core.last_applied == self._sent_index or self._clock() < self._next_send_at:
             return
-        self._next_send_at = self._clock() + TELL_S
+        self._next_send_at = self._clock() + HASH_INTERVAL_S
         self._sent_index = core.last_applied
         state_hash = self._machine().state_hash
         if state_hash:

@@ -115,7 +115,7 @@ class Core(MembershipTracker):
         # Leader state.
         self.progress: dict[str, Progress] = {}
         self.sequence = 0  # of the latest message that followers echo
-        self.successor_told = False  # a TimeoutNow was sent in this term
+        self.timeout_now_sent = False  # in this term
         self.broadcast_due = False
         self.commit_due = False
         self._next_heartbeat = 0.0
@@ -215,7 +215,7 @@ class Core(MembershipTracker):
         if self.is_leader:
             self.progress = {peer: Progress(self.clock(), self.sequence) for peer in self.peers}
             self.next_index, self.match_index = {}, {}
-            self.successor_told = False
+            self.timeout_now_sent = False
             self.broadcast_due = True
         elif previous == "leader":
             assert self.leader == self.name or self.term > self.last_term, f"two leaders in term {self.term}"

@@ -1,11 +1,12 @@
-"""One member, whole but for its clock, its threads and its sockets. Sans-IO.
+"""A complete member, except for its clock, threads and sockets. No I/O.
 
-The engine owns the Raft core, the journal, the state machine and the local snapshots. After each input it
-does everything that became possible, in a fixed order (`_advance`). It never blocks: `Ports.run` takes slow
-jobs to a worker thread.
+The engine owns the Raft core, the journal, the state machine and the local snapshots. After each input, it
+does everything that has become possible, in a fixed order (`_advance`). It never blocks: `Ports.run` takes
+slow jobs to an executor thread.
 
-Life of a write, in this file: `propose` queues it; `_advance` makes a batch when the journal is idle, sends
-it and starts the sync; followers' answers and the end of the sync advance the commit; `_apply_entry` answers.
+The path of a write: `propose` queues it. Once the journal is idle, `_advance` puts it into a batch, sends
+that and starts the sync. Acknowledgements and the end of the sync advance the commit index. `_apply_entry`
+applies the batch, and `_apply_some` reports the results.
 """
 
 from __future__ import annotations
@@ -64,12 +65,12 @@ from raftkv.snapshot.store import Store
 
 log = logging.getLogger("raftkv.raft")
 
-# Applying holds the loop: after this much other work gets its turn, and applying goes on. Bytes count, since
-# all of them are hashed, and since watchers must get their turn before newer ones fill the history.
+# Applying blocks the event loop, so it yields after this much. Bytes are limited too, because all of them are
+# hashed, and because watches must run before newer changes push theirs out of the history.
 APPLY_COMMANDS_MAX = 2_000
 APPLY_BYTES_MAX = 4 << 20
 HISTORY = Window(changes=100_000, bytes=64 << 20, age_ms=86_400_000)
-SYNC_S_MAX = 5.0  # until a disk hangs: a slow one needs less than a second, also for the largest entry
+SYNC_S_MAX = 5.0  # beyond this a disk counts as hung; even a slow one syncs the largest entry within 1 s
 
 _REPLICATION = frozenset((AppendEntries, AppendReply, Commit, Echo, Heartbeat))
 
@@ -79,7 +80,7 @@ class _ApplyPaused(Exception):
 
 
 class Engine:
-    """Inputs are the methods of the first section. Each also does everything that it made possible."""
+    """The methods in the first section are the inputs. Each also runs the work that it makes possible."""
 
     def __init__(
         self,
@@ -101,7 +102,7 @@ class Engine:
         unix_time: Callable[[], float] = lambda: 0.0,
         waiting_commands_max: int = 20_000,
         waiting_bytes_max: int = 64 << 20,
-        elsewhere: ChunkSource | None = None,
+        backup_store: ChunkSource | None = None,
     ) -> None:
         self.name = name
         self.wal = wal
@@ -114,7 +115,7 @@ class Engine:
         self._lasting_history = lasting_history
         self._unix_time = unix_time
         self._history_term = self._history_level = 0  # in which this node last logged its first commands
-        self._led_term = 0  # the newest term in which this node's no-op was applied
+        self._led_term = 0  # the latest term in which this node's no-op was applied
         self._syncing = False
         self._sync_began = 0.0
         self._state_discarded = False
@@ -123,16 +124,16 @@ class Engine:
         self._membership_changed = False
         self._membership_logged = (0, False)
         self._quorum_lost = False
-        self._applied_commands = self._applied_bytes = 0  # since the last turn
-        self._found_index = wal[-1][1] if len(wal) else 0  # up to there it is applied again after the start
-        self._answers: list[tuple[int, int, list[Applied]]] = []  # of what was applied and not yet told
+        self._applied_commands = self._applied_bytes = 0  # since applying last yielded
+        self._recovered_index = wal[-1][1] if len(wal) else 0  # earlier entries are replays
+        self._results: list[tuple[int, int, list[Applied]]] = []  # applied, but not reported yet
         self._reported_term = 0
-        self.campaigns = 0  # terms in which this node stood for election, since the start
-        self.applied_commands = 0  # since the start, as what follows
-        self.apply_seconds = Histogram(SHORT_BUCKETS)  # of what was applied in one go
-        self.on_applied: Callable[[], None] = lambda: None  # before what was applied is answered
+        self.campaigns = 0  # elections that this node has started since startup
+        self.applied_commands = 0  # since startup
+        self.apply_seconds = Histogram(SHORT_BUCKETS)  # per call of `_apply_some`
+        self.on_applied: Callable[[], None] = lambda: None  # called before the results are reported
         self.on_role: Callable[[], None] = lambda: None  # role, term or leader changed
-        self.on_membership: Callable[[], None] = lambda: None  # another one is in effect, or committed
+        self.on_membership: Callable[[], None] = lambda: None  # a new one is in effect or committed
         self.member_of: Callable[[str], Member | None] = lambda name: self.membership.member(name)
         self._gate = DurabilityGate(wal, ports.send)
         self.core = Core(
@@ -163,7 +164,7 @@ class Engine:
             self.core, wal, lambda: self.machine, store, ports, snapshot, compaction, clock, self.fail
         )
         self.agreement = Agreement(self.core, lambda: self.machine, clock)
-        self.catch_up = CatchUp(self, self.core, self.compaction, store, ports, clock, elsewhere)
+        self.catch_up = CatchUp(self, self.core, self.compaction, store, ports, clock, backup_store)
         self.deadlines = Deadlines(lambda: self.machine, self._propose_for_leases, clock)
         self._first_commands = FirstCommands(lambda: self.machine, self.membership.cluster)
         self._long_entries = LongEntries(lambda: self.machine, ports, self.handle)
@@ -171,31 +172,31 @@ class Engine:
     # --- inputs -----------------------------------------------------------------------------------------
 
     def handle(self, act: Callable[[], None]) -> None:
-        """`act` is an input: everything that it makes possible follows."""
+        """Runs `act` as an input. If it raises, the engine stops."""
         if self.stopped:
             return
         try:
             act()
-        except Exception as error:  # noqa: BLE001 the edge: an engine that raised must not go on
+        except Exception as error:  # noqa: BLE001 an engine that has raised must not continue
             self.fail(error)
         else:
             self._advance()
 
     def tick(self) -> None:
-        """Call about every 20 ms: elections, heartbeats and retries are driven by it."""
+        """Runs the timers for elections, heartbeats and retries. Call it about every 20 ms."""
         self.handle(self._on_tick)
 
     def receive(self, peer: str, instance: str, message: Message) -> None:
-        """One decoded message of the authenticated member `peer`, which runs on the disk `instance`."""
+        """Handles a message from the authenticated member `peer`, which runs on the disk `instance`."""
         self.handle(lambda: self._dispatch(peer, instance, message))
 
     def part_received(self, peer: str) -> None:
-        """As `Core.part_received`. Call it for each piece of a message that is not complete yet."""
+        """Call it for each piece of an incomplete message; see `Core.part_received`."""
         if not self.stopped:
             self.core.part_received(peer)
 
     def peer_connected(self, peer: str) -> None:
-        """Our connection to `peer` is up: what we send now arrives in order until it is lost."""
+        """Reports a new outbound connection to `peer`, on which messages arrive in order."""
         self.catch_up.forget_offer(peer)
         if not self.stopped:
             self.forwarder.peer_connected(peer)
@@ -205,11 +206,12 @@ class Engine:
         self.handle(lambda: self.core.peer_disconnected(peer))
 
     def propose(self, commands: Sequence[bytes], done: Done, timeout_s: float = math.inf) -> None:
-        """Commands that share one fate. `done` gets their results, in order, once they are applied here, or
-        why they never will be; after `timeout_s`, Overloaded where they were still queued, and CommitTimeout
-        where they may yet happen.
+        """Proposes commands for one log entry, so that they are committed together or not at all.
 
-        Raises NotLeader, NoLeader, Draining or Overloaded: then they were not taken at all.
+        `done` gets their results in order once they are applied here, or else an error. After `timeout_s`,
+        the error is Overloaded if they were still queued, and CommitTimeout if they may still be committed.
+
+        Raises NotLeader, NoLeader, Draining or Overloaded, in which case nothing was proposed.
         """
         self._check_leads()
         self.proposals.add(commands, done, timeout_s)
@@ -217,24 +219,23 @@ class Engine:
 
     @property
     def forwards_writes(self) -> bool:
-        """Whether a write should go through `forward`. A node that cannot apply the log would never learn the
-        result."""
+        """Whether writes go through `forward`. A node that cannot apply would never learn the result."""
         core = self.core
         if core.is_leader:
             return self.forwarder.holds_writes
         return core.committed_membership.level >= WITH_FORWARDING and not self.why_behind()
 
     def forward(self, command: bytes, owner: str, done: Done, timeout_s: float) -> None:
-        """As `Forwarder.add`. Also raises Draining."""
+        """Forwards a write to the leader; see `Forwarder.add`. Also raises Draining."""
         if self.stopped:
             raise Draining(f"{self.name} is stopping")
         self.forwarder.add(command, owner, done, timeout_s)
         self._advance_soon()
 
     def read_index(self, done: Callable[[RaftkvError | None], None], timeout_s: float = math.inf) -> None:
-        """`done(None)` once a read of this node's state is linearizable, NotReady after `timeout_s`.
+        """Calls `done(None)` once a read of this node's state is linearizable, or `done(error)`.
 
-        Raises NoLeader, Overloaded, Draining.
+        Raises NoLeader, NotReady, Overloaded or Draining.
         """
         if self.stopped:
             raise Draining(f"{self.name} is stopping")
@@ -244,18 +245,18 @@ class Engine:
         self._advance_soon()
 
     def reads_at_once(self) -> bool:
-        """Whether this node's state is linearizable at this moment: it leads, with a lease."""
+        """Returns whether this node leads with a lease, so that it can read without a round trip."""
         return not self.stopped and self.reads.confirmed_now() and not self._first_commands.awaits_adoption
 
     def transfer_leadership(self, to: str | None = None) -> bool:
-        """As `Transfer.begin`."""
+        """Starts a leadership transfer; see `Transfer.begin`."""
         begun = self.transfer.begin(to)
         if begun:
             self._advance_soon()
         return begun
 
     def change_membership(self, change: Change, done: Done, timeout_s: float = math.inf) -> Membership:
-        """As `MembershipChanges.begin`."""
+        """Proposes a membership change; see `MembershipChanges.begin`."""
         after = self.changes.begin(change, done, timeout_s)
         self._advance_soon()
         return after
@@ -267,12 +268,12 @@ class Engine:
         level: int = 0,
         store: StoreIdentity | None = None,
     ) -> None:
-        """As `MembershipChanges.begin_due`; call it a few times a second."""
+        """Starts automatic changes; see `MembershipChanges.begin_due`. Call it a few times a second."""
         if self.transfer.to is None and self.changes.begin_due(change_due, level, store):
             self._advance_soon()
 
     def fail(self, error: BaseException) -> None:
-        """Stops for good: a node that can't be sure of its own data does not go on [10]."""
+        """Stops the engine for good. A node that cannot trust its own data must not continue."""
         if self.stopped:
             return
         self.stopped = True
@@ -281,15 +282,15 @@ class Engine:
             error = Fatal(f"the consensus engine failed: {type(error).__name__}: {error}")
         self._ports.fatal(error)
 
-    # --- what others ask most ---------------------------------------------------------------------------
+    # --- queries ----------------------------------------------------------------------------------------
 
     @property
     def membership(self) -> Membership:
-        """The one in effect, which may not be committed yet."""
+        """The membership in effect, which may not be committed yet."""
         return self.core.membership
 
     def _check_leads(self) -> None:
-        """Raises Draining, NotLeader or NoLeader where this node takes no writes."""
+        """Raises Draining, NotLeader or NoLeader if this node does not accept writes."""
         if self.stopped or self.draining:
             raise Draining(f"{self.name} is stopping and takes no new writes")
         if not self.core.is_leader:
@@ -320,35 +321,38 @@ class Engine:
         self.handle(lambda: None)
 
     def _advance(self) -> None:
-        """Everything that became possible, in one order; what it makes possible in turn follows by itself:
-        a sync's end and a message are inputs, and a batch of applies asks for another round."""
+        """Does everything that has become possible, in a fixed order.
+
+        It needs no loop: a finished sync and a message are new inputs, and a paused apply schedules another
+        round.
+        """
         core = self.core
         try:
             if self._role_changed:
-                self._follow_role()
+                self._handle_role_change()
             if core.last_applied < core.commit_index and not self._state_discarded:
                 self._apply_some()
             leading = core.leading
             if leading and self._led_term != core.term:
                 self._begin_to_lead()
             if leading and self._history_term != core.term:
-                self._begin_history()
+                self._log_first_commands()
             if self._membership_changed:
-                self._follow_membership()
+                self._handle_membership_change()
             self.forwarder.advance()
             if self.transfer.to is not None:
-                self.transfer.tell_successor()
+                self.transfer.send_timeout_now()
             elif leading and not self._syncing:
                 core.broadcast_due |= self.proposals.flush()
             self.reads.advance()
             if leading:
-                self.agreement.tell_followers()
+                self.agreement.send_hash()
             if core.broadcast_due:
                 core.broadcast()
             elif core.commit_due:
                 core.broadcast_commit()
             self._start_sync()
-        except Exception as error:  # noqa: BLE001 the edge, as in `handle`
+        except Exception as error:  # noqa: BLE001 as in `handle`
             self.fail(error)
 
     def _on_tick(self) -> None:
@@ -361,7 +365,7 @@ class Engine:
         self.forwarder.tick()
         self.reads.tick()
         self.transfer.expire()
-        self._leave_hanging_disk()
+        self._hand_over_if_disk_hangs()
 
     def _dispatch(self, peer: str, instance: str, message: Message) -> None:
         if type(message) in _REPLICATION:  # most messages; each `case` below costs an isinstance check
@@ -405,7 +409,7 @@ class Engine:
             self.campaigns += 1
         self._reported_term = self.core.term
 
-    def _follow_role(self) -> None:
+    def _handle_role_change(self) -> None:
         self._role_changed = False
         core = self.core
         log.info(
@@ -416,10 +420,10 @@ class Engine:
         if not core.is_leader:
             self.deadlines.restart(leads=False)
             self.transfer.cancel()
-            self.proposals.refuse_waiting(self.not_leading())
+            self.proposals.reject_queued(self.not_leading())
 
     def _log_quorum(self) -> None:
-        """Once that a majority is silent, and once that there is a leader again."""
+        """Logs once when the quorum is lost, and once when there is a leader again."""
         if self._quorum_lost and self.core.leader is not None:
             self._quorum_lost = False
             log.info("quorum_regained node=%s leader=%s", self.name, self.core.leader)
@@ -430,13 +434,13 @@ class Engine:
     def _on_membership(self) -> None:
         self._membership_changed = True
 
-    def _follow_membership(self) -> None:
+    def _handle_membership_change(self) -> None:
         self._membership_changed = False
         if (
             self.core.leading
             and self._history_level < WITH_LOGGED_LEASES <= self.core.committed_membership.level
         ):
-            self._begin_history()
+            self._log_first_commands()
         if self.transfer.to not in self.core.voters:
             self.transfer.cancel()
         self.changes.forget_former_learners()
@@ -447,7 +451,7 @@ class Engine:
         membership = self.membership
         index = self.core.membership_index
         committed = index <= self.core.commit_index
-        if (index, committed) == self._membership_logged:  # older ones are applied one by one meanwhile
+        if (index, committed) == self._membership_logged:  # an older membership was just applied
             return
         self._membership_logged = (index, committed)
         log.info(
@@ -481,20 +485,20 @@ class Engine:
 
     @property
     def disk_hangs_s(self) -> float:
-        """For how long the journal's disk has not answered; 0 if that is no longer than usual."""
+        """How long the current sync has been running, or 0 unless that is abnormally long."""
         waited_s = self._clock() - self._sync_began if self._syncing else 0.0
         return waited_s if waited_s > SYNC_S_MAX else 0.0
 
     def why_behind(self) -> str:
-        """Why this member can't apply what its leader has committed; "" if it can."""
+        """Explains why this member cannot apply what its leader has committed, or returns "" if it can."""
         if self.catch_up.running:
             return "the node is catching up through a snapshot"
         if self.disk_hangs_s and not self.core.is_leader:
             return f"the disk has not answered for {self.disk_hangs_s:.0f} s, and the journal waits for it"
         return ""
 
-    def _leave_hanging_disk(self) -> None:
-        """No write ends without the leader's disk. If that doesn't answer, another member has to lead."""
+    def _hand_over_if_disk_hangs(self) -> None:
+        """Hands over leadership if the disk hangs, because no write commits without the leader's disk."""
         waited_s = self.disk_hangs_s
         if waited_s and self.transfer.to is None and self.transfer.begin(None):
             log.error("disk_hangs node=%s seconds=%.0f next_leader=%s", self.name, waited_s, self.transfer.to)
@@ -513,16 +517,16 @@ class Engine:
         try:
             core.apply_committed()
         except _ApplyPaused:
-            if not self._long_entries.running:  # its end is an input
+            if not self._long_entries.running:  # its completion triggers the next round
                 self._advance_soon()
         self.apply_seconds.add(self._clock() - began)
-        if core.last_applied > self._found_index:
+        if core.last_applied > self._recovered_index:
             self.applied_commands += self._applied_commands
         self.deadlines.entries_applied()
         self._first_commands.entries_applied()
         self.on_applied()
-        answers, self._answers = self._answers, []
-        for index, term, results in answers:
+        applied, self._results = self._results, []
+        for index, term, results in applied:
             self.proposals.applied(index, term, results)
             self.forwarder.applied(term, results)
 
@@ -532,9 +536,8 @@ class Engine:
         self.deadlines.restart(leads=True)
 
     def _apply_entry(self, index: int, term: int, payload: bytes) -> None:
-        if self._applied_commands >= APPLY_COMMANDS_MAX or self._applied_bytes >= APPLY_BYTES_MAX:
-            raise _ApplyPaused
-        if self._long_entries.running:
+        budget_spent = self._applied_commands >= APPLY_COMMANDS_MAX or self._applied_bytes >= APPLY_BYTES_MAX
+        if budget_spent or self._long_entries.running:
             raise _ApplyPaused
         results: list[Applied] = []
         if payload[:1] == COMMANDS:
@@ -552,7 +555,7 @@ class Engine:
                 results = [Applied(index, Reconfigured(self.core.membership_at(index)))]
         if index == self.agreement.expected_index:
             self.agreement.compare()
-        self._answers.append((index, term, results))
+        self._results.append((index, term, results))
 
     def _propose_for_leases(self, command: bytes) -> None:
         """If the command fails, leadership was lost, and the next leader's timers take over."""
@@ -563,7 +566,7 @@ class Engine:
         self._history_term = 0
         self._advance_soon()
 
-    def _begin_history(self) -> None:
+    def _log_first_commands(self) -> None:
         """Logs what must precede this leader's first client write. See `first_commands.py`."""
         level = self.core.committed_membership.level
         if level < WITH_HISTORY:
@@ -590,7 +593,7 @@ class Engine:
         self._ports.run("snapshot", lambda: None, lambda _: self.handle(discard))
 
     def replace_state(self, machine: Machine, manifest: Manifest) -> None:
-        """A snapshot from the leader becomes our state; it is durable, and above what was committed here."""
+        """Replaces the state with a snapshot from the leader that is durable and newer than it."""
         core = self.core
         index, term = manifest.index, manifest.term
         if core.term_at(index) == term:
@@ -600,7 +603,7 @@ class Engine:
         machine.advance(index)
         self._state_discarded = False
         replaced, self.machine = self.machine, machine
-        self._ports.run("snapshot", replaced.discard, lambda _: None)  # freeing a million keys holds a thread
+        self._ports.run("snapshot", replaced.discard, lambda _: None)  # freeing a million keys is slow
         self.deadlines.restart(leads=False)
         self._long_entries.cancel()
         self._first_commands.entries_applied()

@@ -1,15 +1,15 @@
-"""Which releases run together: two adjacent protocols, and one level for the whole cluster.
+"""Protocol levels, which let two adjacent releases run in one cluster.
 
-A release speaks every protocol from `PROTOCOL_MIN` to `PROTOCOL`, and says so in the handshake. The
-replicated membership has the cluster's **level**: 1 at its founding; the leader raises it, by a change of
-membership like any other, when it is connected to every member and all of them speak a higher one. Whatever
-a release adds to the log, to snapshots or to messages between members waits for its level: so a
-mixed cluster writes and sends nothing that its older members can't read, and while the level is old, a member
-can go back to the older release. Once it is raised there is no way back: the other members, and its own disk,
-refuse a release that speaks less.
+A release supports every protocol from `PROTOCOL_MIN` to `PROTOCOL`, and announces that in the handshake. The
+replicated membership holds the cluster's **level**. The leader raises it with an ordinary membership change
+once it is connected to every member and all of them support a higher one.
 
-    1   the first
-    2   the history of latest changes (`kv.history`), and all that stands on it
+Whatever a release adds to the log, to snapshots or to the messages between members waits for its level. So a
+mixed cluster writes and sends nothing that its older members cannot read, and until the level is raised, a
+member can be rolled back. Afterwards, both the other members and its own disk reject the older release.
+
+    1   the initial protocol
+    2   the history of changes (`kv.history`), and everything that builds on it
     3   idempotency keys that belong to a token (`kv.idempotency`)
     4   roles, and tokens for identities (`kv.tokens`)
     5   followers forward operations to the leader (`raft.forwarding`)
@@ -18,8 +18,8 @@ refuse a release that speaks less.
         the history lasts longer for etcd's clients (`kv.history`)
         members that are added by their address alone (`raft.membership`)
 
-The version in the handshake's greeting (`handshake.VERSION`) is another matter: it changes only when two
-releases can't even tell each other what they speak.
+The version in the handshake's greeting (`handshake.VERSION`) is separate. It changes only if two releases
+cannot even negotiate a protocol.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from raftkv.errors import ReleaseTooOld
 from raftkv.model import Membership
 
 PROTOCOL = 5
-PROTOCOL_MIN = 1  # never below the one before: a cluster upgrades from release to release
+PROTOCOL_MIN = 1  # at most the previous release's protocol, so that a rolling upgrade is possible
 
 
 WITH_HISTORY = 2
@@ -40,7 +40,7 @@ WITH_PLACEHOLDERS = 5
 
 
 def check_level(membership: Membership, where: str) -> None:
-    """Raises ReleaseTooOld for the membership of a cluster that writes what this release can't read."""
+    """Raises ReleaseTooOld if the cluster's level is higher than this release supports."""
     if membership.level > PROTOCOL:
         raise ReleaseTooOld(
             f"{where}: cluster {membership.cluster} has reached level {membership.level} of the protocol, "

@@ -51,5 +51,5 @@ class ReadLease:
             self._until > self._clock()
             and self._term == core.term
             and core.leading
-            and not core.successor_told
+            and not core.timeout_now_sent
         )

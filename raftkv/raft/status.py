@@ -1,8 +1,7 @@
-"""What a node knows about itself and its cluster, as frozen values. PURE.
+"""What a node knows about itself and its cluster, as frozen values.
 
-`Leadership` is in the headers of every answer, so the node keeps one and replaces it when something changes.
-`NodeStatus` is the whole picture, built on request. All of this is what one node believes at that moment; the
-other members may know better.
+`Leadership` goes into the headers of every response, so the node caches it. `NodeStatus` is the full picture,
+built on request. Both are one node's view at one moment; other members may know better.
 """
 
 from __future__ import annotations
@@ -18,8 +17,10 @@ Role = Literal["leader", "follower", "candidate", "learner"]
 
 @dataclass(frozen=True, slots=True)
 class Leadership:
-    """`leader` is a name and `leader_url` its advertised client URL; both None where no leader is known.
-    `level` is that of the newest membership in this node's log, committed or not."""
+    """`leader` is a name and `leader_url` its advertised client URL, or both are None if no leader is known.
+
+    `level` is that of the latest membership in this node's log, whether committed or not.
+    """
 
     role: Role
     term: int
@@ -31,13 +32,13 @@ class Leadership:
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """A member of the cluster as this node sees it; the node itself is one of them.
+    """A member of the cluster as this node sees it. The node itself is one of them.
 
-    `match_index` and `lag` (entries behind the leader's last) are known to a leader only, else None.
-    `reachable`: this node is connected to it, and it answers the leader, or this node if nobody leads.
-    `last_contact_ms` is the time since the last authenticated message from it; None: none since the start.
-    `old_secret`: a connection with it stands under another secret than the newest that this node has.
-    `client_url_error`: why this node can't forward requests to it, although it is connected.
+    `match_index` and `lag`, the number of entries that the member lacks, are None except on the leader.
+    `reachable` means that this node is connected to it and that it responds to the leader or, without one, to
+    this node. `last_contact_ms` is None if no message has arrived from it since startup. `old_secret` means
+    that a connection with it does not use the newest secret. `client_url_error` says why requests cannot be
+    forwarded to it although it is connected.
     """
 
     name: str
@@ -54,8 +55,10 @@ class PeerStatus:
 
 @dataclass(frozen=True, slots=True)
 class JournalStatus:
-    """Indexes are inclusive. Bytes are those on disk, of all segments. `disk_free_bytes`: what the node may
-    still write in that file system of `disk_bytes`; None where it could not be asked."""
+    """Indexes are inclusive, and `bytes` is the size of all segments on disk.
+
+    `disk_free_bytes` and `disk_bytes` describe the file system, and are None if it could not be queried.
+    """
 
     first_index: int
     last_index: int
@@ -70,8 +73,10 @@ class JournalStatus:
 
 @dataclass(frozen=True, slots=True)
 class SnapshotStatus:
-    """The newest local snapshot; `id` is None before there is one. `state` says what is under way,
-    `failures_in_row` how many attempts to make one have failed since the last that did not."""
+    """The latest local snapshot. `id` is None before the first.
+
+    `state` is the current activity, and `failures_in_row` counts the failed attempts since the last success.
+    """
 
     id: str | None
     index: int
@@ -84,7 +89,7 @@ class SnapshotStatus:
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """An alarm: at `index` this node's state had another hash than its leader's. Hashes in hex."""
+    """An alarm: at `index`, this node's state hash differed from its leader's. Hashes are in hex."""
 
     index: int
     hash: str
@@ -94,8 +99,10 @@ class Divergence:
 
 @dataclass(frozen=True, slots=True)
 class AgreementStatus:
-    """`hash` is of the state at the applied index, "" where it is not known. The leader's was last compared
-    at `checked_index`; a leader, which compares with nobody, says 0."""
+    """`hash` is the state hash at the applied index, or "" if it is unknown.
+
+    It was last compared with the leader's at `checked_index`, which is 0 on the leader itself.
+    """
 
     hash: str = ""
     checked_index: int = 0
@@ -106,10 +113,13 @@ class AgreementStatus:
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """`ready_reason` is a sentence that says what is missing, "" where `ready`. `quorum` is the same on all
-    nodes that follow one leader: it says who answers that leader. `cluster_secrets`: how many this node
-    accepts, more than 1 while the secret is being replaced. `disk_key`: the id of the key that encrypts
-    everything in the data directory; None: nothing is encrypted."""
+    """The status of one node.
+
+    `ready_reason` says what is missing, and is "" if the node is `ready`. `quorum` describes who responds to
+    the leader, so it is the same on all of its followers. `cluster_secrets` counts the accepted secrets, and
+    exceeds 1 during a rotation. `disk_key` identifies the key that encrypts the data directory, or is None
+    without encryption.
+    """
 
     name: str
     cluster_id: str

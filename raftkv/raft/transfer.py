@@ -44,7 +44,7 @@ class Transfer:
         if self.to is not None and self._clock() >= self._deadline:
             self.to = None
 
-    def tell_successor(self) -> None:
+    def send_timeout_now(self) -> None:
         """Sends the successor a TimeoutNow, once per term, as soon as it has the whole log."""
         core = self._core
         if self.to is None or not core.is_leader or self.to not in core.progress:
@@ -52,5 +52,5 @@ class Transfer:
         caught_up = core.match_index[self.to] == core.last_index
         if caught_up and self._sent_in_term != core.term:
             self._sent_in_term = core.term
-            core.successor_told = True
+            core.timeout_now_sent = True
             core.send(self.to, TimeoutNow(core.term), 0)

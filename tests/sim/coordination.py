@@ -405,7 +405,7 @@ MUTANTS = tuple(
             ),
             (
                 engine.Engine,
-                "_follow_role",
+                "_handle_role_change",
                 "self.deadlines.restart(leads=False)",
                 "self.deadlines._leads = False",
             ),

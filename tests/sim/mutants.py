@@ -79,7 +79,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "lease-outlives-handover",
         "a leader keeps its lease after it told its successor to campaign",
-        (transfer.Transfer, "tell_successor", "core.successor_told = True", "pass"),
+        (transfer.Transfer, "send_timeout_now", "core.timeout_now_sent = True", "pass"),
         read_lease=True,
         seed=549,
     ),
@@ -564,7 +564,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "a leader that steps down calls what is in its log not applied",
         (
             proposals.Proposals,
-            "refuse_waiting",
+            "reject_queued",
             "waiting, self._waiting = self._waiting, deque()",
             "for ticket in self._in_log():\n"
             "        ticket.done(error)\n"
@@ -593,7 +593,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "index-answers-for-term",
         "whoever's entry is committed at an index, its first proposer is told that it was theirs",
         (proposals.Proposals, "applied", "if proposed_term == term:", "if len(tickets) <= len(results):"),
-        (proposals, "_answer", "assert at == len(results)", "pass"),
+        (proposals, "_complete", "assert at == len(results)", "pass"),
         seed=71,
     ),
 )

@@ -7,7 +7,7 @@ import logging
 import pytest
 
 from raftkv.kv.operations import Put
-from raftkv.raft.agreement import TELL_S
+from raftkv.raft.agreement import HASH_INTERVAL_S
 from raftkv.raft.messages import StateHash
 from raftkv.raft.status import Divergence
 from tests.unit.core_bench import instance_of
@@ -18,7 +18,7 @@ def write(trio: Trio, leader: Node, count: int = 3) -> None:
     for number in range(count):
         leader.put(b"key/%d" % number)
         trio.settle()
-        trio.wait(TELL_S)
+        trio.wait(HASH_INTERVAL_S)
 
 
 def test_followers_compare_and_agree() -> None:

@@ -89,7 +89,7 @@ class Node:
             timing=bench.timing,
             compaction=bench.compaction,
             waiting_commands_max=10,
-            elsewhere=bench.shared,
+            backup_store=bench.shared,
         )
 
     def send(self, peer: str, message: Message) -> None:

@@ -88,7 +88,7 @@ def test_leadership_is_handed_over_without_a_wait_and_the_lease_ends_before(trio
     trio.settle()
     assert not old.engine.reads_at_once()  # what it sent may still arrive
     trio.cut = set()
-    old.engine.core.successor_told = False
+    old.engine.core.timeout_now_sent = False
     old.engine.transfer.cancel()
     old.engine.transfer_leadership(successor.name)
     trio.wait(0.1)
