@@ -2,6 +2,7 @@
 
 cli.py                      the `raftkv` command: which names there are
 commands/                   one file for each command or group of them
+formats/                    the file formats of `raftkv kv import` and `raftkv kv export`
 local/                      a whole cluster on this machine
 backups/                    a new cluster from a backup store, also for practice
 diagnosis/                  what nodes say, and what it means: `health.py` has the verdict

@@ -55,6 +55,8 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
 
 
 def _read_manifest(path: Path) -> dict[str, _Original]:
+    if path.is_symlink():
+        raise FormatError(f"{MANIFEST} must not be a symbolic link")
     try:
         return msgspec.convert(json.loads(read_text(path)), dict[str, _Original])
     except FileNotFoundError:

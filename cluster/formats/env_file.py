@@ -18,7 +18,7 @@ from dotenv.parser import parse_stream
 from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, put
 from raftkv.text_files import normalize_newlines
 
-_HEADER = "# Exported from raftkv.\n"
+HEADER = "# Environment variables exported from raftkv."
 _KEY_COMMENT = "# raftkv key: "
 _NAME = re.compile(r"[A-Za-z_][A-Za-z0-9_]*")
 _SINGLE_QUOTED = re.compile(r"'((?:[^'\\]|\\[^'])*)'")
@@ -62,7 +62,7 @@ def _value(parsed: str, written: str) -> str:
 
 def write(entries: Sequence[Entry]) -> str:
     """Raises FormatError for a binary value, or if two keys would get the same name."""
-    lines = [_HEADER]
+    lines = [HEADER + "\n"]
     keys: dict[str, str] = {}
     for entry in entries:
         name, value = _variable_name(entry.key), as_text(entry.value)

@@ -80,7 +80,7 @@ def _read_file(file: BinaryIO, name: str, requested: str | None, warn: Warn) -> 
     if requested is None and named == "ndjson":
         return ndjson.read(chunks, None, warn), True
     text = _text(chunks)
-    if known := requested or named:
+    if known := requested or named or ("env" if text.startswith(env_file.HEADER) else None):
         records = unique(_parse(text, known, requested, warn))
     else:
         records = _parse_unnamed(text, first_line.decode(), warn)
@@ -136,7 +136,7 @@ def _parse(text: str, format: str, requested: str | None, warn: Warn) -> Iterato
 
 def _parse_unnamed(text: str, first_line: str, warn: Warn) -> list[Record]:
     candidates = next((formats for pattern, formats in _FIRST_LINES if re.match(pattern, first_line)), [])
-    if candidates != ["json"] and "csv" not in candidates and csv_file.find_header(text):
+    if candidates not in (["json"], ["csv"]) and first_line != "---" and csv_file.find_header(text):
         candidates = [*candidates, "csv"]
     results: dict[str, tuple[list[Record], list[str]]] = {}
     errors: list[FormatError] = []

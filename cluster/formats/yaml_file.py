@@ -138,7 +138,8 @@ def _place(event: Any) -> str:
 def write(entries: Sequence[Entry]) -> str:
     """Values are quoted, so that every YAML parser reads them as strings."""
     dumper = getattr(yaml, "CSafeDumper", yaml.SafeDumper)
-    return str(yaml.serialize(_to_node(nest(entries)), Dumper=dumper, allow_unicode=True, width=1 << 30))
+    node = _to_node(nest(entries))
+    return str(yaml.serialize(node, Dumper=dumper, allow_unicode=True, width=1 << 30, explicit_start=True))
 
 
 def _to_node(tree: Tree) -> yaml.Node:

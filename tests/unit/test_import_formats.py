@@ -245,7 +245,10 @@ def entries(data):
 @given(DATA)
 def test_any_keys_and_values_round_trip(format, data):
     write = {"json": json_file.write, "yaml": yaml_file.write, "csv": csv_file.write}[format]
-    assert read(write(entries(data)), format=format) == data
+    text = write(entries(data))
+    assert read(text, format=format) == data
+    if data.keys() != {"key", "value"}:
+        assert read(text) == data
 
 
 @given(
@@ -253,7 +256,7 @@ def test_any_keys_and_values_round_trip(format, data):
 )
 def test_any_text_round_trips_through_env(data):
     data = {f"{key}_{number}": value for number, (key, value) in enumerate(data.items())}
-    assert read(env_file.write(entries(data)), ".env") == data
+    assert read(env_file.write(entries(data))) == data
 
 
 @given(DATA)
