@@ -619,7 +619,7 @@ class Http2Connection(asyncio.Protocol):
             self.leave()
         if self._out:
             if self._ping_acks:
-                self._out.insert(0, self._ping_acks)
+                self._out.append(self._ping_acks)
                 self._ping_acks = b""
             joined = b"".join(self._out)
             self._out.clear()
