@@ -27,7 +27,9 @@ _MORE: Final = [bytes((n & 0x7F | 0x80, n >> 7 | 0x80)) for n in range(1 << 14)]
 
 def varint(number: int) -> bytes:
     """`number` must not be negative."""
-    return _LAST[number] if number < 1 << 14 else _MORE[number & 0x3FFF] + varint(number >> 14)
+    if number < 1 << 14:
+        return _LAST[number]
+    return _MORE[number & 0x3FFF] + (_LAST[number >> 14] if number < 1 << 28 else varint(number >> 14))
 
 
 def field(tag: bytes, data: bytes) -> bytes:
@@ -38,18 +40,24 @@ def field(tag: bytes, data: bytes) -> bytes:
 def _key_value(key: Key, stored: Record, *, keys_only: bool = False) -> tuple[bytes, bytes]:
     """Returns a `KeyValue` in two parts, the second of which is the value, so that it is not copied again."""
     created, modified, version, lease, value_at = record.fields(stored)
-    head = b"\x0a%b%b\x10%b\x18%b\x20%b" % (
-        varint(len(key)),
-        key,
-        varint(created),
-        varint(modified),
-        varint(version),
+    size = 0 if keys_only else len(stored) - value_at
+    head = b"".join(
+        (  # This runs for each key of a list, so short varints are looked up without a call.
+            b"\x0a",
+            _LAST[len(key)] if len(key) < 1 << 14 else varint(len(key)),
+            key,
+            b"\x10",
+            revision := varint(created),
+            b"\x18",
+            revision if modified == created else varint(modified),
+            b"\x20",
+            _LAST[version] if version < 1 << 14 else varint(version),
+            b"\x30" + varint(lease) if lease else b"",
+            b"\x2a" if size else b"",
+            (_LAST[size] if size < 1 << 14 else varint(size)) if size else b"",
+        )
     )
-    if lease:
-        head += b"\x30" + varint(lease)
-    if keys_only or value_at == len(stored):
-        return head, b""
-    return b"%b\x2a%b" % (head, varint(len(stored) - value_at)), stored[value_at:]
+    return head, stored[value_at:] if size else b""
 
 
 def range_kvs(keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool) -> bytes:
@@ -57,7 +65,8 @@ def range_kvs(keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool
     parts: list[bytes] = []
     for key, stored in zip(keys, records, strict=True):
         head, value = _key_value(key, stored, keys_only=keys_only)
-        parts += (_KVS, varint(len(head) + len(value)), head, value)
+        size = len(head) + len(value)
+        parts += (_KVS, _LAST[size] if size < 1 << 14 else varint(size), head, value)
     return b"".join(parts)
 
 

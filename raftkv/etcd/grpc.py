@@ -42,6 +42,7 @@ MESSAGE_BYTES_MAX: Final = 16 << 10  # in a stream of requests: two keys, or a l
 RENEWALS_MAX: Final = 4_000  # of one stream at once; decoding and encoding them takes 15 ms
 HEADS_MAX: Final = 1024  # that are cached, one for each token
 TOKEN_BYTES_MAX: Final = 4 << 10  # of a cached head
+_CODE_OK: Final = Code.OK  # looking up a member of an enum is slow
 _OK: Final = Status(Code.OK, "")
 _CONTENT: Final = GRPC_HEADERS[1:]
 
@@ -76,8 +77,8 @@ class _Carrier:
         response = call.answer
         assert response is not None
         if response.status == 200:
-            self.stream.respond(grpc.framed(response.body))
-            self.api.metrics.handled[self.stream.path, Code.OK] += 1
+            self.stream.respond(response.body, GRPC_OK, grpc.PREFIX.pack(0, len(response.body)))
+            self.api.metrics.handled[call.endpoint.label, _CODE_OK] += 1
         else:
             self.api.end(self.stream, status_of_answer(call, response))
         self.server.pipeline.measure(call, response, monotonic())
@@ -121,7 +122,7 @@ class EtcdGrpc:
     # --- one request -------------------------------------------------------------------------------
 
     def _on_request(self, endpoint: Endpoint, stream: Stream, body: bytes) -> None:
-        self.metrics.started[stream.path] += 1
+        self.metrics.started[endpoint.label] += 1
         try:
             message, compressed = grpc.only_message(body)
             call = self._call(endpoint, stream, message, stream.began)

@@ -111,7 +111,7 @@ class Http2Connection(asyncio.Protocol):
         self._room = CLIENT_ROOM_BYTES  # how much may come of all bodies
         self._owed = 0
         self.control_credit = CONTROL_FRAMES_PER_SECOND
-        self._out: list[bytes] = []
+        self._out: list[bytes | memoryview] = []
         self._ping_acks = b""
         self._ping_timer_runs = False
         self._taking = False  # its answers are sent together afterwards
@@ -604,12 +604,12 @@ class Http2Connection(asyncio.Protocol):
 
     # --- what streams need -------------------------------------------------------------------------
 
-    def send(self, frames: bytes) -> None:
+    def send(self, *frames: bytes | memoryview) -> None:
         if self._closed:
             return
         if not self._out and not self._taking:
             self.server.flush_soon(self)
-        self._out.append(frames)
+        self._out += frames
 
     def flush(self) -> None:
         """Sends what has come together. If the server is closing, the connection ends with its last answer.

@@ -29,7 +29,8 @@ class Client:
         self.stream.window += size
         self.stream.push()
 
-    def send(self, frames: bytes) -> None:
+    def send(self, *parts: bytes) -> None:
+        frames = b"".join(parts)
         while frames:
             end = HEAD_BYTES + int.from_bytes(frames[:3], "big")
             self.received += frames[HEAD_BYTES:end]

@@ -14,6 +14,8 @@ INTEGER_MAX: Final = (1 << 63) - 1
 
 Kind = Literal["key", "bytes", "text", "integer", "boolean", "choice", "seconds", "ttl", "lease", "value"]
 
+_MISSING: dict[str, object] = {"boolean": False, "ttl": 0, "lease": 0}
+
 
 @dataclass(frozen=True, slots=True)
 class Parameter:
@@ -36,7 +38,7 @@ class Parameter:
         """What an operation gets where the request does not say it."""
         if self.kind == "integer":
             return INTEGER_MAX if self.unbounded else int(self.default or 0)
-        return {"boolean": False, "ttl": 0, "lease": 0}.get(self.kind, self.default)
+        return _MISSING.get(self.kind, self.default)
 
 
 VALUE = Parameter("value", "value", "The body, which is kept with its Content-Type.")

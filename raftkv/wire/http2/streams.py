@@ -88,7 +88,7 @@ class Link(Protocol):
     paused: bool
     control_credit: int
 
-    def send(self, frames: bytes) -> None: ...
+    def send(self, *frames: bytes | memoryview) -> None: ...
     def wait_for_window(self, stream: Stream) -> None: ...
     def taken(self, stream: Stream, size: int) -> None:
         """The client may send as many bytes again."""
@@ -220,24 +220,28 @@ class Stream:
         self.on_lost = None  # the handler knows
         self.cut(code)
 
-    def respond(self, data: bytes, trailers: Headers = GRPC_OK) -> None:
-        """Sends a whole gRPC response. Does nothing if the client is gone."""
+    def respond(self, data: bytes, trailers: Headers = GRPC_OK, prefix: bytes = b"") -> None:
+        """Sends a whole gRPC response, whose body is `prefix + data`. Does nothing if the client is gone."""
         if self.ended:
             return
-        link, number, size = self.link, self.number, len(data)
+        link, number, size = self.link, self.number, len(prefix) + len(data)
         if trailers is not GRPC_OK or size > self.window or size > link.window or link.paused:
             self.begin(200, GRPC_HEADERS[1:])
-            self.send(data)
+            self.send(prefix + data)
             self.end(trailers)
             return
         link.window -= size
         head = _OK_HEAD.pack(_OK_HEAD_START, number, _OK_HEAD_BLOCK)
         tail = _OK_TAIL.pack(_OK_TAIL_START, number, _OK_TAIL_BLOCK)
         if size <= PAYLOAD_BYTES_MAX:
-            link.send(b"".join((head, HEAD.pack(size >> 8, size & 0xFF, DATA, 0, number), data, tail)))
+            link.send(
+                b"".join((head, HEAD.pack(size >> 8, size & 0xFF, DATA, 0, number), prefix, data, tail))
+            )
         else:
             link.control_credit += size // PAYLOAD_BYTES_MAX
-            link.send(b"".join((head, *data_frames(number, data), tail)))
+            first = PAYLOAD_BYTES_MAX - len(prefix)
+            rest = data_frames(number, memoryview(data)[first:])
+            link.send(head + frame(DATA, 0, number, prefix + data[:first]), *rest, tail)
         self._over()
 
     # --- sending -----------------------------------------------------------------------------------
@@ -276,7 +280,7 @@ class Stream:
             self.window -= size
             link.control_credit += 1 + size // PAYLOAD_BYTES_MAX
             ends = self._trailers == () and at + size == len(unsent)
-            link.send(b"".join(data_frames(self.number, memoryview(unsent)[at : at + size], ends=ends)))
+            link.send(*data_frames(self.number, memoryview(unsent)[at : at + size], ends=ends))
             at += size
         moved = at > self._sent
         if moved:
