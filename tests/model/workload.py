@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+from collections import deque
 from collections.abc import AsyncIterator, Callable
 from contextlib import aclosing, asynccontextmanager, suppress
 from dataclasses import dataclass, field, replace
@@ -53,6 +54,7 @@ LOCKS = ["lock-a", "lock-b"]
 LAST_KEYS = ["k/a4", "k/c0"]  # Every watch covers one of these.
 
 OUTCOMES_KEPT = 1024  # For a client that numbers its idempotency keys.
+REPEAT_S_MAX = 30.0  # Well below the two minutes for which outcomes are kept.
 CATCH_UP_S = 3.0  # For a watch, once there are no faults.
 CLEAN_UP_S = 5.0  # For a node to remove a claim or free its resources, once there are no faults.
 POLL_S = 0.05
@@ -117,13 +119,20 @@ class KeyClient(Writer):
 
     def __init__(self, workload: Workload, name: str, rng: Random) -> None:
         super().__init__(workload, name, rng)
-        self._keyed = rng.choice((0.0, 0.5, 1.0)) if self.rest in self.protocols else 0.0
+        self._keyed = rng.choice((0.0, 0.5, 1.0) if self.rest in self.protocols else (0.0, 0.3))
+        self._recent: deque[tuple[Call, str]] = deque(maxlen=10)  # Writes and their idempotency keys.
         self._sequence = 0
         self._mod_revisions: dict[str, int] = {}
 
     async def work(self) -> None:
         think_s = self.rng.choice((0.02, 0.05, 0.15))
-        actions = {self._write: 8, self._read: self.rng.choice((3, 10)), self._race: 3, self._compact: 0.1}
+        actions = {
+            self._write: 8,
+            self._read: self.rng.choice((3, 10)),
+            self._race: 3,
+            self._repeat: 1,
+            self._compact: 0.1,
+        }
         if self.rest in self.protocols:
             actions[self._batch] = 0.7
         while not self.cluster.stopping:
@@ -134,10 +143,18 @@ class KeyClient(Writer):
         operation = self._pick(self._writes)
         key = self.idempotency_key() if self.rest.supports(operation) else None
         call = await self.call(operation, attempts=self.rng.choice((1, 2, 5)), idempotency_key=key)
-        if key is not None and self.rng.random() < 0.03:
-            # The client runs so far ahead that the outcome is forgotten, and then repeats the write.
+        if key is not None:
+            self._recent.append((call, key))
+
+    async def _repeat(self) -> None:
+        """Sends an earlier write again, sometimes after running so far ahead that its outcome is gone."""
+        if not self._recent:
+            return
+        if self.rng.random() < 0.2:
             self._sequence += OUTCOMES_KEPT
             await self.call(Put(KEYS[0], self.value()), idempotency_key=f"{self.name}/{self._sequence}")
+        call, key = self.rng.choice(self._recent)
+        if self.history.now() - call.invoked < REPEAT_S_MAX:
             await self.attempt(call, key)
 
     async def _read(self) -> None:
@@ -211,7 +228,9 @@ class KeyClient(Writer):
                 return self._transaction(keys, nested=True)
             if dice < 0.4:
                 return self._get()
-            if dice < 0.5:
+            if dice < 0.55 and self.rest in self.protocols:
+                return Append(keys.pop(), self.value())
+            if dice > 0.9:
                 return Delete(Range.key(keys.pop()), previous=rng.random() < 0.5)
             return Put(keys.pop(), self.value(), previous=rng.random() < 0.3)
 

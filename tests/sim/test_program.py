@@ -1,6 +1,7 @@
 """The simulation of the whole program finds nothing in raftkv, and finds the bugs that are planted in it.
 
-See `tests/sim/program`. `scripts/soak` runs more seeds, and hunts for all planted bugs.
+See `tests/sim/program`. `scripts/soak` runs more seeds, and `scripts/simulate.py --program --mutant all` also
+hunts for the planted bugs that take longer to find.
 """
 
 from __future__ import annotations
@@ -33,6 +34,12 @@ FOUND_SOON = {
     "new-leader-restarts-ttl": "lease",
     "failed-waiter-stays-queued": "lock",
     "restore-revives-lock": "restore",
+    "forgets-its-doubt": "write|lock",
+    "forwarded-twice": "write",
+    "known-key-refused": "idempotency",
+    "absence-unnoticed": "write",
+    "log-time-by-uptime": "log time",
+    "batch-keys-by-part": "error|write|response|revision",
 }
 
 

@@ -41,7 +41,7 @@ class Crowd(AtNode):
         async with asyncio.TaskGroup() as tasks:
             for _ in range(CROWD):
                 put = Put(KEYS[0], self.value())
-                tasks.create_task(self.call(put, node=self.node, timeout_s=max(TIMEOUTS_S)))
+                tasks.create_task(self.call(put, node=self.node, timeout_s=self.rng.choice(TIMEOUTS_S[1:])))
                 await asyncio.sleep(self.rng.uniform(0.0, 2 * election_s / CROWD))
 
 

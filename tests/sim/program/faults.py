@@ -36,6 +36,7 @@ KINDS: dict[str, int] = {
     "one_way": 3,
     "away_from_client": 2,
     "reset": 4,
+    "reconnect": 2,
     "forget": 3,
     "slow_disk": 3,
     "slow_link": 2,
@@ -55,6 +56,11 @@ def schedule(rng: random.Random, began_s: float, ends_s: float, shape: Shape) ->
     if shape.story == "queue":
         kinds = rng.choices(("kill_leader", "isolate_leader"), k=2)
         return [Fault(began_s + 1.5 * at, kind, 1.2, rng.getrandbits(32)) for at, kind in enumerate(kinds)]
+    if shape.story == "unheard":
+        return [
+            Fault(began_s, "reconnect", 0.0, rng.getrandbits(32)),
+            Fault(began_s + 1.0, "unheard", 0.0, rng.getrandbits(32)),
+        ]
     if shape.story in WITHOUT_FAULTS:
         return []
     known = [kind for kind in KINDS if kind != "store_away" or shape.has_store]
@@ -288,6 +294,21 @@ class Faults:
         world.start_client("crowd", partial(Crowd, node=follower.member.client_url))
         inward = [(other, follower.name) for other in world.nodes if other != follower.name]
         self._scheduler.after(rng.uniform(0.0, election_s), None, self._cut, inward, 2 * max(TIMEOUTS_S))
+
+    def _reconnect(self, rng: random.Random, lasts_s: float) -> None:
+        """The same for a moment, and then the follower's connections to its peers are reset."""
+        world = self._world
+        follower = rng.choice([node for node in world.nodes.values() if node is not world.leader])
+        unheard_s = 0.7 * world.shape.election_timeout_ms / 1000
+        world.trouble(2 * unheard_s)
+        world.start_client("crowd", partial(Crowd, node=follower.member.client_url))
+        self._cut([(other, follower.name) for other in world.nodes if other != follower.name], unheard_s)
+        self._scheduler.after(unheard_s, None, self._reset_peers_of, follower)
+
+    def _reset_peers_of(self, node: Node) -> None:
+        for end in self._network.remote_connections:
+            if end.host is node.host:
+                self._network.reset(end)
 
     def _depose(self, rng: random.Random, lasts_s: float) -> None:
         """A leader is cut off with writes under way, another one is elected, and then the first may lead

@@ -172,7 +172,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "forgets-its-doubt",
         "a follower says that nothing happened, though it never learned what became of an attempt",
         (Edit(forwarding.Forwarder, "tick", "CommitTimeout(", "NoLeader("),),
-        shows_in=story("faults"),
+        shows_in=story("unheard"),
     ),
     Mutant(
         "known-key-refused",
@@ -232,7 +232,7 @@ MUTANTS: tuple[Mutant, ...] = (
                 forwarding.Receiver, "on_forward", "max(message.first, incoming.next_number)", "message.first"
             ),
         ),
-        shows_in=story("faults"),
+        shows_in=story("unheard"),
     ),
     Mutant(
         "read-without-round",
@@ -256,6 +256,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "batch-keys-by-part",
         "the idempotency keys of a batch's lines are numbered within each part of it",
         (Edit(batch.Batch, "_write", "enumerate(lines, self._number + 1)", "enumerate(lines, 1)"),),
+        shows_in=lambda shape: "PART_LINES_MAX" in shape.thresholds,
     ),
 )
 read_sources(MUTANTS)

@@ -18,7 +18,7 @@ ABSENCE_PACE = 50.0  # At this pace, a pause that outlasts idempotency keys is c
 
 # What a run is about -> how often it is drawn.
 STORIES = {
-    "faults": 9.5,  # Random faults of all kinds.
+    "faults": 9,  # Random faults of all kinds.
     "members": 4,  # The same, while members come and go.
     "disaster": 1.5,  # The same, and half way the cluster is restored from its backups.
     "absence": 0.5,  # A follower is paused for minutes.
@@ -26,6 +26,7 @@ STORIES = {
     "distance": 0.5,  # The same, with distant members and many leases.
     "handovers": 0.5,  # The same, while the leadership moves more often than a lease lasts.
     "queue": 0.5,  # The leader is lost again and again while etcd's clients wait for a lock.
+    "unheard": 0.5,  # A follower forwards writes, and does not hear what became of them.
     "partition": 0.5,  # A node is cut off from its peers for long, while clients watch there.
 }
 WITHOUT_FAULTS = ("calm", "distance", "handovers")
