@@ -308,7 +308,7 @@ class Checker:
 
         ends = [(revision.seen, f"revision {revision.number}") for revision in expiries]
         ends += [(call.completed, str(call)) for call in calls if _found_no_lease(call)]
-        released = min((call.invoked for call in calls if _may_end_lease(call, calls[0])), default=math.inf)
+        released = min((call.invoked for call in calls if _may_end_lease(call)), default=math.inf)
         for time, evidence in ends:
             for renewal in renewals:
                 if time < min(renewal.invoked + promised_s, released) and renewal.invoked < time:
@@ -430,7 +430,7 @@ def _found_no_lease(call: Call) -> bool:
     return call.response is not None and call.response.result.get("rejected") == "lease_not_found"
 
 
-def _may_end_lease(call: Call, first: Call) -> bool:
-    """A lease that a lock request has granted ends with the lock."""
-    ends = Revoke | Unlock if isinstance(first.operation, Lock) else Revoke
-    return isinstance(call.operation, ends) and call.may_have_happened
+def _may_end_lease(call: Call) -> bool:
+    """In raftkv's API, releasing a lock also ends its lease if that has no other key."""
+    releases = isinstance(call.operation, Unlock) and "Rest" in call.attempts
+    return (releases or isinstance(call.operation, Revoke)) and call.may_have_happened

@@ -141,7 +141,7 @@ class KeyClient(Writer):
 
     async def _write(self) -> None:
         operation = self._pick(self._writes)
-        key = self.idempotency_key() if self.rest.supports(operation) else None
+        key = None if _only_reads(operation) else self.idempotency_key()
         call = await self.call(operation, attempts=self.rng.choice((1, 2, 5)), idempotency_key=key)
         if key is not None:
             self._recent.append((call, key))
@@ -488,3 +488,10 @@ class Accountant(Role):
 
 def succeeded(call: Call) -> bool:
     return call.response is not None and "rejected" not in call.response.result
+
+
+def _only_reads(operation: Operation) -> bool:
+    """Such a transaction is not logged, so an idempotency key has no effect on it."""
+    if isinstance(operation, Transaction):
+        return all(map(_only_reads, operation.success + operation.failure))
+    return isinstance(operation, Get)
