@@ -1,7 +1,7 @@
 """raftkv: one node of a replicated key-value store, and the client to it. This is the map of the code.
 
-Each folder's `__init__.py` is a page about it: its purpose, the problem behind its design, and where to
-start. `tests/stories` teaches consensus by examples.
+Each package's `__init__.py` explains its purpose, its design, and where to start reading.
+`docs/architecture.md` has diagrams, and `tests/stories` teaches consensus by example.
 
     server/               starts a node, wires its objects together, and stops them in order
     config/               every setting and limit, read from flags, the environment and TOML
@@ -9,10 +9,10 @@ start. `tests/stories` teaches consensus by examples.
     http/                 the listeners and connections of the API port
     rest/                 raftkv's own API; `console/` is the web page that every node serves
     etcd/                 etcd's v3 API, over gRPC and JSON
-    api/                  what both APIs share: admission, forwarding, telemetry
+    api/                  the request pipeline that both APIs share, and telemetry
     wire/                 the HTTP/1.1 and HTTP/2 formats
     access/               authentication, authorization and the audit log
-    service/              reads, writes, watches and locks, independent of any protocol
+    service/              reads, writes, watches, leases and locks, independent of any protocol
     node/                 one running member: gives the engine time, threads and sockets
     peers/                the connections between members, and who may connect
     raft/                 consensus
@@ -29,14 +29,14 @@ start. `tests/stories` teaches consensus by examples.
     budget.py             connection slots and memory, with a share for each caller
     encryption.py         encrypts backups and data directories
     watched_files.py      files that are reloaded when they change
-    clock.py, metrics.py, futures.py, text_files.py
+    cgroups.py, clock.py, durations.py, futures.py, metrics.py, text_files.py
 
 Imports point one way: http -> {rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv, and
 node -> peers -> raft. `server/` sees everything. The command line is in `cluster/`, outside of this package.
 
-One thread runs a node: the asyncio loop. Work that blocks, such as compression, runs on a worker thread and
-returns to the loop as a callback. So no code here needs a lock. Most syncs of the disk need no thread: the
-kernel tells the loop when they are done.
+One asyncio event loop owns a node's state, so that state needs no locks. Blocking work, such as compression,
+runs on an executor thread and returns to the loop as a callback. On Linux, most journal syncs need no thread,
+because the kernel notifies the loop when they are done.
 
 Life of a PUT
     1. http/ parses the request, and rest/ or etcd/ decodes it to an operation (`kv/operations/`). The
@@ -45,24 +45,23 @@ Life of a PUT
        A follower forwards it to the leader, and responds when it has applied it (`raft/forwarding.py`).
     3. The engine (`raft/engine.py`) puts the command into the next batch. Commands that arrive while the disk
        is busy share one log entry and one fdatasync.
-    4. The entry goes to the followers and to the leader's disk at the same time. A follower answers once its
-       own disk has the entry.
-    5. With a majority of disks, the leader's among them, the entry is committed. The state machine applies it
-       (`kv/operations/put.py`), and the client gets its answer. The revision is the ETag.
-    6. The leader tells the followers, and they apply the same entry.
+    4. The entry goes to the followers and to the leader's disk at the same time. A follower acknowledges it
+       once it is on its own disk.
+    5. Once a majority has the entry, including the leader, it is committed. The state machine applies it
+       (`kv/operations/put.py`), and the client gets its response. The revision is the ETag.
+    6. The leader announces the commit, and the followers apply the same entry.
 
 Life of a GET
-    1. http/ parses the request. service/ asks how far the log is committed.
-    2. The leader checks with a round of messages that a majority still follows it (`raft/read_index.py`). A
-       follower asks its leader, and with three voters that is the round. One serves every read that was
-       waiting.
-    3. Once this node has applied the log that far, it answers from its own memory.
-    With `consistency=stale` it answers at once, and says how fresh the answer is.
+    1. The request passes through the same pipeline, and waits for a read barrier (`service/reads.py`).
+    2. The leader confirms that a majority still follows it, and notes its commit index
+       (`raft/read_index.py`). A follower requests that index from the leader. Concurrent reads share a round.
+    3. Once this node has applied that index, it responds from its own memory.
+    With `consistency=stale` it responds at once, and reports the revision that it has applied.
 
 Life of a watch
     1. A watch is a position in the history of changes (`kv/history.py`), which is the same on every node.
     2. An applied entry wakes the watches whose keys it changed (`service/watches.py`).
-    3. A slow reader delays nobody. A watch can continue on any other node, and ends if its own is cut off.
+    3. A slow reader delays nobody. A watch can continue on any other node, and ends if its node is cut off.
 
 Life of a lease
     1. The log says which leases exist and which keys belong to them (`kv/leases.py`).

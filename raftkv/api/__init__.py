@@ -1,16 +1,21 @@
-"""What every protocol shares between decoding a request and calling the service.
+"""The request pipeline, which `rest/` and `etcd/` share.
 
-**The problem.** A rule that each protocol implements for itself soon differs between them.
+**The problem.** If each protocol implemented authentication, limits and auditing itself, the copies would
+drift apart. So a protocol only decodes requests and encodes results, and the steps in between exist once,
+here. Consistency and the outcome of writes are the job of `service/`.
 
-    pipeline.py    the steps that every request takes. Start here
-    request.py     one request, and the plan that a protocol decodes it to
-    routes.py      the table of routes; `router.py` finds a request's
-    admission.py   admits or rejects a request
-    scheduler.py   keeps long requests from delaying short ones
-    reads.py       what all reads share; `writes.py` has the same for writes
-    leases.py      lists leases and their keys, as far as the caller may see them
-    forwarding/    relays whole requests that need the leader
+**Where to start.**
+
+    pipeline.py    the steps of a request, in order
+    request.py     a request, and the plan that a protocol decodes it to
+    routes.py      the native API's routes; `router.py` matches a request to an endpoint of either API
+    admission.py   authenticates the caller, and authorizes the route and each operation
+    scheduler.py   keeps expensive requests from delaying cheap ones
+    reads.py       freshness parameters and long polls
+    writes.py      fencing, authorization and the idempotency key of a write
+    leases.py      lists the leases and keys that the caller may see
+    forwarding/    relays whole requests that need the leader, such as membership changes
     telemetry/     metrics, the request log, traces and alarms
 
-Nothing here decides what happens to data: `service/` does.
+From protocol level 5 on, ordinary writes are not relayed: `raft/forwarding.py` sends them as operations.
 """

@@ -1,28 +1,30 @@
-"""What a client can ask of a node, without any HTTP.
+"""Reads, writes, watches, leases and locks, independent of the protocol that requested them.
 
-**The problem.** Any node takes any request, but only the leader can write, and any node may be behind, busy
-or cut off. Clients need a clear answer in time: done, not done, or unknown. This package turns a request into
-that answer. The HTTP layer above only translates.
+**The problem.** Any node accepts any request, but only the leader can append to the log, and any node may be
+behind, overloaded or partitioned. Every write still needs an outcome by its deadline: applied, not applied,
+or unknown. This package provides that for both APIs. It does not authorize requests; `api/` does. Handlers
+read the state machine directly once `reads.py` has found it fresh enough.
 
 **Where to start.**
 
-    kv_service.py     `KVService` brings the parts together
-    reads.py          waits until this node's data is fresh enough
-    writes.py         accepts or refuses a write, and follows it to its outcome
-    idempotency.py    each keyed write happens once
-    ranges.py         pages of keys; `exports.py`: all keys at one revision
+    kv_service.py     `KVService` connects the parts; `consensus.py` is what it needs from the node
+    reads.py          waits until this node's data is fresh enough for a read
+    writes.py         admits a write, proposes or forwards it, and reports its outcome
+    idempotency.py    tracks the idempotency keys of writes in flight
+    ranges.py         pages of keys, and their cursors
     scans.py          a range of any size at one revision, read in steps
+    exports.py        limits the number of concurrent exports
+    past.py           reads at an earlier revision
     watches.py        schedules watchers and reports their progress; `feeds.py` encodes their messages
-    past.py           the data at an earlier revision
-    leases.py         renews leases, in batches
-    locks.py          waits for locks and elections; `coordination.py` reads their keys
-    capacity.py       refuses writes that grow when the quota, the disk or the memory is short
+    leases.py         renews leases in batches
+    locks.py          waits for locks and elections; `coordination.py` defines their keys
+    capacity.py       rejects writes that add data when space is short; `resources.py` measures that space
 
 **Concepts.**
 
-- A request is **admitted** or refused at once. Every queue has a limit, so an overloaded node refuses quickly
-  instead of answering late.
-- **Freshness** says what a read must include: every acknowledged write, a certain revision, or whatever this
-  node has.
-- A known **idempotency key** is answered from memory, whatever else is full.
+- A request is **admitted** or rejected immediately. Queues are bounded, so an overloaded node fails fast
+  instead of responding late.
+- **Freshness** is what a read must include: every acknowledged write, a given revision, or whatever this node
+  has applied.
+- A retry under a known **idempotency key** gets the stored result, even when the node is overloaded.
 """
