@@ -1,6 +1,6 @@
 # The documentation as a site: `scripts/docs build` makes build/site, with no network.
 site_name: raftkv
-site_description: A Raft-replicated key-value store, durable, linearizable, spoken to with curl
+site_description: A durable, linearizable key-value store with an HTTP API and etcd's API
 docs_dir: docs
 site_dir: build/site
 use_directory_urls: false # so that the pages can be read from the disk
@@ -58,7 +58,10 @@ nav:
   - Guarantees: guarantees.md
   - Operate:
       - A production cluster: production.md
-      - Operations: operations.md
+      - Running a cluster: running.md
+      - Configuration: configuration.md
+      - Alerts: operations.md
+      - Troubleshooting: troubleshooting.md
       - Members: membership.md
       - Upgrading: upgrading.md
       - Containers: containers.md
@@ -72,5 +75,6 @@ nav:
       - Where the time goes: profile.md
   - Compare: compare.md
   - Internals:
+      - Architecture: architecture.md
       - Journal format: journal-format.md
       - PySyncObj: pysyncobj.md

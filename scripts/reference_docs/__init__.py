@@ -30,7 +30,7 @@ NOTE = "<!-- Made from the code by `scripts/docs write`: change it there. -->"
 
 def pages() -> dict[str, str]:
     """Every page that is made, by its file's name."""
-    return {"api.md": api_page(), "cli.md": cli_page(), "operations.md": operations_page()}
+    return {"api.md": api_page(), "cli.md": cli_page(), "configuration.md": configuration_page()}
 
 
 def write() -> None:
@@ -38,11 +38,11 @@ def write() -> None:
         (DOCS / name).write_text(text)
 
 
-def operations_page() -> str:
-    """As it is, but with the settings that there are now."""
+def configuration_page() -> str:
+    """Returns the page with its last section, the table of settings, regenerated."""
     columns = ("flag", "default", "allowed", "what")
-    page = (DOCS / "operations.md").read_text()
-    before, _, rest = page.partition(f"| {' | '.join(columns)} |\n")
+    page = (DOCS / "configuration.md").read_text()
+    before, _, _ = page.partition(f"| {' | '.join(columns)} |\n")
     rows = (
         (
             f"`{setting.flag}`",
@@ -52,7 +52,7 @@ def operations_page() -> str:
         )
         for setting in SETTINGS
     )
-    return before + _table(columns, rows) + rest[rest.index("\n\n") :]
+    return before + _table(columns, rows) + "\n"
 
 
 # --- the command line ------------------------------------------------------------------------------------
@@ -70,7 +70,7 @@ def commands(command: click.Command = cli, *path: str) -> Iterator[tuple[tuple[s
 
 
 def cli_page() -> str:
-    """What many commands share stands once, at the top; the settings of `serve` are in operations.md."""
+    """What many commands share stands once, at the top; the settings of `serve` are in configuration.md."""
     shared = _shared_options()
     parts = [
         "# The command line",
@@ -87,7 +87,7 @@ def cli_page() -> str:
         parts.append(f"{'#' * min(4, len(words) + 1)} {' '.join(words)}")
         parts.append(_help(words, command, own))
         if words == ("raftkv", "serve"):
-            parts.append("Every [setting](operations.md#configuration) is an option of this command.")
+            parts.append("Every [setting](configuration.md#settings) is an option of this command.")
         elif any(option.name in shared for option in command.params):
             parts.append("Plus the [common options](#common-options).")
     return "\n\n".join(parts) + "\n"
@@ -258,7 +258,7 @@ def _problems_table(described: Mapping[str, Any]) -> list[str]:
     return [
         "## Problems",
         "Every error is `application/problem+json`. [HTTP in practice](http.md#errors) explains its fields, "
-        "and [Operations](operations.md#to-a-client) says what to do about each code.",
+        "and [Troubleshooting](troubleshooting.md#when-a-request-fails) says what to do about each code.",
         _table(("code", "status", "outcome", "what"), rows),
     ]
 

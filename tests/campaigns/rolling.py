@@ -1,7 +1,7 @@
 """A rolling restart under load, and what its clients notice of it: nothing, or it says what.
 
 One node after another gets SIGTERM and, once it has ended, starts again; the leader always goes next while it
-has not been restarted, so leadership moves as often as it can. The clients do what `docs/operations.md` asks
+has not been restarted, so leadership moves as often as it can. The clients do what `docs/running.md` asks
 of a client: repeat what was not applied, and repeat what is unknown under its idempotency key. A request that
 is not answered all the same is a failure of the cluster, not of the client.
 """

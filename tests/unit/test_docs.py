@@ -18,7 +18,7 @@ ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
 STORIES = sorted((ROOT / "tests" / "stories").glob("*.md"))
 PACKAGES = [path.parent.name for path in (ROOT / "raftkv").glob("*/__init__.py") if path.parent.name != "tls"]
-OPERATIONS = (ROOT / "docs" / "operations.md").read_text()
+TROUBLESHOOTING = (ROOT / "docs" / "troubleshooting.md").read_text()
 GUARANTEES = (ROOT / "docs" / "guarantees.md").read_text()
 READING = (ROOT / "docs" / "reading-a-node.md").read_text()
 
@@ -38,10 +38,10 @@ def handshake_refusals() -> set[str]:
     }
 
 
-def test_operations_explains_every_refusal_between_members() -> None:
+def test_troubleshooting_explains_every_refusal_between_members() -> None:
     codes = handshake_refusals()
     assert "empty_disk" in codes
-    assert {code for code in codes if f"`{code}`" not in OPERATIONS} == set()
+    assert {code for code in codes if f"`{code}`" not in TROUBLESHOOTING} == set()
 
 
 def fatal_codes() -> set[str]:
@@ -54,8 +54,8 @@ def fatal_codes() -> set[str]:
     return found - {errors.Fatal.code}
 
 
-def test_operations_explains_everything_that_stops_a_node() -> None:
-    assert {code for code in fatal_codes() if f"`{code}`" not in OPERATIONS} == set()
+def test_troubleshooting_explains_everything_that_stops_a_node() -> None:
+    assert {code for code in fatal_codes() if f"`{code}`" not in TROUBLESHOOTING} == set()
 
 
 @pytest.mark.parametrize(
