@@ -269,7 +269,7 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "failed-sync-ignored",
         "a failed sync is taken for done",
-        (writer.Writer, "_sync", "file.sync()", "with contextlib.suppress(OSError):\n        file.sync()"),
+        (writer.Writer, "_sync", "file.sync()", "try: file.sync()\n    except OSError: pass"),
         (writer.Writer, "begin_append", "if error is None:", "if True:"),
         seed=266,
     ),
@@ -652,7 +652,7 @@ def _edited(edit: Edit) -> Any:
     else:
         source_to_compile = source
     code = compile(source_to_compile, f"<mutant of {edit.name}>", "exec", flags=flags, dont_inherit=True)
-    exec(code, {**sys.modules[function.__module__].__dict__, "contextlib": contextlib}, namespace)
+    exec(code, vars(sys.modules[function.__module__]), namespace)  # No copy: a run may shrink constants.
     changed = (vars(namespace["SyncObj"]) if edit.owner is SyncObj else namespace)[edit.name]
     if not isinstance(changed, property):
         changed.mutated_source = source

@@ -16,7 +16,6 @@ from unittest import mock
 SMALL: dict[str, tuple[float, ...]] = {
     "KEYS_PER_STEP": (2, 5),  # Keys that a range reads in one step.
     "ROUND_S": (0.0,),  # How long such steps may keep the loop before other work runs.
-    "AT_ONCE": (3,),  # Keys that the gateway encodes in one step.
     "PAGE_ITEMS": (1, 4),  # Items in one message at the start of a watch.
     "EXPORT_ITEMS": (3,),
     "PAGE_RECORDS": (3,),  # Records in one page of a snapshot.

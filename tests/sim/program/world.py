@@ -139,18 +139,14 @@ class World:
     def _go_on(self, calm_s: float) -> None:
         """Clients and faults together; the latter after `calm_s`."""
         story, now, rng = self.shape.story, self.scheduler.now, self.rng_of("clients")
-        long = story in (
-            "partition",
-            "handovers",
-            "distance",
-            "queue",
-        )  # Fewer clients keep these runs cheap.
+        # These stories bring their own clients, and fewer random ones keep them cheap.
+        lean = story in ("partition", "handovers", "distance", "queue")
         roles: dict[str, tuple[Any, int]] = {
             "admin": (Administrator, story in ("members", "disaster", "handovers")),
-            "c": (KeyClient, 1 if long else rng.randint(2, 3)),
-            "watcher": (Watcher, 0 if long else rng.randint(1, 2) + (story == "calm")),
-            "session": (Session, 0 if long else rng.choice((0, 2, 3))),
-            "library": (LibraryClient, not long and rng.random() < 0.5),
+            "c": (KeyClient, 1 if lean else rng.randint(2, 3)),
+            "watcher": (Watcher, 0 if lean else rng.randint(1, 2) + (story == "calm")),
+            "session": (Session, 0 if lean else rng.choice((0, 2, 3))),
+            "library": (LibraryClient, not lean and rng.random() < 0.5),
             "guest": (Guest, bool(self.token)),
             "fleet": (Fleet, story == "distance"),
             "waiter": (Waiter, 4 * (story == "queue")),
