@@ -17,6 +17,7 @@ member can be rolled back. Afterwards, both the other members and its own disk r
         transactions and leases may have any number of keys (`Machine.level`)
         the history lasts longer for etcd's clients (`kv.history`)
         members that are added by their address alone (`raft.membership`)
+        users, key ranges in roles, and `auth enable` (`kv.tokens`)
 
 The version in the handshake's greeting (`handshake.VERSION`) is separate. It changes only if two releases
 cannot even negotiate a protocol.
