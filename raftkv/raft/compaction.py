@@ -7,7 +7,8 @@ and memory stays bounded.
 
 A snapshot rewrites the whole state. So that a write costs the same at any size of data, the journal grows
 about as large as the state before the next snapshot is due. Only its end stays in memory. A follower that
-needs more gets a fresh snapshot, and a restart reads the rest from disk (`node/checkpoint.py`).
+needs more gets a fresh snapshot, and a restart reads the rest from disk (`node/checkpoint.py`). If more than
+`backlog_bytes_max` is written while that snapshot is taken and sent, the follower needs another one.
 """
 
 from __future__ import annotations
@@ -30,14 +31,15 @@ log = logging.getLogger("raftkv.snapshot")
 
 # Reading one page blocks the event loop for about 0.1 ms.
 PAGE_RECORDS = 250
-# This throttle leaves most of the CPU to clients: a million keys take 10 s. It is lifted if the log outgrows
-# its limits in the meantime.
+# This throttle leaves most of the CPU to clients: a million keys take 10 s. It is lifted if a follower is
+# waiting, or if the log outgrows its limits in the meantime.
 RECORDS_PER_TICK = 2_000
 NO_ARCHIVE = 1 << 62
 DROP_INTERVAL_S = 1.0  # how often to retry dropping the entries that were kept for others
 # The delay after a failed snapshot, which usually means that the disk is full.
 RETRY_S = 10.0
 SNAPSHOTS_KEPT = 2
+LOG_BYTES_MAX = 64 << 20  # the default
 
 Done = Callable[[Manifest | BaseException], None]
 
@@ -55,7 +57,7 @@ class CompactionLimits:
     """
 
     log_entries_max: int = 100_000
-    log_bytes_max: int = 64 << 20
+    log_bytes_max: int = LOG_BYTES_MAX
     backlog_bytes_max: int = 256 << 20
 
     @property
@@ -106,6 +108,7 @@ class Compaction:
         self._requesters: list[Done] = []  # for the current one
         self._began = 0.0
         self._suspended = False
+        self._urgent = False  # a follower is waiting for the current snapshot
         self._covered: _LogPoint | None = None
         self._covering = _LogPoint(0, 0)  # where the current snapshot ends
         self._evicted_at = 0  # the applied index at the last eviction
@@ -147,8 +150,14 @@ class Compaction:
 
     @property
     def _scale(self) -> float:
-        """The factor by which the journal may exceed the limits: up to the size of the state."""
-        return max(1.0, self.state_bytes / self._limits.log_bytes_max)
+        """The factor by which the journal may exceed the limits: up to the size of the state.
+
+        A limit below the default is meant to keep the journal small, so the history does not cancel it.
+        """
+        limit, history_bytes = self._limits.log_bytes_max, self._machine().open_history.bytes_kept
+        return max(
+            1.0, (self.state_bytes - history_bytes) / limit + history_bytes / max(limit, LOG_BYTES_MAX)
+        )
 
     @property
     def _outgrown(self) -> bool:
@@ -208,6 +217,7 @@ class Compaction:
             return self.manifest_bytes
         if not self.running and self._clock() >= self._not_before:
             self.start()
+        self._urgent = self.running
         return None
 
     def suspend(self, when_idle: Callable[[], None]) -> None:
@@ -268,7 +278,7 @@ class Compaction:
             return
         assert image is not None
         assert writer is not None
-        if self._records_left <= 0 and not self._outgrown:
+        if self._records_left <= 0 and not self._urgent and not self._outgrown:
             self._paused = True
             return
         page = image.next_page(PAGE_RECORDS)
@@ -284,6 +294,7 @@ class Compaction:
         assert writer is not None
         image.close()
         self._image = self._writer = None
+        self._urgent = False
         if isinstance(result, BaseException):
             self.failures += 1
             self.failures_in_row += 1
