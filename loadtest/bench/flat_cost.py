@@ -28,6 +28,7 @@ SNAPSHOTS_MEASURED = 2
 CLIENTS = 8
 MEMORY_BYTES_MAX = 256 << 20
 BATCH_BYTES = 256 << 10
+BATCH_LINES = 2_000
 WAIT_SECONDS_MAX = 120
 
 AMPLIFICATION_MAX = 3.5
@@ -46,7 +47,7 @@ def run(directory: Path) -> int:
         rows.append((f"bytes written per byte put, with {size}", amplification, AMPLIFICATION_MAX))
         cpu_us.append(microseconds)
     rows.append(("CPU time of a write at ten times the data", cpu_us[1] / cpu_us[0], CPU_RATIO_MAX))
-    for value_bytes in (128, VALUE_BYTES):
+    for value_bytes in (10, VALUE_BYTES):  # with tiny values, memory runs out before the quota
         for phase, peak in memory_peaks(directory, value_bytes):
             title = f"peak memory / limit, {value_bytes}-byte values, {phase}"
             rows.append((title, peak / MEMORY_BYTES_MAX, MEMORY_RATIO_MAX))
@@ -111,7 +112,7 @@ def memory_peaks(directory: Path, value_bytes: int) -> Iterator[tuple[str, int]]
         yield "catching up", peak()
 
         with SyncClient(cluster.api_url(leader)) as client:
-            client.delete_prefix("k")
+            client.delete_prefix("k", all=True)
         deadline = time.monotonic() + WAIT_SECONDS_MAX
         while put_batches(cluster, leader, value_bytes, keys_max=keys // 2) < keys // 2:
             if time.monotonic() > deadline:
@@ -125,7 +126,7 @@ def put_batches(cluster: LocalCluster, name: str, value_bytes: int, keys_max: in
     written = 0
     with closing(connect(cluster, name)) as connection:
         while written < keys_max:
-            numbers = range(written, min(keys_max, written + BATCH_BYTES // value_bytes))
+            numbers = range(written, min(keys_max, written + min(BATCH_LINES, BATCH_BYTES // value_bytes)))
             values = (base64.b64encode(os.urandom(value_bytes))[:value_bytes].decode() for _ in numbers)
             lines = (
                 json.dumps({"key": f"k{n:07}", "value": v}) for n, v in zip(numbers, values, strict=True)

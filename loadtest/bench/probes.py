@@ -386,8 +386,8 @@ def weigh_snapshot(loaded: Loaded, keys: int) -> str:
     seconds = cpu_seconds([pid]) - before
     a_put = seconds * 1e6 * PUT_LOG_BYTES / SNAPSHOT_LOG_BYTES
     return (
-        f"a snapshot of {keys:,} keys takes a node {seconds:.2f} s of CPU time; one is due after "
-        f"{SNAPSHOT_LOG_BYTES >> 20} MiB of log, which is {a_put:.1f} µs a PUT"
+        f"a snapshot of {keys:,} keys takes a node {seconds:.2f} s of CPU time; one is due after at least "
+        f"{SNAPSHOT_LOG_BYTES >> 20} MiB of log, which is at most {a_put:.1f} µs a PUT"
     )
 
 
