@@ -46,6 +46,7 @@ from raftkv.raft.messages import (
     VoteReply,
 )
 from raftkv.raft.progress import Progress
+from raftkv.raft.protocol import WITH_OPTIONAL_ECHO
 from raftkv.raft.pysyncobj_adapter import Log, Role
 from raftkv.raft.quorum import is_majority, missing_quorum, quorum_index
 
@@ -119,6 +120,7 @@ class Core(MembershipTracker):
         self.broadcast_due = False
         self.commit_due = False
         self._next_heartbeat = 0.0
+        self._unechoed_sequence = -1  # of the latest broadcast whose entries need no echo
         self._last_append: tuple[tuple[int, ...], AppendEntries, int] | None = None
         super().__init__(name, instance, log, configurations)
         guards.never_split_entries(self)
@@ -348,7 +350,8 @@ class Core(MembershipTracker):
         if not self._leader_accepted(peer, term, sequence):
             return
         self._silent_ms = message.silent_ms
-        self.send(peer, Echo(term, sequence, self.promise_ms), 0)
+        if message.echo:
+            self.send(peer, Echo(term, sequence, self.promise_ms), 0)
         if success:
             self.send(peer, AppendReply(term, sequence, True, index), guards.after_sync(self))
         elif message.acknowledged:
@@ -401,11 +404,18 @@ class Core(MembershipTracker):
         self._append_entry(payload, index, self.term)
         return index
 
-    def broadcast(self) -> None:
-        """Sends every connected peer the entries that it lacks, or else a heartbeat."""
+    def broadcast(self, *, for_reads: bool = False) -> None:
+        """Sends every connected peer the entries that it lacks, or else a heartbeat.
+
+        Between two heartbeats, only reads need an echo. Leaving it out saves a quarter of a write's messages.
+        """
         self.broadcast_due = self.commit_due = False
-        self._next_heartbeat = self.clock() + self.timing.heartbeat_s
         self.sequence += 1
+        now = self.clock()
+        if for_reads or now >= self._next_heartbeat or self.committed_membership.level < WITH_OPTIONAL_ECHO:
+            self._next_heartbeat = now + self.timing.heartbeat_s
+        else:
+            self._unechoed_sequence = self.sequence
         for peer in self.peers:
             if peer in self.connected:
                 self._replicate(peer)
@@ -442,8 +452,9 @@ class Core(MembershipTracker):
     def _send_append(self, peer: str, prev_index: int, prev_term: int, entries: list[LogEntry]) -> bool:
         progress = self.progress[peer]
         acknowledged = progress.probing and 0 < prev_index == self.match_index[peer]
+        echo = self.sequence != self._unechoed_sequence or progress.probing or not entries
         # Peers at the same position get the same object, which the transport encodes only once.
-        key = (self.term, self.sequence, self.commit_index, prev_index, len(entries), acknowledged)
+        key = (self.term, self.sequence, self.commit_index, prev_index, len(entries), acknowledged, echo)
         if self._last_append is None or self._last_append[0] != key:
             batch, size_bytes = [], 0
             for payload, _, term in entries:
@@ -458,6 +469,7 @@ class Core(MembershipTracker):
                 tuple(batch),
                 self._silent_ms,
                 acknowledged,
+                echo,
             )
             self._last_append = (key, message, size_bytes)
         _, message, size_bytes = self._last_append
@@ -532,7 +544,7 @@ class Core(MembershipTracker):
         Unless a broadcast is due anyway, the message names no log position, so each peer responds only once.
         """
         if self.broadcast_due:
-            self.broadcast()
+            self.broadcast(for_reads=True)
         else:
             self.sequence += 1
             self._send_to_connected(Heartbeat(self.term, self.sequence))

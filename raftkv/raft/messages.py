@@ -63,6 +63,8 @@ class AppendEntries(_Message, frozen=True, tag="ae"):
 
     `acknowledged` means that the follower has acknowledged `prev_log_index` in this term. It is set only
     after replication was interrupted, and lets a follower detect that its disk has lost entries.
+
+    Without `echo`, the follower sends no `Echo`, only its `AppendReply`. That needs level 5.
     """
 
     term: Number
@@ -73,6 +75,7 @@ class AppendEntries(_Message, frozen=True, tag="ae"):
     entries: tuple[Entry, ...]
     silent_ms: tuple[tuple[str, Number], ...] = ()
     acknowledged: bool = False
+    echo: bool = True
 
 
 class AppendReply(_Message, frozen=True, tag="ar"):

@@ -18,6 +18,7 @@ member can be rolled back. Afterwards, both the other members and its own disk r
         the history lasts longer for etcd's clients (`kv.history`)
         members that are added by their address alone (`raft.membership`)
         users, key ranges in roles, and `auth enable` (`kv.tokens`)
+        entries that ask for no echo (`raft.messages.AppendEntries`)
 
 The version in the handshake's greeting (`handshake.VERSION`) is separate. It changes only if two releases
 cannot even negotiate a protocol.
@@ -38,6 +39,7 @@ WITH_ROLES = 4
 WITH_FORWARDING = 5
 WITH_LOGGED_LEASES = 5
 WITH_PLACEHOLDERS = 5
+WITH_OPTIONAL_ECHO = 5
 
 
 def check_level(membership: Membership, where: str) -> None:
