@@ -55,14 +55,14 @@ from raftkv.wire.responses import Answer, fields_of
 
 # Enough for one pipelining client to fill a batch, and not enough to crowd out the others.
 UNANSWERED_MAX: Final = 64
-# The largest request that is answered without a task. For larger ones the cost of a task hardly matters.
+# The largest request that is served without a task. For larger ones the cost of a task hardly matters.
 PLAIN_BYTES_MAX: Final = 48 << 10
 # How long the rest of such a request may take. Then a task reads it, with a deadline of its own.
 UNFINISHED_S = 1.0
-# How long the server does not read from a client that asks too often, whatever Retry-After says. Short,
+# How long the server does not read from a throttled client, whatever Retry-After says. Short,
 # because others may share the connection.
 THROTTLE_S = 0.1
-# Memory that a connection need not ask for: enough for the head of a usual request.
+# Memory that a connection is not charged for: enough for the head of a usual request.
 FREE_BYTES: Final = 4 << 10
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
@@ -158,8 +158,8 @@ class Connection(ClientSocket):
         self._wake_stream()
 
     def eof_received(self) -> bool:
-        """The client will send nothing more. Returns True to keep the other direction open for answers that
-        the client still waits for. With TLS that is impossible: asyncio ends both directions at once."""
+        """The client will send nothing more. Returns True to keep the other direction open for pending
+        responses. With TLS that is impossible: asyncio ends both directions at once."""
         self._client_ended = True
         if self.state is TASK and self._body is not None:
             self._body.cut()
@@ -171,7 +171,6 @@ class Connection(ClientSocket):
 
     @property
     def gone(self) -> bool:
-        """The client no longer waits for answers."""
         return self.state is CLOSED or self._transport.is_closing()
 
     def close_if_idle(self) -> None:
@@ -197,9 +196,9 @@ class Connection(ClientSocket):
         return self._body is not None and monotonic() - self._body.waits_since > PATIENCE_S
 
     def give_way(self) -> bool:
-        """Makes room for another caller. An unfinished request is refused; other answers are cut off."""
+        """Makes room for another caller. It rejects an unfinished request, and cuts other responses off."""
         if self._stalled is None and self._body is not None and self._body.refuse(self.no_room()):
-            pass  # its task answers, and closes the connection
+            pass  # its task responds, and closes the connection
         elif self.state is READY and not self.unanswered and self._stalled is None:
             if self._held:
                 self._refuse(self.no_room())
@@ -380,7 +379,7 @@ class Connection(ClientSocket):
         return not (last.relayed and self._pipeline.service.accepts_writes)  # or it would overtake that one
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
-        """Starts a task that answers the request. Gives it the part of the body that is there."""
+        """Starts a task that serves the request, with the part of the body that has arrived."""
         if self.unanswered:
             self._enter(WAITING)
             return 0
@@ -424,7 +423,7 @@ class Connection(ClientSocket):
         return self._client_ended or bool(waited)
 
     def _refuse(self, error: RaftkvError) -> int:
-        """Answers with an error instead of taking a request. This is the last answer."""
+        """Responds with an error instead of parsing a request, and closes the connection afterwards."""
         call = self._add_call(NO_LINE, NO_HEAD)
         self._enter(CLOSING)
         self._pipeline.fail(call, error)
@@ -484,7 +483,7 @@ class Connection(ClientSocket):
             self._enter(WAITING)
             self._go_on()
 
-    # --- outgoing answers --------------------------------------------------------------------------
+    # --- outgoing responses ------------------------------------------------------------------------
 
     def answered(self, call: Call) -> None:
         calls = self.unanswered
@@ -493,10 +492,10 @@ class Connection(ClientSocket):
         if len(calls) == 1:
             self.flush()
         else:
-            self.server.flush_soon(self)  # the other answers may follow at once
+            self.server.flush_soon(self)  # the other responses may follow at once
 
     def flush(self) -> None:
-        """Writes the answers that are ready, in order."""
+        """Writes the responses that are ready, in order."""
         server, calls = self.server, self.unanswered
         now = monotonic()
         out: list[bytes] = []
@@ -556,7 +555,7 @@ class Connection(ClientSocket):
         return bool(self.unanswered) and self.unanswered[0] is call
 
     def _end_task(self) -> None:
-        """The answer of a task is sent. The rest of the request's body may still come."""
+        """Called after a task's response. The rest of the request's body may still arrive."""
         body = self._body
         assert body is not None
         self._active_at = self._held_since = monotonic()
@@ -571,14 +570,14 @@ class Connection(ClientSocket):
             self._transport.resume_reading()
 
     def _finish(self) -> None:
-        """The last answer was written."""
+        """Called after the last response."""
         self._client_ended = True  # bytes that still come are not a request
         if self.state is TASK:
             self._end_task()
         if self.state is not SKIPPING:
             self._close()
 
-    # --- answers made by tasks ---------------------------------------------------------------------
+    # --- responses made by tasks -------------------------------------------------------------------
 
     async def _answer(self, call: Call, line: re.Match[bytes], body: Body) -> None:
         try:

@@ -7,8 +7,8 @@
   left. A client gets `CONTROL_FRAMES_PER_SECOND`, and more for each response and each DATA frame that it is
   sent: grpc-go estimates bandwidth with a PING after every message, and resets streams that it is done with.
 - A reset stream counts as open until its task has ended.
-- While the client takes no answers, nothing is read from it.
-- What has begun must end in time: a header block, a frame, a body, an answer.
+- While the client reads no responses, nothing is read from it.
+- What has begun must end in time: a header block, a frame, a body, a response.
 """
 
 from __future__ import annotations
@@ -114,7 +114,7 @@ class Http2Connection(asyncio.Protocol):
         self._out: list[bytes | memoryview] = []
         self._ping_acks = b""
         self._ping_timer_runs = False
-        self._taking = False  # its answers are sent together afterwards
+        self._taking = False  # its responses are written together afterwards
         self._leaving = False  # the client was told to open no more streams
         self._closed = False
         self._stalled: tuple[float, object] | None = None  # since when, with how much unsent
@@ -225,7 +225,7 @@ class Http2Connection(asyncio.Protocol):
             if self._leaving:
                 self._close()
             elif silent_s > limits.idle_seconds_max:
-                self.leave()  # the next look closes it: the client may just have sent a request
+                self.leave()  # the next check closes it: the client may just have sent a request
         elif silent_s > limits.idle_seconds_max:
             self.send(frames.frame(frames.PING, 0, 0, bytes(8)))  # the client may be gone without a word
         if self.server.closing:
@@ -234,7 +234,7 @@ class Http2Connection(asyncio.Protocol):
             if not stream.ended:
                 stream.check_timeouts(now, limits)
             elif now - stream.moved_at > connection.LINGER_S:
-                self.reset(stream.number, NO_ERROR)  # its answer is complete, and nobody needs the rest
+                self.reset(stream.number, NO_ERROR)  # its response is complete, and nobody needs the rest
 
     def _is_overdue(self, now: float) -> bool:
         """Whether something that has begun does not end."""
@@ -612,8 +612,8 @@ class Http2Connection(asyncio.Protocol):
         self._out += frames
 
     def flush(self) -> None:
-        """Sends what has come together. If the server is closing, the connection ends with its last answer.
-        Some clients, such as the Python package `h2`, understand no answer after GOAWAY."""
+        """Writes the queued frames. If the server is closing, the connection ends after its last response.
+        Some clients, such as the Python package `h2`, accept no response after GOAWAY."""
         ends = self.server.closing and self._newest > 0 and self._is_idle and not self._closed
         if ends:
             self.leave()

@@ -1,4 +1,4 @@
-"""An ordinary request on a stream. It becomes the same `Call` as over HTTP/1.1, with the same answer.
+"""An ordinary request on a stream. It becomes the same `Call` as over HTTP/1.1, with the same response.
 
 Its headers are written down as HTTP/1.1 has them, and read by the same parser. So each rule about them stands
 in one place only.
@@ -42,7 +42,7 @@ class RequestStream(Stream):
         self._untaken = 0  # bytes that the body has and its reader has not
 
     def start(self, *, ops: bool, ends: bool) -> Coroutine[Any, Any, None] | None:
-        """Returns the work that answers the request, unless it was refused at once. `ends`: it has no body.
+        """Returns the work that serves the request, unless it was rejected at once. `ends`: it has no body.
         Raises Broken."""
         try:
             line, head = _read_head(self.request, self.server, ends=ends)
@@ -80,7 +80,7 @@ class RequestStream(Stream):
             body.release()
             call.stream = call.head.refusal = None  # see `http1_connection.py`
 
-    # --- the answer --------------------------------------------------------------------------------
+    # --- the response ------------------------------------------------------------------------------
 
     def answered(self, call: Call) -> None:
         answer = call.answer
@@ -125,7 +125,7 @@ class RequestStream(Stream):
             self._leave_to(made.then(False))
 
     def _leave_to(self, protocol: asyncio.Protocol) -> None:
-        """`protocol` sends the rest of the answer, without a task."""
+        """`protocol` sends the rest of the response, without a task."""
         self._forget()
         transport = StreamTransport(self, protocol)
         protocol.connection_made(transport)
@@ -240,7 +240,7 @@ class StreamTransport(asyncio.Transport):
 
 
 def _read_head(request: Request, server: Server, *, ends: bool) -> tuple[re.Match[bytes], Head]:
-    """Raises what a malformed request is answered with."""
+    """Raises the error for a malformed request."""
     first = b"%b %b HTTP/1.1\r\n" % (request.method, request.path)
     lines = [b"%b: %b\r\n" % field for field in request.fields]
     if request.authority is not None:

@@ -1,15 +1,13 @@
-"""One request on an HTTP/2 connection, as its handler sees it, and what answers gRPC requests.
+"""One request on an HTTP/2 connection, as its handler sees it.
 
 The server's `Grpc` gets every request whose content type begins with `application/grpc`:
 
-    unary     by path. Such a function is called with the stream and the whole body, once that is there. It
-              must not block. It calls `stream.respond(…)`, at once or later. This makes no task, and all
-              answers of one turn of the loop leave in one write. So it is the way for what is asked often.
-    serve     for all other paths. It runs in a task, which is cancelled if the client resets the stream or
-              leaves. It reads with `read`, and answers with `begin`, `write` and `end`. A slow reader holds
-              up its own stream only.
+    unary     has a function for each path, which is called with the stream and the whole body. It must not
+              block, and it responds at once or later. No task is made for it.
+    serve     handles all other paths in a task, which is cancelled if the client resets the stream or leaves.
+              It uses `read`, `begin`, `write` and `end`. A slow reader holds up only its own stream.
 
-Bodies are HTTP's: gRPC's five bytes before each message are the business of these functions.
+The bodies are HTTP's, so they include gRPC's framing (`wire/grpc.py`).
 """
 
 from __future__ import annotations
@@ -65,7 +63,7 @@ Unary = Callable[["Stream", bytes], None]
 
 @dataclass(frozen=True, slots=True)
 class Grpc:
-    """What answers gRPC requests. Paths are such as `/etcdserverpb.KV/Range`."""
+    """The handlers of gRPC requests. A path looks like `/etcdserverpb.KV/Range`."""
 
     unary: Mapping[str, Unary] = field(default_factory=lambda: MappingProxyType({}))
     serve: Callable[[Stream], Awaitable[None]] | None = None
@@ -107,7 +105,7 @@ class Link(Protocol):
 class Stream:
     """One request. Header names are in lower case.
 
-    `ended`: nothing more can be sent, since the answer is complete, or the client has reset the stream or
+    `ended`: nothing more can be sent, since the response is complete, or the client has reset the stream or
     left. `on_lost` is called at once in the second case.
     """
 
@@ -151,12 +149,12 @@ class Stream:
         self.ended = False
         self.lost = False
         self.on_lost: Callable[[], object] | None = None
-        self.on_sent: Callable[[], None] | None = None  # called once nothing of the answer waits any more
-        self.task: asyncio.Task[None] | None = None  # it answers the request
+        self.on_sent: Callable[[], None] | None = None  # called once the whole response has left
+        self.task: asyncio.Task[None] | None = None  # it serves the request
         self.moved_at = 0.0  # when something of `_unsent` left
         self.who = link.who  # whose share it takes up: see `raftkv/budget.py`
         self.place: Part | None = None  # of its task
-        self.holds = 0  # bytes that the rest of the answer is made from
+        self.holds = 0  # bytes that the rest of the response is made from
         self._memory: Part | None = None
         self._begun = False
         self._incoming: list[bytes] = []
@@ -193,21 +191,21 @@ class Stream:
         return data
 
     def begin(self, status: int, headers: Iterable[tuple[str, str]]) -> None:
-        """Sends the head of the answer, if the client is still there."""
+        """Sends the response's head, if the client is still there."""
         if not self.ended:
             self._begun = True
             block = encoded(((":status", str(status)), *headers))
             self.link.send(header_frames(self.number, block, ends=False))
 
     async def write(self, data: bytes) -> None:
-        """Sends a part of the answer's body. Returns once the client's windows and its connection have taken
-        it. Raises StreamEnded."""
+        """Sends a part of the response's body. Returns once flow control has let all of it through.
+        Raises StreamEnded."""
         self._check_lost()
         self.send(data)
         await self.drain()
 
     def end(self, trailers: Iterable[tuple[str, str]] = ()) -> None:
-        """Ends the answer, after all that was written. Its head is gRPC's usual one, unless it has begun."""
+        """Ends the response after all that was written. Sends gRPC's usual head if there is none yet."""
         if self._trailers is None:
             if not self._begun:
                 self.begin(200, GRPC_HEADERS[1:])
@@ -216,7 +214,7 @@ class Stream:
                 self._finish()
 
     def reset(self, code: int = CANCEL) -> None:
-        """Cuts the answer off, so that the client can't take a part for the whole."""
+        """Cuts the response off, so that the client can't take a part for the whole."""
         self.on_lost = None  # the handler knows
         self.cut(code)
 
@@ -247,7 +245,7 @@ class Stream:
     # --- sending -----------------------------------------------------------------------------------
 
     def send(self, data: bytes, *, last: bool = False) -> None:
-        """Sends what the windows allow now, and the rest as they open. `last`: the answer ends with it."""
+        """Sends what the windows allow now, and the rest as they open. `last` ends the response."""
         if self.ended or not data:
             return
         if last:
@@ -309,7 +307,7 @@ class Stream:
 
     @property
     def is_idle(self) -> bool:
-        """Its client takes nothing of the answer."""
+        """Whether the client has stopped reading the response."""
         return bool(self._unsent) and monotonic() - self.moved_at > PATIENCE_S
 
     def give_way(self) -> bool:
@@ -319,7 +317,7 @@ class Stream:
 
     @property
     def waits(self) -> bool:
-        """Some of the answer waits for the client."""
+        """Whether some of the response waits for the client."""
         return bool(self._unsent)
 
     def _finish(self) -> None:
@@ -392,7 +390,7 @@ class UnaryServer(Protocol):
 
 
 class UnaryStream(Stream):
-    """A gRPC request that `handler` answers once its body is there."""
+    """A gRPC request that goes to `handler` once its body has arrived."""
 
     __slots__ = ("_handler", "_server", "_size")
 
