@@ -62,11 +62,11 @@ nav:
       - Configuration: configuration.md
       - Alerts: operations.md
       - Troubleshooting: troubleshooting.md
-      - Members: membership.md
+      - Membership: membership.md
       - Upgrading: upgrading.md
       - Containers: containers.md
       - Kubernetes: kubernetes.md
-      - Reading a node: reading-a-node.md
+      - Status, metrics and logs: reading-a-node.md
       - Backup and restore: backup-and-restore.md
       - Snapshots in Ceph: ceph.md
   - Security: security.md
