@@ -49,10 +49,14 @@ def grants_of(reads: tuple[str, ...], writes: tuple[str, ...], admins: tuple[str
 
 
 def described(grants: list[dict[str, str]]) -> str:
-    return ", ".join(
-        f"{each['role']} {each['prefix'] or EVERY_KEY}" if "prefix" in each else each["role"]
-        for each in grants
-    )
+    return ", ".join(map(_described, grants))
+
+
+def _described(grant: dict[str, str]) -> str:
+    """For example "read config/", "write key=a" or "read start=a end=c"."""
+    if "prefix" in grant:
+        return f"{grant['role']} {grant['prefix'] or EVERY_KEY}"
+    return " ".join([grant["role"], *(f"{name}={key}" for name, key in grant.items() if name != "role")])
 
 
 @role.command(

@@ -190,14 +190,16 @@ def list_(output: str, client: SyncClient) -> None:
 
 def _row(each: dict[str, Any]) -> list[object]:
     expires = "never" if each["expires"] is None else each["expires"]
+    user = each.get("user")
+    holder = "whoever has it" if user is None else "an etcd user"
     return [
         each["id"],
         each["name"],
-        described(each["grants"]),
+        described(each["grants"]) if user is None else ", ".join(f"role {name}" for name in user["roles"]),
         each["rate"] or "any",
         each["created"],
         f"{expires} (expired)" if each["expired"] else expires,
-        each["identity"]["subject"] if each["identity"] else "whoever has it",
+        each["identity"]["subject"] if each["identity"] else holder,
     ]
 
 

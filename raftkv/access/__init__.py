@@ -7,8 +7,9 @@ once and remembers the result. It forgets it as soon as the token's record in th
 **Where to start.**
 
     caller.py          what a token permits: the only place that decides it
+    key_ranges.py      the keys that etcd's permissions cover
     guard.py           from a presented token to a caller
-    secret.py          tokens as text, and their hashes
+    secret.py          tokens as text, their hashes, and the tokens of passwords
     issuers.py         clients that an identity provider vouches for
     certificates.py    clients that are known by their TLS certificate
     bootstrap.py       the first administrator of a new cluster

@@ -27,6 +27,7 @@ from typing import Literal
 
 from raftkv.access.audit_file import AuditFile
 from raftkv.errors import NotAudited, RaftkvError
+from raftkv.kv.machine import beginning
 from raftkv.kv.operations.operation import KeyRole
 from raftkv.kv.tokens import Token
 
@@ -49,10 +50,15 @@ class Touched:
     def may(self, role: KeyRole, key: bytes) -> bool:
         return True
 
+    may_all = may
+
     def check_key(self, role: KeyRole, key: bytes) -> None:
         (self.reads if role == "read" else self.writes)[key] = None
 
     check_range = check_key
+
+    def check_between(self, role: KeyRole, start: bytes, end: bytes | None) -> None:
+        self.check_key(role, beginning(start, end))
 
     def check_writes(self) -> None: ...
     def check_admin(self) -> None: ...

@@ -47,7 +47,7 @@ async def make_first_token(
     name, secret = parts
     token: Token | None = None
     looks = 0
-    while not machine().tokens.count:
+    while not machine().tokens.has_tokens:
         if leads():
             token = token or await first_token(name, secret, hasher)
             try:

@@ -4,7 +4,7 @@
 |---|---|
 | what a key holds: read, list, export, compare, the value before a write, the sum of an addition | `read` |
 | to write or delete a key, whatever the condition | `write` |
-| a range | that role, for a prefix that the range's own prefix begins with |
+| a range | that role, for a prefix that the range's own prefix begins with, or for ranges that cover it |
 | several operations | all that each of them needs, in both branches |
 | a lease: hang a key on it, keep it, end it | `write` for every key that hangs on it |
 | a write for the holder of a lock | that write, and `read` or `write` for the lock's keys |
@@ -13,7 +13,8 @@
 | all else about the cluster: roles, and snapshots themselves, which hold every key | `admin` of every key |
 
 `admin` of a prefix is `read` and `write` of it as well. What nothing here permits is refused. A role that an
-administrator has defined stands for its grants.
+administrator has defined stands for its grants and its key ranges. A user has only roles, and `root` is
+`admin` of every key.
 
 A write tells its caller the revision, whether the key was there, and how long a value is after an append: no
 value, and so no `read`. A condition on a revision (If-Match) tells the current one where it fails.
@@ -25,10 +26,14 @@ import math
 from collections.abc import Iterable, Mapping
 from copy import copy
 from typing import NoReturn
+from urllib.parse import quote
 
+from raftkv.access.key_ranges import KeyRanges
 from raftkv.errors import Forbidden, RateLimited
+from raftkv.kv.machine import beginning, prefix_end
 from raftkv.kv.operations.operation import KeyRole
-from raftkv.kv.tokens import OPERATOR, Grant, Role, Token
+from raftkv.kv.operations.users import as_permission
+from raftkv.kv.tokens import BUILT_IN, OPERATOR, ROOT, Grant, Permission, Role, Token, User
 
 NEVER = math.inf
 SHOWN_BYTES_MAX = 80  # of a prefix in an error
@@ -50,20 +55,26 @@ class Caller:
         "name",
         "operates",
         "origin",
+        "ranges",
         "reads",
         "token",
         "writes",
     )
 
     def __init__(
-        self, token: Token, maker: Caller | None = None, grants: tuple[Grant, ...] | None = None
+        self,
+        token: Token,
+        maker: Caller | None = None,
+        grants: tuple[Grant, ...] | None = None,
+        permissions: tuple[Permission, ...] = (),
     ) -> None:
-        """`grants`: with those of the token's roles."""
+        """`grants` and `permissions` are as `granted` and `permitted_ranges` return them."""
         self.token = token
         self.maker = maker
         self.grants = token.grants if grants is None else grants
         self.id = token.id
-        self.name = token.name
+        self.name = quote(token.name, safe="@") if isinstance(token, User) else token.name  # safe in logs
+        self.ranges = KeyRanges(permissions)
         self.epoch: object = None  # the guard's current epoch as long as the token is unchanged
         self.origin: Caller | None = None  # whose epoch counts, see `until`
         self.expires_s = token.expires_ms / 1000 if token.expires_ms else NEVER
@@ -96,20 +107,36 @@ class Caller:
     # --- keys --------------------------------------------------------------------------------------
 
     def check_key(self, role: KeyRole, key: bytes) -> None:
-        """Raises Forbidden. For a range, `key` is the prefix that all its keys share."""
+        """Raises Forbidden."""
         if not self.may(role, key):
             self._refuse(role, f"the key or prefix {_shown(key)}")
 
     def may(self, role: KeyRole, key: bytes) -> bool:
-        return key.startswith(self.reads if role == "read" else self.writes)
+        return key.startswith(self.reads if role == "read" else self.writes) or self.ranges.covers(
+            role, key, key + b"\0"
+        )
+
+    def may_all(self, role: KeyRole, prefix: bytes) -> bool:
+        """Whether every key with this prefix is permitted."""
+        return self._has_prefix(role, prefix) or self.ranges.covers(role, prefix, prefix_end(prefix))
 
     def check_range(self, role: KeyRole, prefix: bytes) -> None:
         """Raises Forbidden unless every key with this prefix is permitted."""
-        self.check_key(role, prefix)
+        if not self.may_all(role, prefix):
+            self._refuse(role, f"the key or prefix {_shown(prefix)}")
+
+    def check_between(self, role: KeyRole, start: bytes, end: bytes | None) -> None:
+        """Raises Forbidden unless every key with `start <= key < end` is permitted."""
+        prefix = beginning(start, end)
+        if not (self._has_prefix(role, prefix) or self.ranges.covers(role, start, end)):
+            self._refuse(role, f"the key or prefix {_shown(prefix)}")
+
+    def _has_prefix(self, role: KeyRole, prefix: bytes) -> bool:
+        return prefix.startswith(self.reads if role == "read" else self.writes)
 
     def check_writes(self) -> None:
         """Raises Forbidden if the token can't write any key."""
-        if not self.writes:
+        if not (self.writes or self.ranges.spans["write"]):
             self._refuse("write", "any key")
 
     # --- beyond keys -------------------------------------------------------------------------------
@@ -137,6 +164,8 @@ class Caller:
     def rules(self, token: Token) -> bool:
         """Whether this caller's admin grants cover everything that `token` permits. Roles without a prefix
         need an administrator of every key, since they can change."""
+        if isinstance(token, User):
+            return b"" in self.admins
         return bool(self.admins) and all(map(self.gives, token.grants))
 
     def gives(self, grant: Grant) -> bool:
@@ -152,6 +181,8 @@ class Caller:
     def _refuse(self, role: str, what: str) -> NoReturn:
         prefixes = {"read": self.reads, "write": self.writes, "admin": self.admins}[role]
         has = " and ".join(map(_shown, prefixes)) or "nothing"
+        if self.ranges.permissions:
+            has += ", and what the key ranges of its roles permit"
         raise Forbidden(f"token {self.who} has no {role} for {what}; it has {role} for the prefixes {has}")
 
 
@@ -186,13 +217,33 @@ class Bucket:
 def granted(token: Token, roles: Mapping[str, Role], maker: Caller | None = None) -> tuple[Grant, ...]:
     """The token's grants, with those of its roles in their place. Only those count that its `maker` could
     still give: a role of the maker may permit less than before."""
-    if not roles and maker is None:
-        return token.grants
     found: list[Grant] = []
+    if isinstance(token, User):
+        if ROOT in token.roles:
+            return (Grant("admin"),)
+        found += (grant for role in roles_of(token, roles) for grant in role.grants)
     for each in token.grants:
-        role = roles.get(each.role)
+        role = None if each.role in BUILT_IN else roles.get(each.role)
         found += (each,) if role is None else role.grants
     return tuple(each for each in found if maker is None or maker.gives(each))
+
+
+def permitted_ranges(
+    token: Token, roles: Mapping[str, Role], grants: tuple[Grant, ...], maker: Caller | None = None
+) -> tuple[Permission, ...]:
+    """The key ranges of the token's roles. If there are any, `grants` is added in the same form, so that a
+    request may span both. Only an administrator of every key can give a role."""
+    if maker is not None and b"" not in maker.admins:
+        return ()
+    found = [each for role in roles_of(token, roles) for each in role.permissions]
+    return (*found, *filter(None, map(as_permission, grants))) if found else ()
+
+
+def roles_of(token: Token, roles: Mapping[str, Role]) -> list[Role]:
+    """Those of `roles` that the token has."""
+    if isinstance(token, User):
+        return [roles[name] for name in token.roles if name in roles]
+    return [roles[each.role] for each in token.grants if each.role in roles and each.role not in BUILT_IN]
 
 
 def _prefixes(grants: Iterable[Grant], roles: tuple[str, ...]) -> tuple[bytes, ...]:

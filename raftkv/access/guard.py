@@ -24,17 +24,19 @@ import asyncio
 import hashlib
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol, TypeVar, cast
 
-from raftkv.access.caller import NEVER, Caller, granted
+import msgspec
+
+from raftkv.access.caller import NEVER, Caller, granted, permitted_ranges
 from raftkv.access.certificates import NOTE, Notes
-from raftkv.access.secret import SIGNED, TOKEN, hashed, is_secret_of, split
+from raftkv.access.secret import SIGNED, TOKEN, hashed, is_secret_of, split, token_of
 from raftkv.budget import Budget
 from raftkv.errors import NotReady, Overloaded, Unauthenticated
-from raftkv.kv.tokens import CERTIFICATE, IdentityToken, Token, TokenTable
+from raftkv.kv.tokens import CERTIFICATE, Grant, IdentityToken, Token, TokenTable, User
 
 T = TypeVar("T")
 
@@ -96,12 +98,20 @@ class Hasher:
 
     async def verify(self, secret: bytes, token: Token, caller: str = "") -> bool:
         """Raises Overloaded."""
+        return await self._attempt(lambda: is_secret_of(secret, token), caller)
 
-        def check() -> tuple[bool, float]:
+    async def sign_in(self, user: User, password: str, caller: str) -> str | None:
+        """Returns the user's token, or None if the password is wrong. Raises Overloaded."""
+        return await self._attempt(lambda: token_of(user, password), caller)
+
+    async def _attempt(self, job: Callable[[], T], caller: str) -> T:
+        """Runs a check. If its result is false, the caller has to wait before the next one."""
+
+        def check() -> tuple[T, float]:
             began = time.thread_time()
-            return is_secret_of(secret, token), time.thread_time() - began
+            return job(), time.thread_time() - began
 
-        def note(checked: tuple[bool, float]) -> None:
+        def note(checked: tuple[T, float]) -> None:
             right, took_s = checked
             self._failed.pop(caller, None)
             if not right:
@@ -167,7 +177,7 @@ class Guard:
         clock: Callable[[], float] = time.time,
     ) -> None:
         self._tokens = tokens
-        self._hasher = hasher
+        self.hasher = hasher
         self._refresh = refresh
         self._issuers = issuers
         self._notes = notes
@@ -177,6 +187,8 @@ class Guard:
         self._key = secrets.token_bytes(32)
         self._table: TokenTable | None = None
         self._version = -1
+        self._switches = 0
+        self._users: dict[str, Caller] = {}  # by name
         self._callers: dict[str, Caller] = {}
         self._identities: dict[tuple[str, str], Caller] = {}  # by issuer and subject
         self._right: dict[bytes, Caller] = {}
@@ -213,6 +225,11 @@ class Guard:
         if caller is None:
             raise unknown_token()
         return caller
+
+    def user(self, name: str) -> User | None:
+        self.current()
+        caller = self._users.get(name)
+        return None if caller is None else cast(User, caller.token)
 
     def trust(self, authorization: str, name: str, expires_s: float) -> None:
         """Another process of this node has verified that the header is from the caller with this token."""
@@ -297,7 +314,7 @@ class Guard:
         if caller is None:
             self._remember(self._wrong, mark, None)
             return
-        right = await self._hasher.verify(secret, caller.token, f"{address} {name}")
+        right = await self.hasher.verify(secret, caller.token, f"{address} {name}")
         self.current()
         if self._callers.get(name) is not caller:
             return
@@ -317,7 +334,7 @@ class Guard:
             names = [(CERTIFICATE, name) for name in certificate.names]
             expires_s = certificate.expires_s
         elif self._issuers is not None:
-            found = await self._issuers.identify(text, self._hasher, address)
+            found = await self._issuers.identify(text, self.hasher, address)
             names, expires_s = [(found.issuer, found.subject)], found.expires_s
         else:
             raise unknown_token()
@@ -335,14 +352,17 @@ class Guard:
     def _forget_certificates(self) -> None:
         """Who has come with one must come again, also if it is in the middle of a watch."""
         known = {caller.id for (issuer, _), caller in self._identities.items() if issuer == CERTIFICATE}
+        known |= {caller.id for caller in self._users.values()}
         self._right = {mark: caller for mark, caller in self._right.items() if caller.id not in known}
         self._callers = {name: caller for name, caller in self._callers.items() if name not in known}
         self._version = -1
 
-    def _of_identity(self, names: Iterable[tuple[str, str]]) -> Caller | None:
-        """That of the first name which has a token."""
+    def _of_identity(self, names: Sequence[tuple[str, str]]) -> Caller | None:
+        """That of the first name which has a token. Failing that, a certificate's first name is a user's, as
+        its common name is in etcd."""
         self.current()
-        return next((self._identities[name] for name in names if name in self._identities), None)
+        user = self._users.get(names[0][1]) if names and names[0][0] == CERTIFICATE else None
+        return next((self._identities[name] for name in names if name in self._identities), user)
 
     def _remember(self, where: dict[bytes, T], mark: bytes, what: T) -> None:
         if len(where) >= REMEMBERED_MAX:
@@ -354,9 +374,13 @@ class Guard:
         return hashlib.blake2b(text.encode(), key=self._key, digest_size=16).digest()
 
     def _reload(self, table: TokenTable) -> None:
-        """Unchanged tokens keep their Caller, and with it how much of their rate limit is used."""
+        """Unchanged tokens keep their Caller, and with it their watches and how much of their rate limit is
+        used. So do those that have only gained key ranges."""
         self._table, self._version = table, table.version
-        before = self._callers
+        # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
+        switches = table.state.switches
+        before = self._callers if switches == self._switches else {}
+        self._switches = switches
         self._callers = {}
         self.epoch = object()
         made: dict[str, list[Token]] = {}
@@ -368,8 +392,11 @@ class Guard:
             for token in made.get("" if maker is None else maker.id, ()):
                 old = before.get(token.id)
                 grants = granted(token, roles, maker)
-                same = old is not None and (old.token, old.grants) == (token, grants) and old.maker is maker
-                caller = old if old is not None and same else Caller(token, maker, grants)
+                ranges = permitted_ranges(token, roles, grants, maker)
+                if old is not None and _continues(old, token, grants, maker) and old.ranges.widen(ranges):
+                    caller, old.token = old, token
+                else:
+                    caller = Caller(token, maker, grants, ranges)
                 caller.epoch = self.epoch
                 self._callers[token.id] = caller
                 makers.append(caller)
@@ -377,6 +404,9 @@ class Guard:
             token.identity: caller
             for caller in self._callers.values()
             if isinstance(token := caller.token, IdentityToken)
+        }
+        self._users = {
+            caller.token.name: caller for caller in self._callers.values() if isinstance(caller.token, User)
         }
         self._right = {
             mark: caller if now in (caller, caller.origin) else now.until(caller.expires_s)
@@ -388,6 +418,14 @@ class Guard:
             for mark, token in self._wrong.items()
             if token is not None and (now := self._callers.get(token.id)) is not None and now.token == token
         }
+
+
+def _continues(old: Caller, token: Token, grants: tuple[Grant, ...], maker: Caller | None) -> bool:
+    """Whether nothing has changed but key ranges, or the names of a user's roles."""
+    before = old.token
+    if isinstance(before, User) and isinstance(token, User):
+        before = msgspec.structs.replace(before, roles=token.roles)
+    return (before, old.grants) == (token, grants) and old.maker is maker
 
 
 def bearer(authorization: str | None) -> str:

@@ -7,6 +7,10 @@
 `new_token` makes an id of 16 and a secret of 64 hexadecimal digits. The secret is hashed by scrypt (RFC 7914)
 with its own salt. That is slow for the cluster's first token, since operators may bring a weak one. Nodes
 make all others themselves, and nobody guesses 256 random bits, however fast the hash is.
+
+A user's secret is the slow scrypt of the password, in hexadecimal digits, and the cluster keeps only a fast
+hash of that, as SCRAM does (RFC 5802). So signing in needs no write, and the token is valid on every node
+until the password changes. A backup reveals no token, and each guess of a password costs a slow hash.
 """
 
 from __future__ import annotations
@@ -17,7 +21,9 @@ import re
 import secrets
 from typing import Final
 
-from raftkv.kv.tokens import Token
+import msgspec
+
+from raftkv.kv.tokens import Token, User
 
 TOKEN: Final = re.compile(r"rkv_([0-9a-z]{8,32})_([0-9A-Za-z_-]{32,256})", re.ASCII)
 SIGNED: Final = re.compile(r"[0-9A-Za-z_-]+\.[0-9A-Za-z_-]+\.[0-9A-Za-z_-]*", re.ASCII)  # a JSON Web Token
@@ -25,6 +31,7 @@ FORM: Final = "rkv_ID_SECRET, an id of 8 to 32 of 0-9 a-z and a secret of 32 to 
 Cost = tuple[int, int, int]  # n, r, p
 COST: Final = (1 << 14, 8, 1)  # 16 MiB and about 40 ms, once on each node
 COST_OF_RANDOM: Final = (2, 1, 1)  # a few microseconds
+SALT_BYTES: Final = 16
 MEMORY_BYTES_MAX: Final = 128 << 20  # for one verification, whatever cost the token's record has
 
 
@@ -44,6 +51,27 @@ def hashed(secret: bytes, salt: bytes, cost: Cost = COST) -> bytes:
     """May take tens of milliseconds: call it on a worker thread."""
     n, r, p = cost
     return hashlib.scrypt(secret, salt=salt, n=n, r=r, p=p, maxmem=MEMORY_BYTES_MAX, dklen=32)
+
+
+def with_password(user: User, password: str) -> User:
+    """Returns the user with a new salt and this password. It is slow: call it on a worker thread."""
+    salt = secrets.token_bytes(SALT_BYTES)
+    user = msgspec.structs.replace(user, salt=salt, cost=COST_OF_RANDOM, password_cost=COST)
+    return msgspec.structs.replace(user, hash=hashed(_secret_of(user, password), salt, user.cost))
+
+
+def token_of(user: User, password: str) -> str | None:
+    """Returns the user's token, or None if the password is wrong. It is as slow as `with_password`."""
+    if not user.hash:
+        return None
+    secret = _secret_of(user, password)
+    return f"rkv_{user.id}_{secret.decode()}" if is_secret_of(secret, user) else None
+
+
+def _secret_of(user: User, password: str) -> bytes:
+    # scrypt pads its input with zero bytes. The digest keeps "a" and "a\0" apart.
+    digest = hashlib.sha256(password.encode()).digest()
+    return hashed(digest, user.salt, user.password_cost).hex().encode()
 
 
 def is_secret_of(secret: bytes, token: Token) -> bool:

@@ -7,8 +7,8 @@
     still       after a read has waited: the token may have been revoked      401
 
 `access/caller.py` decides what each of them needs. A route without an `access` is refused. Every request
-passes here, and nothing else in the server decides. With `--auth off` everyone is let in, and administrators'
-actions are still audited.
+passes here, and nothing else in the server decides. With `--auth off` everyone is let in until etcd's
+`auth enable`, and administrators' actions are still audited.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ from raftkv.access.certificates import Certificate, Notes
 from raftkv.access.guard import Guard, Unverified
 from raftkv.api.routes import POSTED, Route
 from raftkv.errors import Forbidden, RaftkvError, RateLimited, Unauthenticated
-from raftkv.kv.machine import beginning
 from raftkv.kv.operations import Command, Get, GetRange
-from raftkv.kv.operations.operation import Rights
+from raftkv.kv.operations.operation import KeyRole, Rights
 from raftkv.service.coordination import lock_prefix
+from raftkv.service.kv_service import KVService
 from raftkv.wire.origins import Sites
 
 if TYPE_CHECKING:
@@ -35,13 +35,36 @@ DENIALS = (Unauthenticated, Forbidden, RateLimited)
 
 
 class Admission:
+    """`required`: the node was started with `--auth tokens`. No replicated state can override that."""
+
     def __init__(
-        self, guard: Guard | None, sites: Sites, audit: Audit | None = None, notes: Notes | None = None
+        self,
+        guard: Guard,
+        service: KVService,
+        sites: Sites,
+        audit: Audit | None = None,
+        notes: Notes | None = None,
+        *,
+        required: bool,
     ) -> None:
-        self.guard = guard
+        self.required = required
+        self.hasher = guard.hasher
+        self._guard = guard
+        self._consensus = service.consensus
         self._notes = notes
         self.sites = sites
         self.audit = audit or Audit()
+
+    @property
+    def guard(self) -> Guard | None:
+        """None while requests need no token. It can change whenever the log is applied.
+
+        This reads the state each time. A notification would be faster, but a missed one would leave the
+        node open."""
+        return self._guard if self.required or self._consensus.machine.tokens.enabled else None
+
+    async def close(self) -> None:
+        await self._guard.close()
 
     def site(self, head: Head, route: Route) -> None:
         """Raises WrongHost, ForeignOrigin. Load balancers may check a node's health under any name."""
@@ -76,15 +99,14 @@ class Admission:
             caller = self.known_caller(head, certificate)
         except Unverified:
             authorization = self.shown(head, certificate)
-            caller = await self.guard.identify(authorization, timeout_s=timeout_s, address=address)
-        self.guard.check_rate(caller)
+            caller = await self._guard.identify(authorization, timeout_s=timeout_s, address=address)
+        self._guard.check_rate(caller)
         return caller
 
     def known_caller(self, head: Head, certificate: Certificate | None) -> Caller:
         """Returns the caller at once, without counting the request. Raises Unauthenticated, or Unverified if
         the token must be verified first."""
-        guard = self.guard
-        assert guard is not None
+        guard = self._guard
         proof = head if certificate is None else self._proof(head, certificate)
         caller = proof.caller
         if caller is not None and (caller.origin or caller).epoch is guard.current():
@@ -95,8 +117,7 @@ class Admission:
 
     def check_rate(self, caller: Caller) -> None:
         """Counts one operation against the caller's rate limit. Raises RateLimited."""
-        if self.guard is not None:
-            self.guard.check_rate(caller)
+        self._guard.check_rate(caller)
 
     def admit(self, caller: Rights, route: Route, key: bytes | None, query: Mapping[str, Any]) -> None:
         """Checks that the caller may use the route. `key`: the one in the request, on routes of one key.
@@ -116,9 +137,9 @@ class Admission:
                 if query.get("prev", False) or (kind is not None and kind.tells_value):
                     caller.check_key("read", key)
             case "read_range":
-                caller.check_range("read", common_beginning(query))
+                _check_query(caller, "read", query)
             case "write_range":
-                caller.check_range("write", common_beginning(query))
+                _check_query(caller, "write", query)
             case "read_lock":
                 assert key is not None
                 caller.check_range("read", lock_prefix(key))
@@ -148,14 +169,14 @@ class Admission:
     def operation(self, caller: Caller, operation: Command | Get | GetRange) -> None:
         """Raises Forbidden, or Unauthenticated if the token was revoked meanwhile."""
         if self.guard is not None:
-            self.guard.check_still(caller)
+            self._guard.check_still(caller)
             operation.permit(caller)
 
     def line(self, caller: Caller, operation: Command | Get | GetRange) -> None:
         """As `operation`, for one of many in a request. Each counts against the rate limit: raises
         RateLimited too."""
         if self.guard is not None:
-            self.guard.check_rate(caller)
+            self._guard.check_rate(caller)
             self.operation(caller, operation)
         if self.audit.writes:
             touched = Touched()
@@ -165,7 +186,7 @@ class Admission:
     def still(self, caller: Caller) -> None:
         """Raises Unauthenticated if the token is no longer valid."""
         if self.guard is not None:
-            self.guard.check_still(caller)
+            self._guard.check_still(caller)
 
     def denied(self, caller: Caller, what: str, error: RaftkvError, request_id: str) -> None:
         """Call this with every error. It records those that are denials."""
@@ -173,9 +194,11 @@ class Admission:
             self.audit.denied(NOBODY if caller is ANYONE else caller.who, what, error, request_id)
 
 
-def common_beginning(query: Mapping[str, Any]) -> bytes:
-    """What all keys of a request begin with, whether it names a key, a prefix or a range."""
-    if "key" in query or "prefix" in query:
-        found: bytes = query.get("key", query.get("prefix"))
-        return found
-    return beginning(query.get("start", b""), query.get("end") or None)
+def _check_query(caller: Rights, role: KeyRole, query: Mapping[str, Any]) -> None:
+    """Checks the keys of a request, whether it names a key, a prefix or a range."""
+    if "key" in query:
+        caller.check_key(role, query["key"])
+    elif "prefix" in query:
+        caller.check_range(role, query["prefix"])
+    else:
+        caller.check_between(role, query.get("start", b""), query.get("end") or None)

@@ -25,7 +25,7 @@ async def visible_leases(call: Call, after: int, count: int) -> list[Lease]:
             break
         for lease in some:
             keys = leases.keys_of(lease.id, 1)
-            if call.caller.may("read", keys[0] if keys else b""):
+            if call.caller.may("read", keys[0]) if keys else call.caller.may_all("read", b""):
                 found.append(lease)
         after = some[-1].id
         await call.turn()

@@ -22,11 +22,11 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Coroutine, Sequence
+from contextlib import suppress
 from functools import partial
 from time import monotonic
 from typing import Any, Final, cast
 
-from raftkv.access.guard import Guard
 from raftkv.api import writes
 from raftkv.api.admission import Admission
 from raftkv.api.forwarding.forwarder import Forwarder
@@ -42,6 +42,7 @@ from raftkv.kv.record import Record
 from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
 from raftkv.service.kv_service import LONG_BYTES, KVService
+from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.origins import PREFLIGHT
 from raftkv.wire.parsing import split_target, timeout_of
 from raftkv.wire.problems import PROBLEM, problem, problem_headers
@@ -82,11 +83,10 @@ class Pipeline:
         self.spawn = spawn
         self.causes = Causes()
         self.forwarder = Forwarder(service, limits, credentials)
-        if admission.guard is not None:
-            self._guard_forwarded_writes(admission.guard)
+        self._guard_forwarded_writes()
 
-    def _guard_forwarded_writes(self, guard: Guard) -> None:
-        self.service.writes.authorize_forwarded = partial(writes.authorize_forwarded, self.service, guard)
+    def _guard_forwarded_writes(self) -> None:
+        self.service.writes.forwarded_check = partial(writes.forwarded_check, self.service, self.admission)
 
     # --- through callbacks -------------------------------------------------------------------------
 
@@ -97,8 +97,9 @@ class Pipeline:
         be authenticated or decoded, so that there is one order in which errors are reported.
         """
         admission = self.admission
+        guarded = admission.guard is not None
         try:
-            if admission.guard is not None:
+            if guarded:
                 self._recognize(call)
             plan = call.endpoint.decode(call)  # type: ignore[misc]  # only such endpoints come here
             if not self._can_start(call, plan):
@@ -107,7 +108,7 @@ class Pipeline:
             return False
         call.plan = plan
         try:
-            if admission.guard is not None or admission.audit.writes:
+            if guarded or admission.audit.writes:
                 self._count_and_authorize(call)
             if type(plan) is Write:
                 self._write(call, plan)
@@ -258,7 +259,7 @@ class Pipeline:
             try:
                 response = await call.serve()
             except NotLeader as error:
-                response = self._instead_of_relay(call, error) or await self.forwarder.relay(call)
+                response = self._instead_of_relay(call, error) or await self._relay(call)
         except ConnectionError:
             raise
         except Exception as error:  # noqa: BLE001  # the edge, as in `start`
@@ -266,6 +267,15 @@ class Pipeline:
         self._audit(call, response.answer.status if isinstance(response, Streamed) else response.status)
         if call.endpoint.render is not None and isinstance(response, Answer):
             return call.endpoint.render(call, response)
+        return response
+
+    async def _relay(self, call: Call) -> Answer | Streamed:
+        """etcd's clients expect a change of users or roles to hold on the member that acknowledged it."""
+        response = await self.forwarder.relay(call)
+        route = call.route
+        if call.endpoint.render is not None and (route.access, route.effect) == ("cluster", "write"):
+            with suppress(RaftkvError):  # the change is made in any case
+                await self.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
         return response
 
     async def _route(self, call: Call, method: str, *, ops: bool) -> None:

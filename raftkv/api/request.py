@@ -277,7 +277,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
         return (
             self.routing == "forward"
             and self.endpoint.route.access not in ADMINISTRATION  # type: ignore[union-attr]
-            and (self.pipeline.admission.guard is not None or "Authorization" not in self.head.headers)
+            and ("Authorization" not in self.head.headers or self.pipeline.admission.guard is not None)
         )
 
     def check_writable(self, *, keyed: bool = False) -> None:

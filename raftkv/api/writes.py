@@ -11,6 +11,7 @@ import msgspec
 
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard
+from raftkv.api.admission import Admission
 from raftkv.api.request import Call
 from raftkv.errors import BadRequest, Forbidden, NotReady
 from raftkv.kv.operations import Command, Condition, EndLease, Fenced, KeyWrites, Put
@@ -103,6 +104,12 @@ def result_of(call: Call, applied: Applied, *, first: bool = True) -> Result:
     return result
 
 
+def forwarded_check(service: KVService, admission: Admission) -> Callable[[str, Command], None] | None:
+    """Returns the check for forwarded writes, or None while they need no token."""
+    guard = admission.guard
+    return None if guard is None else partial(authorize_forwarded, service, guard)
+
+
 def authorize_forwarded(service: KVService, guard: Guard, owner: str, command: Command) -> None:
     """The leader's check of a forwarded write. The follower's tokens and leases may have been out of date."""
     caller = guard.by_id(owner)
@@ -153,7 +160,12 @@ def _check_lease_keys(
     """Unless `each` key must be checked, a right to their common prefix is enough, however many they are."""
     leases = service.machine.leases
     found = leases.get(lease)
-    if found is not None and found.keys > 1 and not each and caller.may("write", leases.common_prefix(lease)):
+    if (
+        found is not None
+        and found.keys > 1
+        and not each
+        and caller.may_all("write", leases.common_prefix(lease))
+    ):
         return
     try:
         for key in () if found is None else leases.keys_of(lease, found.keys):

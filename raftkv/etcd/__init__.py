@@ -16,7 +16,8 @@ Everything between happens in `api/pipeline.py`, as for any other request.
     watching.py   all watches of one stream
     leases.py     leases; `locks.py`: locks and elections
     members.py    membership; `snapshots.py`: snapshots in etcd's format (`snapshot_file.py`, `bbolt.py`)
-    cluster.py    status, alarms, hashes, sign-in
+    cluster.py    status, alarms, hashes
+    auth.py       users, roles, sign-in and `auth enable`
     probes.py     health probes; `metrics.py`: metrics under etcd's names
     answers.py    what answers are made of: headers, items, ids
     encoding.py   stored records as protobuf, for lists and watches; `responses.py`: whole responses

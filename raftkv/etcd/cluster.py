@@ -1,4 +1,4 @@
-"""The node's state and health, alarms, hashes, and sign-in."""
+"""The node's state and health, alarms and hashes."""
 
 from __future__ import annotations
 
@@ -8,13 +8,11 @@ from typing import Final
 from zlib import crc32
 
 from raftkv.api.request import Call
-from raftkv.errors import Compacted, Unauthenticated
+from raftkv.errors import Compacted
 from raftkv.etcd.answers import compacted, header, member_id
 from raftkv.etcd.errors import (
     FUTURE_REVISION,
-    NO_AUTH,
     NO_SERVICE,
-    WRONG_PASSWORD,
     Refused,
 )
 from raftkv.etcd.messages_pb2 import (
@@ -25,10 +23,6 @@ from raftkv.etcd.messages_pb2 import (
     AlarmRequest,
     AlarmResponse,
     AlarmType,
-    AuthenticateRequest,
-    AuthenticateResponse,
-    AuthStatusRequest,
-    AuthStatusResponse,
     DefragmentRequest,
     DefragmentResponse,
     HashKVRequest,
@@ -153,25 +147,3 @@ def own_alarms(service: KVService) -> list[tuple[int, AlarmType]]:
     if service.consensus.status().agreement.divergence is not None:
         found.append((member, CORRUPT))
     return found
-
-
-# --- who asks --------------------------------------------------------------------------------------------
-
-
-async def authenticate(call: Call, asked: AuthenticateRequest) -> AuthenticateResponse:
-    """`name` is a token's id, and `password` its secret. What comes back is that token as our own API takes
-    it: nothing is kept here, and nothing has to be renewed."""
-    guard = call.admission.guard
-    if guard is None:
-        raise Refused(NO_AUTH)
-    token = f"rkv_{asked.name}_{asked.password}"
-    try:
-        await guard.identify(f"Bearer {token}", timeout_s=call.timeout_s, address=call.connection.who)
-    except Unauthenticated as error:
-        call.admission.denied(call.caller, call.what, error, call.request_id)
-        raise Refused(WRONG_PASSWORD) from error
-    return AuthenticateResponse(header=header(call.service), token=token)
-
-
-async def auth_status(call: Call, asked: AuthStatusRequest) -> AuthStatusResponse:
-    return AuthStatusResponse(header=header(call.service), enabled=call.admission.guard is not None)

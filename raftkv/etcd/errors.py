@@ -81,6 +81,19 @@ NO_SERVICE: Final = "unknown service"
 NO_AUTH: Final = "etcdserver: authentication is not enabled"
 WRONG_PASSWORD: Final = "etcdserver: authentication failed, invalid user ID or password"
 NO_USER: Final = "etcdserver: user name is empty"
+NO_PASSWORD_USER: Final = "auth: authentication failed, password was given for no password user"
+NO_ROOT_USER: Final = "etcdserver: root user does not exist"
+NO_ROOT_ROLE: Final = "etcdserver: root user does not have root role"
+USER_EXISTS: Final = "etcdserver: user name already exists"
+USER_NOT_FOUND: Final = "etcdserver: user name not found"
+ROLE_EMPTY: Final = "etcdserver: role name is empty"
+ROLE_EXISTS: Final = "etcdserver: role name already exists"
+ROLE_NOT_FOUND: Final = "etcdserver: role name not found"
+ROLE_NOT_GRANTED: Final = "etcdserver: role is not granted to the user"
+PERMISSION_NOT_GIVEN: Final = "etcdserver: permission not given"
+PERMISSION_NOT_GRANTED: Final = "etcdserver: permission is not granted to the role"
+INVALID_AUTH_MANAGEMENT: Final = "etcdserver: invalid auth management"
+AUTH_REQUIRED: Final = "raftkv: authentication can't be disabled on a node started with --auth tokens"
 EMPTY_WATCH: Final = "mvcc: watcher range is empty"
 DUPLICATE_WATCH: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 STALE_MEMBER: Final = "raftkv: this member is cut off from the leader; retry on another member"
@@ -100,6 +113,16 @@ _REFUSALS: Final[dict[str, Code]] = {
     TOO_FEW_STARTED: Code.FAILED_PRECONDITION,
     NO_SERVICE: Code.NOT_FOUND,
     NO_AUTH: Code.FAILED_PRECONDITION,
+    NO_PASSWORD_USER: Code.UNKNOWN,
+    NO_ROOT_USER: Code.FAILED_PRECONDITION,
+    NO_ROOT_ROLE: Code.FAILED_PRECONDITION,
+    USER_EXISTS: Code.FAILED_PRECONDITION,
+    USER_NOT_FOUND: Code.FAILED_PRECONDITION,
+    ROLE_EXISTS: Code.FAILED_PRECONDITION,
+    ROLE_NOT_FOUND: Code.FAILED_PRECONDITION,
+    ROLE_NOT_GRANTED: Code.FAILED_PRECONDITION,
+    PERMISSION_NOT_GRANTED: Code.FAILED_PRECONDITION,
+    AUTH_REQUIRED: Code.FAILED_PRECONDITION,
     BAD_TRANSFEREE: Code.FAILED_PRECONDITION,
     NOT_LEADER_OF_ELECTION: Code.UNKNOWN,
     NO_LEADER_OF_ELECTION: Code.UNKNOWN,
@@ -142,6 +165,8 @@ _CODES: Final[dict[str, Code]] = {
     "headers_too_large": Code.INVALID_ARGUMENT,
     "unsupported_media_type": Code.INVALID_ARGUMENT,
     "too_many_leases": Code.RESOURCE_EXHAUSTED,
+    "too_many_tokens": Code.RESOURCE_EXHAUSTED,
+    "too_many_roles": Code.RESOURCE_EXHAUSTED,
     "lock_held": Code.DEADLINE_EXCEEDED,
     "not_implemented": Code.UNIMPLEMENTED,
     "no_such_route": Code.UNIMPLEMENTED,

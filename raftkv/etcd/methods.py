@@ -1,13 +1,12 @@
 """The table of etcd's methods.
 
 Over gRPC a method's path is `/SERVICE/NAME`. The JSON gateway has a path of its own for it, below `/v3`, and
-for older clients below `/v3beta` and `/v3alpha`. Methods that the table does not name are not implemented:
-users and roles, since there are tokens.
+for older clients below `/v3beta` and `/v3alpha`. Methods that the table does not name are not implemented.
 """
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -15,7 +14,7 @@ from google.protobuf.message import Message
 
 from raftkv.api.request import Call, Lookup, Write
 from raftkv.api.routes import Access, Effect
-from raftkv.etcd import cluster, keys, leases, locks, members, ranges, snapshots, transactions
+from raftkv.etcd import auth, cluster, keys, leases, locks, members, ranges, snapshots, transactions
 from raftkv.etcd import messages_pb2 as messages
 from raftkv.etcd.responses import LargeMessage
 
@@ -67,7 +66,7 @@ class Method:
     @property
     def takes_key(self) -> bool:
         """Whether it is a write that can be repeated under an idempotency key."""
-        return self.effect == "write" and self.service not in (CLUSTER, MAINTENANCE)
+        return self.effect == "write" and self.service not in (AUTH, CLUSTER, MAINTENANCE)
 
     @property
     def keeps_history(self) -> bool:
@@ -329,23 +328,31 @@ def methods() -> tuple[Method, ...]:
             "write",
             "operator",
         ),
-        Method(
-            AUTH,
-            "Authenticate",
-            ("/auth/authenticate",),
-            messages.AuthenticateRequest,
-            cluster.authenticate,
-            "node",
-            "open",
-        ),
-        Method(
-            AUTH,
-            "AuthStatus",
-            ("/auth/status",),
-            messages.AuthStatusRequest,
-            cluster.auth_status,
-            "node",
-            "open",
-        ),
+        *_auth_methods(),
         Method(HEALTH, "Check", (), messages.HealthCheckRequest, cluster.check_health, "node", "open"),
     )
+
+
+def _auth_methods() -> Iterator[Method]:
+    table: tuple[tuple[str, str, Answerer, Effect, Access], ...] = (
+        ("Authenticate", "authenticate", auth.authenticate, "node", "open"),
+        ("AuthStatus", "status", auth.status, "node", "open"),
+        ("AuthEnable", "enable", auth.enable, "write", "cluster"),
+        ("AuthDisable", "disable", auth.disable, "write", "cluster"),
+        ("UserAdd", "user/add", auth.add_user, "write", "cluster"),
+        ("UserGet", "user/get", auth.get_user, "read", "token"),
+        ("UserList", "user/list", auth.list_users, "read", "cluster"),
+        ("UserDelete", "user/delete", auth.delete_user, "write", "cluster"),
+        ("UserChangePassword", "user/changepw", auth.change_password, "write", "cluster"),
+        ("UserGrantRole", "user/grant", auth.grant_role, "write", "cluster"),
+        ("UserRevokeRole", "user/revoke", auth.revoke_role, "write", "cluster"),
+        ("RoleAdd", "role/add", auth.add_role, "write", "cluster"),
+        ("RoleGet", "role/get", auth.get_role, "read", "token"),
+        ("RoleList", "role/list", auth.list_roles, "read", "cluster"),
+        ("RoleDelete", "role/delete", auth.delete_role, "write", "cluster"),
+        ("RoleGrantPermission", "role/grant", auth.grant_permission, "write", "cluster"),
+        ("RoleRevokePermission", "role/revoke", auth.revoke_permission, "write", "cluster"),
+    )
+    for name, path, answer, effect, access in table:
+        request = getattr(messages, f"Auth{name.removeprefix('Auth')}Request")
+        yield Method(AUTH, name, (f"/auth/{path}",), request, answer, effect, access)

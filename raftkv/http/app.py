@@ -114,9 +114,11 @@ class ApiServer:
         self._look_handle: asyncio.TimerHandle | None = None
 
         self.hasher = Hasher()
-        guard = self._guard(issuers, notes) if self.security.auth == "tokens" else None
-        sites = Sites(hosts, origins, any_host=guard is not None or self.security.api is not None)
-        self.admission = Admission(guard, sites, audit, notes)
+        required = self.security.auth == "tokens"
+        sites = Sites(hosts, origins, any_host=required or self.security.api is not None)
+        self.admission = Admission(
+            self._guard(issuers, notes), service, sites, audit, notes, required=required
+        )
         self.heads = Heads(limits, sites)
         self._operations = node.Operations()
         self.pipeline = self._make_pipeline(route, other)
@@ -224,8 +226,7 @@ class ApiServer:
         await _until_none(lambda: len(self.connections) + len(self.followers), timeout_s)
         self.abort()
         await self._end_tasks()
-        if self.admission.guard is not None:
-            await self.admission.guard.close()
+        await self.admission.close()
         self.hasher.close()
         await self._operations.close()
         await self.pipeline.forwarder.close()

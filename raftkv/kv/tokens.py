@@ -1,7 +1,10 @@
-"""Tokens and roles in the replicated data: hashes of tokens, never the tokens. PURE.
+"""Tokens, users and roles in the replicated data: hashes of tokens, never the tokens. PURE.
 
-    id, ASCII                  -> msgpack of `Token` or `IdentityToken`, an array of its fields in order
-    "~" and a role's name      -> msgpack of `Role`, the same
+    id, ASCII                  -> msgpack of `Token`, `IdentityToken` or `User`: an array of its fields
+    "~" and a role's name      -> msgpack of `Role` or `RangeRole`, the same
+    0x7f                       -> msgpack of `AuthState`, the same
+
+`User`, `RangeRole` and `AuthState` exist from level 5 on.
 
 The node that creates a token hashes its secret with scrypt before it proposes the record. A later release may
 append fields; missing ones get their defaults.
@@ -13,7 +16,7 @@ prefix, and more if the prefix is empty; see `access/caller.py`. Any other role 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import msgspec
@@ -29,9 +32,13 @@ ENDS_WITH_MAKER: Final = (
 )
 TOKENS_MAX: Final = 1_000  # every node knows them all; part of what replicas must decide alike
 ROLES_MAX: Final = 100
+RECORDS_MAX: Final = TOKENS_MAX + ROLES_MAX + 1
 GRANTS_MAX: Final = 32
+PERMISSIONS_MAX: Final = 256  # of one role
+ROOT: Final = "root"  # the user that `auth enable` needs, and the role that makes a user an administrator
 CERTIFICATE: Final = "certificate"  # in place of an issuer
 _ROLES: Final = b"~"  # sorts after every id
+_STATE: Final = b"\x7f"  # sorts after every role
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -46,6 +53,44 @@ class Role(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     name: str
     grants: tuple[Grant, ...]
+
+    @property
+    def permissions(self) -> tuple[Permission, ...]:
+        """Only a `RangeRole` has any."""
+        return ()
+
+
+class Permission(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Access to keys, in etcd's notation: an empty `range_end` means `key` alone, and a zero byte no end."""
+
+    key: bytes
+    range_end: bytes
+    reads: bool
+    writes: bool
+
+    @property
+    def end(self) -> bytes | None:
+        """The first key after the range, or None if it has no end."""
+        return None if self.range_end == b"\0" else self.range_end or self.key + b"\0"
+
+
+class RangeRole(Role, frozen=True, array_like=True, gc=False):
+    """A role that was created or changed through etcd's API. Its permissions are sorted by key."""
+
+    ranges: tuple[Permission, ...] = ()
+
+    @property
+    def permissions(self) -> tuple[Permission, ...]:
+        return self.ranges
+
+
+class AuthState(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """`enabled`: every request needs a token, even on nodes without `--auth tokens`. `revision` is etcd's
+    auth revision. `switches` counts how often `enabled` has changed."""
+
+    enabled: bool = False
+    revision: int = 1
+    switches: int = 0
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -104,35 +149,85 @@ class IdentityToken(Token, frozen=True, array_like=True, gc=False):
         return False
 
 
+class User(Token, frozen=True, array_like=True, gc=False):
+    """A token whose secret is derived from a password with `password_cost` (`access/secret.py`). Its name is
+    unique among users. `hash` is empty while no password is accepted, which `no_password` makes permanent.
+
+    `roles` is sorted, and takes the place of `grants`: etcd's clients may call a role "admin" or "read", and
+    that must not mean the built-in one."""
+
+    roles: tuple[str, ...] = ()
+    password_cost: tuple[int, int, int] = (0, 0, 0)
+    no_password: bool = False
+
+    def without(self, role: str) -> User:
+        return msgspec.structs.replace(self, roles=tuple(each for each in self.roles if each != role))
+
+
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Token).decode
-_decode_identity = msgspec.msgpack.Decoder(IdentityToken).decode
-_IDENTITY_FIELDS: Final = len(IdentityToken.__struct_fields__)
+_decode_by_length: Final[dict[int, Callable[[bytes], Token]]] = {
+    len(kind.__struct_fields__): msgspec.msgpack.Decoder(kind).decode for kind in (IdentityToken, User)
+}
 _decode_role = msgspec.msgpack.Decoder(Role).decode
+_decode_range_role = msgspec.msgpack.Decoder(RangeRole).decode
+_decode_state = msgspec.msgpack.Decoder(AuthState).decode
 
 
 def _token(record: bytes) -> Token:
     """The low four bits of an array's first byte are its length."""
-    return (_decode if record[0] & 0x0F < _IDENTITY_FIELDS else _decode_identity)(record)
+    return _decode_by_length.get(record[0] & 0x0F, _decode)(record)
+
+
+def _role(record: bytes) -> Role:
+    has_ranges = record[0] & 0x0F > len(Role.__struct_fields__)
+    return (_decode_range_role if has_ranges else _decode_role)(record)
 
 
 class TokenTable:
     """`version` changes with the tokens and roles, so that others notice when their copies are old. It is
     only valid in this process."""
 
-    __slots__ = ("table", "version")
+    __slots__ = ("_enabled", "_enabled_version", "table", "version")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         self.table = Table(changes)
         self.version = 0
+        self._enabled = False
+        self._enabled_version = -1
+
+    @property
+    def state(self) -> AuthState:
+        found = self.table.get(_STATE)
+        return AuthState() if found is None else _decode_state(found)
+
+    @property
+    def enabled(self) -> bool:
+        """`state.enabled`, cached because every request needs it."""
+        if self._enabled_version != self.version:
+            self._enabled, self._enabled_version = self.state.enabled, self.version
+        return self._enabled
+
+    def set_state(self, state: AuthState) -> None:
+        self.table.set(_STATE, _encode(state))
+        self.version += 1
+
+    @property
+    def users(self) -> dict[str, User]:
+        return {each.name: each for each in self if isinstance(each, User)}
+
+    @property
+    def has_tokens(self) -> bool:
+        """Whether there is a token other than a user."""
+        return not all(isinstance(each, User) for each in self)
 
     @property
     def count(self) -> int:
-        """Of tokens, without the roles."""
-        return self.table.count - len(self.table.read(_ROLES, None, ROLES_MAX)[0])
+        """Of tokens and users."""
+        return self.table.count - len(self.table.read(_ROLES, None, RECORDS_MAX)[0])
 
     def get(self, name: str) -> Token | None:
-        found = self.table.get(name.encode())
+        found = self.table.get(name.encode()) if self.is_id(name) else None
         return None if found is None else _token(found)
 
     def __iter__(self) -> Iterator[Token]:
@@ -143,8 +238,8 @@ class TokenTable:
     @property
     def roles(self) -> dict[str, Role]:
         """Those that administrators have defined, in order of their names."""
-        _, records, _ = self.table.read(_ROLES, None, ROLES_MAX)
-        return {role.name: role for role in map(_decode_role, records)}
+        _, records, _ = self.table.read(_ROLES, _STATE, ROLES_MAX)
+        return {role.name: role for role in map(_role, records)}
 
     def made_from(self, name: str) -> list[Token]:
         """The tokens that end with this one, also indirectly."""
@@ -163,6 +258,7 @@ class TokenTable:
                 if token.id.encode() != name:
                     raise ValueError(f"the record of token {name!r} is that of {token.id!r}")
             assert self.roles is not None  # reads them all
+            assert self.state is not None
         except msgspec.MsgspecError as error:
             raise ValueError(f"a record of a token can't be read: {error}") from error
 
@@ -176,7 +272,7 @@ class TokenTable:
 
     def replace(self, other: TokenTable) -> int:
         """Takes over the tokens and roles of `other`. Returns how many tokens are gone."""
-        count, ids = TOKENS_MAX + ROLES_MAX, {token.id for token in other}
+        count, ids = RECORDS_MAX, {token.id for token in other}
         gone = sum(token.id not in ids for token in self)
         before, after = (
             dict(zip(*each.table.read(b"", None, count)[:2], strict=True)) for each in (self, other)
@@ -199,5 +295,9 @@ class TokenTable:
         self.version += 1
 
     def delete_role(self, name: str) -> None:
+        """Users lose the role, as in etcd. Other tokens keep its name."""
         self.table.delete(_ROLES + name.encode())
+        for user in self.users.values():
+            if name in user.roles:
+                self.set(user.without(name))
         self.version += 1

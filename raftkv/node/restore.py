@@ -32,7 +32,8 @@ from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import CreateToken
-from raftkv.kv.tokens import IdentityToken
+from raftkv.kv.operations.users import AuthCommand
+from raftkv.kv.tokens import AuthState, IdentityToken
 from raftkv.model import Member, Membership
 from raftkv.node import startup
 from raftkv.peers.identity import UNFINISHED, adopt, begin_restore, draw_id, end_restore
@@ -173,6 +174,8 @@ def _write_journal(directory: Path, manifest: Manifest, keys: DiskKeys) -> None:
 
 def level_of(machine: Machine) -> int:
     """The lowest level of the protocol whose releases can read this state."""
+    if machine.tokens.state != AuthState():  # the newest users, even with data from before level 5
+        return max(machine.level, AuthCommand.since)
     if machine.history.window is None:
         return 1
     if machine.level:

@@ -115,6 +115,7 @@ class Engine:
         self._lasting_history = lasting_history
         self._unix_time = unix_time
         self._history_term = self._history_level = 0  # in which this node last logged its first commands
+        self._auth_switches = 0  # `AuthState.switches` when the role last changed
         self._led_term = 0  # the latest term in which this node's no-op was applied
         self._syncing = False
         self._sync_began = 0.0
@@ -411,6 +412,7 @@ class Engine:
 
     def _handle_role_change(self) -> None:
         self._role_changed = False
+        self._auth_switches = self.machine.tokens.state.switches
         core = self.core
         log.info(
             "role_changed node=%s term=%d role=%s leader=%s", self.name, core.term, core.role, core.leader
@@ -532,6 +534,11 @@ class Engine:
 
     def _begin_to_lead(self) -> None:
         self._led_term = self.core.term
+        if self.machine.tokens.state.switches != self._auth_switches:
+            # The queued writes were admitted before this node had applied `auth enable`, as after a restart.
+            self.proposals.reject_queued(
+                NoLeader(f"{self.name} was still applying its log; try again at once")
+            )
         self.proposals.lead(self.machine.log_time_ms)
         self.deadlines.restart(leads=True)
 

@@ -176,7 +176,7 @@ async def take_lock(call: Call) -> Answer:
     try:
         item, _, ttl_ms = await acquire(call.service, request, client)
     except LockHeld as error:
-        if not call.caller.may("read", prefix):
+        if not call.caller.may_all("read", prefix):
             error.holder = ""
         raise
     return json_answer(200, {"token": item.create_revision, "lease": f"{lease:x}", "ttl_ms": ttl_ms})

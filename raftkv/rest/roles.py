@@ -3,17 +3,21 @@
 from __future__ import annotations
 
 import re
+from base64 import b64encode
 from collections.abc import Iterable, Sequence
+from itertools import starmap
 from typing import Any
 
 import msgspec
 
+from raftkv.access.key_ranges import FIRST_KEY
 from raftkv.api.request import Call, no_body, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest
+from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations import DeleteRole, SetRole
 from raftkv.kv.operations.tokens import RoleChanged
-from raftkv.kv.tokens import BUILT_IN, GRANTS_MAX, ROLES_OF_A_PREFIX, Grant, Role
+from raftkv.kv.tokens import BUILT_IN, GRANTS_MAX, ROLES_OF_A_PREFIX, Grant, Permission, Role
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import decoded, shown
 from raftkv.wire.responses import Answer, json_answer
@@ -119,5 +123,33 @@ def described_grants(grants: Iterable[Grant]) -> list[dict[str, Any]]:
     ]
 
 
+def described_ranges(permissions: Iterable[Permission]) -> list[dict[str, Any]]:
+    """Returns etcd's permissions as grants, each with a key, a prefix, or a start and perhaps an end."""
+    return [
+        {"role": role, **dict(starmap(_key_field, _keys_of(each).items()))}
+        for each in permissions
+        for role, has in (("read", each.reads), ("write", each.writes))
+        if has
+    ]
+
+
+def _keys_of(permission: Permission) -> dict[str, bytes]:
+    key, end = permission.key, permission.end
+    if not permission.range_end:
+        return {"key": key}
+    if (key, end) == (FIRST_KEY, None):
+        return {"prefix": b""}
+    if end == prefix_end(key):
+        return {"prefix": key}
+    return {"start": key} if end is None else {"start": key, "end": end}
+
+
+def _key_field(name: str, key: bytes) -> tuple[str, str]:
+    try:
+        return name, key.decode()
+    except UnicodeDecodeError:
+        return f"{name}_base64", b64encode(key).decode()
+
+
 def _described(role: Role) -> dict[str, Any]:
-    return {"name": role.name, "grants": described_grants(role.grants)}
+    return {"name": role.name, "grants": described_grants(role.grants) + described_ranges(role.permissions)}

@@ -75,7 +75,13 @@ TIME: Json = {"type": "string", "format": "date-time"}
 GRANTS = listed(
     record(
         {"role": {**TEXT, "description": "read, write, admin, operator, or a role that was defined."}},
-        {"prefix": {**TEXT, "description": "With read, write and admin."}},
+        {
+            "prefix": {**TEXT, "description": "With read, write and admin."},
+            "key": {**TEXT, "description": "In place of a prefix: one key, granted through etcd's API."},
+            "start": {**TEXT, "description": "In place of a prefix: a range, granted through etcd's API."},
+            "end": {**TEXT, "description": "The first key after that range, if it has an end."},
+            **{f"{name}_base64": TEXT for name in ("prefix", "key", "start", "end")},
+        },
     )
 )
 ROLE = {"name": TEXT, "grants": GRANTS}
@@ -144,7 +150,9 @@ SCHEMAS: dict[str, Json] = {
     "Written": record(REVISION, PREVIOUS),
     "Deleted": record({**REVISION, "deleted": WHOLE}, PREVIOUS),
     "Snapshot": record(SNAPSHOT, {"damage": {**TEXT, "description": "Why it can't be read."}}),
-    "Token": record(TOKEN),
+    "Token": record(
+        TOKEN, {"user": {**record({"roles": listed(TEXT)}), "description": "Only for a user of etcd's API."}}
+    ),
     "Role": record(ROLE),
     "Operation": record(
         {

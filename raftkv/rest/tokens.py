@@ -18,15 +18,15 @@ import msgspec
 
 from raftkv.access.caller import NEVER
 from raftkv.access.guard import Hasher
-from raftkv.access.secret import COST_OF_RANDOM, new_token, split
+from raftkv.access.secret import COST_OF_RANDOM, SALT_BYTES, new_token, split
 from raftkv.api.request import Call, no_body, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, RevokeToken
 from raftkv.kv.operations.parameter import INTEGER_MAX
 from raftkv.kv.operations.tokens import TokenCreated, TokenRefused, TokenRevoked
-from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token
-from raftkv.rest.roles import GrantBody, check_roles, described_grants, grants_of
+from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token, User
+from raftkv.rest.roles import GrantBody, check_roles, described_grants, described_ranges, grants_of
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import decoded, shown
 from raftkv.wire.problems import refusal
@@ -35,7 +35,6 @@ from raftkv.wire.responses import Answer, json_answer
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}", re.ASCII)
 RATE_MAX = 1_000_000
 EXPIRES_SECONDS_MAX = 100 * 366 * 86_400
-SALT_BYTES = 16
 # Of `TOKENS_MAX`, for administrators of every key: those of a prefix could use up all places.
 TOKENS_KEPT = TOKENS_MAX // 4
 IDENTITY_CHARACTERS_MAX = 255  # OpenID Connect Core 1.0, section 2
@@ -160,8 +159,10 @@ async def list_tokens(call: Call) -> Answer:
 
 async def get_own_token(call: Call) -> Answer:
     await no_body(call)
-    own = {**described(call.caller.token), "grants": described_grants(call.caller.grants)}
-    return json_answer(200, own)
+    caller = call.caller
+    grants = described_grants(caller.grants)
+    grants += [each for each in described_ranges(caller.ranges.permissions) if each not in grants]
+    return json_answer(200, {**described(caller.token), "grants": grants})
 
 
 async def revoke_token(call: Call) -> Answer:
@@ -202,6 +203,7 @@ def described(token: Token) -> dict[str, Any]:
         "id": token.id,
         "name": token.name,
         "grants": described_grants(token.grants),
+        **({"user": {"roles": token.roles}} if isinstance(token, User) else {}),
         "rate": token.rate,
         "created": _time(token.created_ms),
         "created_by": token.maker or None,

@@ -74,8 +74,9 @@ class Writes:
         self._bytes_in_flight_max = bytes_in_flight_max
         self._answer_bytes_max = answer_bytes_max
         self.etcd_response_bytes_max = max(answer_bytes_max, min(bytes_in_flight_max, ANSWER_BYTES_MAX))
-        # Checks a forwarded write against this node's tokens, which may be newer than the follower's.
-        self.authorize_forwarded: Callable[[str, Command], None] | None = None
+        # Returns the check of forwarded writes against this node's tokens, which may be newer than the
+        # follower's, or None if they need no token.
+        self.forwarded_check: Callable[[], Callable[[str, Command], None] | None] = lambda: None
         consensus.on_forwarded(self._accept_forwarded)
 
     def check_leads(self, *, keyed: bool = False) -> None:
@@ -186,10 +187,11 @@ class Writes:
 
     def _accept_forwarded(self, writes: ForwardedWrites) -> None:
         start = 0
-        if self.authorize_forwarded is not None and writes.owner != NODE_OWNER:
+        authorize = self.forwarded_check()
+        if authorize is not None and writes.owner != NODE_OWNER:
             for at, command in enumerate(writes.commands):
                 try:
-                    self.authorize_forwarded(writes.owner, command)
+                    authorize(writes.owner, command)
                 except RaftkvError as error:
                     self._write_forwarded(writes, start, at)
                     writes.reject(writes.first + at, 1, error)

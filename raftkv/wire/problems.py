@@ -309,6 +309,8 @@ def _refusal(result: Result) -> RaftkvError | None:
                 "it is the last administrator of every key that neither expires nor ends with another token; "
                 "make another one first"
             )
+        case TokenRefused(reason="root"):
+            return LastAdmin("the user root and its role are needed until `etcdctl auth disable`")
         case TokenRefused(reason="missing"):
             return NoSuchToken("there is no token with this id")
         case TokenRefused(reason="too_many"):

@@ -22,7 +22,7 @@ from raftkv.http.app import ApiServer
 from raftkv.kv.operations import Command, Get
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import lease
-from raftkv.kv.tokens import ROLES_MAX, TOKENS_MAX
+from raftkv.kv.tokens import RECORDS_MAX
 from raftkv.raft.status import Leadership
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.reads import Freshness
@@ -291,7 +291,7 @@ class Link:
         if self._tokens[1] != tokens.version or self._tokens[0] is not tokens:
             self._tokens = tokens, tokens.version
             self._tokens_number += 1
-            keys, records, _ = tokens.table.read(b"", None, TOKENS_MAX + ROLES_MAX)
+            keys, records, _ = tokens.table.read(b"", None, RECORDS_MAX)
             self.send(Tokens(self._tokens_number, list(keys), list(records)))
 
     def _knows_tokens(self, number: int) -> bool:

@@ -35,7 +35,7 @@ from raftkv.errors import RaftkvError
 from raftkv.kv.idempotency import decode_outcome, encode_outcome
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.transaction import TransactionDone
-from raftkv.kv.tokens import Grant
+from raftkv.kv.tokens import Grant, Permission
 from raftkv.model import Result
 from raftkv.rest.watch import Form
 from raftkv.service.feeds import Range
@@ -124,6 +124,7 @@ class Watch(Message, frozen=True, gc=False):
     caller: str
     grants: tuple[Grant, ...]
     expires_s: float
+    permissions: tuple[Permission, ...] = ()
 
 
 # (number, timeout in seconds, id of the caller's token, command, whether a follower may forward it)

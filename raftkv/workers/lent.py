@@ -152,6 +152,7 @@ class LentConnection(Connection):
             caller.id,
             caller.grants,
             caller.expires_s,
+            caller.ranges.permissions,
         )
         cast(LentTransport, self._transport).close(frame(HOLD, encode(watch)))
         self._close()

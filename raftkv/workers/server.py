@@ -24,7 +24,7 @@ from time import monotonic
 from typing import Any, cast
 
 from raftkv.access.audit import Audit
-from raftkv.access.guard import Guard, Unverified
+from raftkv.access.guard import Unverified
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Call, Lookup, Plan, Write
 from raftkv.api.telemetry.samples import http_samples, tls_samples
@@ -58,7 +58,7 @@ class WorkerPipeline(Pipeline):
 
     server: WorkerServer
 
-    def _guard_forwarded_writes(self, guard: Guard) -> None:
+    def _guard_forwarded_writes(self) -> None:
         """Followers forward to the node, not to its workers."""
 
     def _recognize(self, call: Call) -> None:
@@ -189,7 +189,7 @@ class WorkerConnection(Connection):
         if self.gone:
             return
         server = cast(WorkerServer, self.server)
-        check = still(server.admission.guard, watch)
+        check = still(server.admission, watch)
         follower = WatchStream(server, watch.ranges, watch.form, watch.position, check, watch.who)
         self._leave_to(follower)
         if paused:

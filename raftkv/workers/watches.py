@@ -11,7 +11,8 @@ from collections import deque
 from collections.abc import Callable
 
 from raftkv.access.caller import Caller
-from raftkv.access.guard import Guard, unknown_token
+from raftkv.access.guard import unknown_token
+from raftkv.api.admission import Admission
 from raftkv.rest.watch import Form
 from raftkv.service.feeds import BYTES_SENT_A_WORK, Range, Watcher
 from raftkv.service.watches import TURN_WORK
@@ -112,18 +113,19 @@ class HeldWatches:
             self._ask(Follow(wanted))
 
 
-def still(guard: Guard | None, watch: Watch) -> Callable[[], None]:
+def still(admission: Admission, watch: Watch) -> Callable[[], None]:
     """Returns the check of a `WatchStream`, which raises Unauthenticated if the caller's token has changed
     since the node admitted the watch. The node sends its newest tokens first, so the first check has them."""
-    if guard is None:
-        return lambda: None
     caller: Caller | None = None
 
     def check() -> None:
         nonlocal caller
+        guard = admission.guard
+        if guard is None:
+            return
         if caller is None:
             found = guard.by_id(watch.caller)
-            if found.grants != watch.grants:
+            if (found.grants, found.ranges.permissions) != (watch.grants, watch.permissions):
                 raise unknown_token()
             caller = found.until(watch.expires_s)
         guard.check_still(caller)

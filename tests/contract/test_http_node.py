@@ -17,7 +17,6 @@ from typing import Any, cast
 import pytest
 
 from raftkv.access.caller import ANYONE
-from raftkv.api.admission import Admission
 from raftkv.api.routes import BY_TEMPLATE
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotReady, Overloaded
@@ -27,7 +26,6 @@ from raftkv.http.listeners import connections_within
 from raftkv.kv.image import Image
 from raftkv.kv.operations import Put
 from raftkv.rest.batch import Batch
-from raftkv.wire.origins import Sites
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Reply, request
 from tests.waiting import until
@@ -769,7 +767,7 @@ async def test_a_batch_that_is_closed_between_answers_ends_without_a_word(node: 
         limits=Limits(),
         service=node.service,
         timeout_s=5.0,
-        admission=Admission(None, Sites()),
+        admission=node.api.admission,
         caller=ANYONE,
         may_forward=False,
         body=SimpleNamespace(pieces=one_line_and_no_end, keep=lambda size: None),

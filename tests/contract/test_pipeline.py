@@ -117,7 +117,7 @@ async def test_the_leader_checks_a_forwarded_write_against_its_own_tokens_and_le
     node.consensus.keep_history()
     admit(make(("admin", b"")), node)
     token = admit(make(("write", b"mine/")), node)
-    machine, authorize = node.consensus.machine, node.service.writes.authorize_forwarded
+    machine, authorize = node.consensus.machine, node.service.writes.forwarded_check()
     for command in (GrantLease(60_000, 7), LeasedPut(b"theirs", b"", lease=7)):
         machine.apply(machine.applied_index + 1, 0, command)
     authorize(token.record.id, Put(b"mine/a", b""))

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import json
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -17,9 +19,26 @@ from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
 from cluster.local import find_base_port
+from loadtest.bench.load import LoadFailed, build
 from raftkv.etcd.messages_pb2 import WatchRequest
+from raftkv.etcd.methods import AUTH, methods
 
 ETCD = shutil.which("etcd")
+AUTH_METHODS = {each.name: each for each in methods() if each.service == AUTH}
+BUILT = Path(__file__).parents[2] / ".venv" / "programs"
+
+
+@cache
+def newest_etcd() -> str | None:
+    """Returns etcd 3.7 if Go can build it, and the installed etcd otherwise."""
+    BUILT.mkdir(parents=True, exist_ok=True)
+    with (BUILT / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)  # several pytest processes may get here at once
+        try:
+            build("etcd-server", BUILT)
+        except LoadFailed:
+            return ETCD
+    return str(BUILT / "etcd-server")
 
 
 class Caller:
@@ -30,6 +49,15 @@ class Caller:
         self._channel = grpc.aio.insecure_channel(self._address)
         self._session = aiohttp.ClientSession(headers=None if token is None else {"Authorization": token})
         self._metadata = () if token is None else (("token", token),)
+
+    def use(self, token: str | None) -> None:
+        """Sends this token with gRPC calls from now on."""
+        self._metadata = () if token is None else (("token", token),)
+
+    async def auth(self, method: str, **fields: Any) -> Any:
+        """Calls a method of the Auth service, as `ask` does."""
+        found = AUTH_METHODS[method]
+        return await self.ask(found.path, found.request(**fields), found.response)
 
     async def ask(self, path: str, asked: Message, answer: type[Message], *, timeout_s: float = 20.0) -> Any:
         """The answer, or `(code, message)` of a refusal."""
@@ -90,17 +118,17 @@ class Caller:
 
 
 @asynccontextmanager
-async def real_etcd(folder: Path) -> AsyncIterator[int]:
+async def real_etcd(folder: Path, program: str | None = ETCD) -> AsyncIterator[int]:
     """Runs etcd on loopback, and gives its port."""
-    assert ETCD is not None
+    assert program is not None
     port = find_base_port(1)
     url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{port + 1}"
     with (folder / "etcd.log").open("wb") as log:
         process = await asyncio.create_subprocess_exec(
-            *(ETCD, "--name", "peer", "--data-dir", str(folder / "etcd")),
+            *(program, "--name", "peer", "--data-dir", str(folder / "etcd")),
             *("--listen-client-urls", url, "--advertise-client-urls", url),
             *("--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url),
-            *("--initial-cluster", f"peer={peer_url}", "--unsafe-no-fsync"),
+            *("--initial-cluster", f"peer={peer_url}", "--unsafe-no-fsync", "--bcrypt-cost=4"),
             stdout=log,
             stderr=log,
         )

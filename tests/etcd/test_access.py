@@ -83,6 +83,16 @@ CASES: list[tuple[str, Any, tuple[Need, ...]]] = [
     ("Maintenance/MoveLeader", etcd.MoveLeaderRequest(targetID=1), OPERATE),
     ("Auth/Authenticate", etcd.AuthenticateRequest(name="n", password="p"), OPEN),
     ("Auth/AuthStatus", etcd.AuthStatusRequest(), OPEN),
+    ("Auth/AuthEnable", etcd.AuthEnableRequest(), CLUSTER),
+    ("Auth/AuthDisable", etcd.AuthDisableRequest(), CLUSTER),
+    *(
+        (f"Auth/{name}", getattr(etcd, f"Auth{name}Request")(), CLUSTER)
+        for kind, own in (
+            ("User", ("ChangePassword", "GrantRole", "RevokeRole")),
+            ("Role", ("GrantPermission", "RevokePermission")),
+        )
+        for name in (kind + each for each in ("Add", "Get", "List", "Delete", *own))
+    ),
     ("health.v1.Health/Check", etcd.HealthCheckRequest(), OPEN),
     # These have answers of their own for what the caller may not see or keep.
     ("Lease/LeaseKeepAlive", etcd.LeaseKeepAliveRequest(ID=1), ANY),
@@ -131,7 +141,7 @@ async def test_every_method_by_every_caller(name: str) -> None:
     """Over gRPC with the token as etcd's clients send it, and as JSON."""
     grants = CALLERS[name]
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
-    node.consensus.keep_history()
+    node.consensus.keep_history(level=5)
     admit(make(("admin", b"")), node)
     token = admit(make(*grants), node)
     caller = Caller(node.api.port, token=token.text)

@@ -7,7 +7,10 @@ Left out of the comparison is what no two clusters share (ids, terms), and what 
 from __future__ import annotations
 
 import asyncio
+import re
+from collections import Counter
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -17,13 +20,15 @@ from google.protobuf.json_format import ParseDict
 from google.protobuf.message import Message
 from google.protobuf.text_format import MessageToString
 
+from raftkv.access import secret
 from raftkv.config.limits import Limits
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
+from raftkv.etcd.errors import NO_USER
 from raftkv.etcd.methods import WATCH, methods
 from raftkv.etcd.watching import ALL_WATCHES
 from tests.contract.conftest import start_node
-from tests.etcd.peers import ETCD, Caller, real_etcd
+from tests.etcd.peers import ETCD, Caller, newest_etcd, real_etcd
 
 pytestmark = pytest.mark.skipif(ETCD is None, reason="needs the package etcd-server")
 
@@ -36,6 +41,14 @@ PATHS = {each.request: (each.path, f"/v3{each.json[0]}") for each in methods() i
 ROUNDS = 40
 WATCH_ROUNDS = 10
 REQUESTS = 60
+ACCESS_REQUESTS = 2000
+ENDS_SESSIONS = (
+    etcd.AuthEnableResponse,
+    etcd.AuthDisableResponse,
+    etcd.AuthUserAddResponse,
+    etcd.AuthUserDeleteResponse,
+    etcd.AuthUserChangePasswordResponse,
+)
 
 
 @pytest.fixture
@@ -43,7 +56,8 @@ async def both(tmp_path: Path) -> AsyncIterator[tuple[Caller, Caller]]:
     """Ours, and etcd's."""
     node = await start_node(Limits(), other=etcd_api())
     node.consensus.keep_history(level=5)
-    async with real_etcd(tmp_path) as port:
+    node.consensus.leadership = replace(node.consensus.leadership, level=5)
+    async with real_etcd(tmp_path, await asyncio.to_thread(newest_etcd)) as port:
         callers = Caller(node.api.port), Caller(port)
         yield callers
         for each in callers:
@@ -58,13 +72,123 @@ async def test_a_node_answers_as_etcd_does(both: tuple[Caller, Caller]) -> None:
         for number in range(REQUESTS):
             path, asked, answer = requests.draw()
             made, expected = [await each.ask(path, asked, answer) for each in (ours, theirs)]
-            if shown(made) != shown(expected):
+            if comparable(asked, made) != comparable(asked, expected):
                 pytest.fail(
                     f"seed {seed}, request {number}: {path} {line(asked)}\n"
                     f"ours:   {shown(made)}\ntheirs: {shown(expected)}"
                 )
             if isinstance(expected, Message):
                 requests.learn(asked, expected)
+
+
+async def test_users_and_permissions_behave_as_in_etcd(
+    both: tuple[Caller, Caller], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Random callers manage users and roles, switch authentication on and off, and use keys."""
+    version = await both[1].ask("/etcdserverpb.Maintenance/Status", etcd.StatusRequest(), etcd.StatusResponse)
+    if tuple(map(int, version.version.split(".")[:2])) < (3, 7):
+        pytest.skip("older releases of etcd check fewer permissions")
+    monkeypatch.setattr(secret, "COST", secret.COST_OF_RANDOM)
+    random = Random(0)
+    keys, access = Requests(random), AccessRequests(random)
+    passwords: dict[str, str] = {}
+    tokens: dict[tuple[Caller, str | None], str | None] = {}
+    granted: set[tuple[str, bytes, bytes]] = set()
+    outcomes: Counter[str] = Counter()
+
+    async def compare(path: str, request: Any, kind: type[Message], who: str | None) -> Any:
+        for each in both:
+            if who is not None and (each, who) not in tokens:
+                each.use(None)
+                signed_in = await each.auth("Authenticate", name=who, password=passwords.get(who, ""))
+                tokens[each, who] = getattr(signed_in, "token", None)
+            each.use(tokens.get((each, who)))
+        ours, theirs = [await each.ask(path, request, kind) for each in both]
+        assert shown(ours) == shown(theirs), f"as {who}: {path} {line(request)}"
+        outcomes[theirs[1] if isinstance(theirs, tuple) else "ok"] += 1
+        return theirs
+
+    for _ in range(ACCESS_REQUESTS):
+        if random.random() < 0.5:
+            request, who = access.draw(), "root" if random.random() < 0.85 else access.caller()
+        else:
+            request, who = random.choice((keys.range, keys.put, keys.delete, keys.txn))(), access.caller()
+            if not is_plain(request):
+                continue
+        kind = getattr(etcd, type(request).__name__.replace("Request", "Response"))
+        if isinstance(request, etcd.AuthRoleGrantPermissionRequest):
+            # If a role has two ranges with one start, etcd may add to a permission instead of replacing it.
+            role, key, end = request.name, request.perm.key, request.perm.range_end
+            if (role, key, end) in granted and any(
+                each[:2] == (role, key) and each[2] != end for each in granted
+            ):
+                continue
+            granted.add((role, key, end))
+        response = await compare(PATHS[type(request)][0], request, kind, who)
+        if isinstance(response, etcd.AuthUserAddResponse | etcd.AuthUserChangePasswordResponse):
+            passwords[request.name] = request.password
+        if isinstance(response, ENDS_SESSIONS):
+            tokens.clear()
+    assert min(outcomes[each] for each in ("ok", "etcdserver: permission denied", NO_USER)) >= 10, outcomes
+
+
+def is_plain(request: Any) -> bool:
+    """Whether the request has no other error than a missing permission. Of two, we may report the other."""
+    if isinstance(request, etcd.TxnRequest):
+        steps = [*request.success, *request.failure]
+        kinds = [each.WhichOneof("request") for each in steps]
+        parts = [getattr(each, kind) for each, kind in zip(steps, kinds, strict=True) if kind]
+        writes = sum(kind != "request_range" for kind in kinds)
+        uses_keys = bool(steps or request.compare)  # etcd lets anyone send an empty transaction
+        return uses_keys and all(kinds) and writes <= 1 and all(map(is_plain, (*request.compare, *parts)))
+    end = getattr(request, "range_end", b"")
+    odd = any(getattr(request, name, 0) for name in ("revision", "lease", "ignore_value", "ignore_lease"))
+    return bool(request.key) and (end in (b"", b"\0") or end > request.key) and not odd
+
+
+class AccessRequests:
+    """Draws requests of the Auth service. Some roles have the names of raftkv's built-in ones."""
+
+    USERS = ("root", "alice", "bö b")
+    ROLES = ("root", "admin", "read", "Team A")
+
+    def __init__(self, random: Random) -> None:
+        self._random = random
+
+    def caller(self) -> str | None:
+        return self._random.choice((None, *self.USERS, *self.USERS[1:]))
+
+    def draw(self) -> Message:
+        random = self._random
+        user, role = (
+            random.choice(each) if random.random() < 0.97 else "" for each in (self.USERS, self.ROLES)
+        )
+        held = role if role != "root" or random.random() < 0.1 else "read"
+        key, end = random.choice((*KEYS, b"")), random.choice(ENDS)
+        password = random.choice(("one", "twö"))
+        options = etcd.UserAddOptions(no_password=user != "root" and random.random() < 0.2)
+        permission = etcd.Permission(permType=random.randrange(3), key=key, range_end=end)
+        weighted = (
+            (3, etcd.AuthEnableRequest()),
+            (0.3, etcd.AuthDisableRequest()),
+            (1, etcd.AuthStatusRequest()),
+            (1, etcd.AuthenticateRequest(name=user, password=password)),
+            (3, etcd.AuthUserAddRequest(name=user, password=password, options=options)),
+            (1, etcd.AuthUserGetRequest(name=user)),
+            (0.5, etcd.AuthUserListRequest()),
+            (0.5, etcd.AuthUserDeleteRequest(name=user)),
+            (0.5, etcd.AuthUserChangePasswordRequest(name=user, password=password)),
+            (4, etcd.AuthUserGrantRoleRequest(user=user, role=role if user == "root" else held)),
+            (2, etcd.AuthUserRevokeRoleRequest(name=user, role=role)),
+            (2, etcd.AuthRoleAddRequest(name=role)),
+            (2, etcd.AuthRoleGetRequest(role=role)),
+            (0.5, etcd.AuthRoleListRequest()),
+            (0.7, etcd.AuthRoleDeleteRequest(role=role)),
+            (4, etcd.AuthRoleGrantPermissionRequest(name=role, perm=permission)),
+            (0.1, etcd.AuthRoleGrantPermissionRequest(name=role)),
+            (4, etcd.AuthRoleRevokePermissionRequest(role=role, key=key, range_end=end)),
+        )
+        return random.choices([each for _, each in weighted], [weight for weight, _ in weighted])[0]
 
 
 async def test_watches_see_the_same_events(both: tuple[Caller, Caller]) -> None:
@@ -356,6 +480,12 @@ class Requests:
         return etcd.ResignRequest(leader=self._leader)
 
 
+def comparable(request: Message, response: Any) -> str:
+    """With `keys_only`, etcd 3.7 leaves the lease out, and 3.5 does not."""
+    text = shown(response)
+    return re.sub(r" lease: -?\d+", "", text) if "keys_only" in line(request) else text
+
+
 def shown(answer: Any) -> str:
     """Without what no two clusters share."""
     if not isinstance(answer, Message):
@@ -363,6 +493,10 @@ def shown(answer: Any) -> str:
     kept = type(answer).FromString(answer.SerializeToString())
     for name in ("cluster_id", "member_id", "raft_term"):
         kept.header.ClearField(name)
+    if isinstance(kept, etcd.AuthenticateResponse):
+        kept.token = ""
+    if isinstance(kept, etcd.AuthRoleGetResponse):
+        kept = etcd.AuthRoleGetResponse(perm=sorted(kept.perm, key=line))
     if isinstance(kept, etcd.LeaseTimeToLiveResponse):
         kept.TTL = min(kept.TTL, 0)  # how much is left depends on the moment
         kept.keys[:] = sorted(kept.keys)

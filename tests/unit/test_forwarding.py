@@ -209,7 +209,7 @@ def test_the_leader_applies_its_own_limits_and_tokens(cluster: Cluster) -> None:
         if command.key == b"secret":
             raise Forbidden(f"{owner} may not")
 
-    cluster.services[cluster.leader].writes.authorize_forwarded = authorize
+    cluster.services[cluster.leader].writes.forwarded_check = lambda: authorize
     cluster.capacity.quota_bytes, cluster.capacity.bounded = 100, True
     commands = [
         Put(b"a", b""),

@@ -12,6 +12,7 @@ may ask for it, and how much it adds.
     leases.py       grant, renew and end leases
     locks.py        join and leave the queue of a lock
     tokens.py       tokens and roles: who is let in, and what they may do
+    users.py        users, key ranges and `auth enable`, for etcd's API
     history.py      how much is kept of the past
     forwarded.py    marks the commands that a follower has forwarded
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, ClassVar, Final, Self
 import msgspec
 
 from raftkv.kv import record
-from raftkv.kv.machine import beginning, prefix_end
+from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations.operation import (
     ALL_KEYS,
     TOO_MUCH,
@@ -128,10 +128,9 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         return RangeDeleted(machine.revision, len(keys), more, previous)
 
     def permit(self, caller: Rights) -> None:
-        prefix = beginning(self.start, self.end)
-        caller.check_range("write", prefix)
+        caller.check_between("write", self.start, self.end)
         if self.return_previous:
-            caller.check_range("read", prefix)
+            caller.check_between("read", self.start, self.end)
 
     def answer_bytes(self, incoming: Incoming) -> int:
         if not self.return_previous:

@@ -40,7 +40,7 @@ class Fenced(Operation, frozen=True, tag="f"):
         return self.command.apply(machine, revision) if holder and holder == self.token else LockLost(holder)
 
     def permit(self, caller: Rights) -> None:
-        if not caller.may("write", self.lock):  # who may hold a lock may know its token
+        if not caller.may_all("write", self.lock):  # who may hold a lock may know its token
             caller.check_range("read", self.lock)
         self.command.permit(caller)
 

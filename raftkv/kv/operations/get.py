@@ -8,7 +8,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Literal, Self, get_args
 import msgspec
 
 from raftkv.kv import record
-from raftkv.kv.machine import beginning
 from raftkv.kv.operations.operation import (
     Condition,
     Given,
@@ -110,7 +109,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         return GotRange(found.items, items.count_within(start, end))
 
     def permit(self, caller: Rights) -> None:
-        caller.check_range("read", beginning(self.start, self.end))
+        caller.check_between("read", self.start, self.end)
 
     def answer_bytes(self, incoming: Incoming) -> int:
         limit = self.limit if self.takes_the_first else incoming.machine.items.count

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, ClassVar, Literal
 
 from raftkv.kv.operations.operation import Idempotency, Operation, Rights, Sizes
-from raftkv.kv.tokens import ROLES_MAX, ROLES_OF_A_PREFIX, TOKENS_MAX, IdentityToken, Role, Token
+from raftkv.kv.operations.users import UserCommand
+from raftkv.kv.tokens import ROLES_MAX, ROLES_OF_A_PREFIX, ROOT, TOKENS_MAX, IdentityToken, Role, Token, User
 from raftkv.model import Refused, Result
 
 if TYPE_CHECKING:
@@ -23,9 +24,9 @@ class TokenRevoked(Result, frozen=True, gc=False, tag="r"):
 class TokenRefused(Refused, frozen=True, gc=False, tag="f"):
     """`exists`: there is a token with this id. `taken`: the identity has a token. `too_many`: the limit is
     reached. `not_first`: there are other tokens. `missing`: there is no token with this id. `last_admin`:
-    nobody could create tokens any more."""
+    nobody could create tokens any more. `root`: `auth enable` depends on that user or role."""
 
-    reason: Literal["exists", "too_many", "not_first", "missing", "last_admin", "taken"]
+    reason: Literal["exists", "too_many", "not_first", "missing", "last_admin", "taken", "root"]
 
 
 class RoleChanged(Result, frozen=True, gc=False, tag="R"):
@@ -46,7 +47,7 @@ class CreateToken(Operation, frozen=True, tag="k"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> TokenCreated | TokenRefused:
-        if self.only_first and machine.tokens.count:
+        if self.only_first and machine.tokens.has_tokens:
             return TokenRefused("not_first")
         return _create(machine, self.token, revision)
 
@@ -102,6 +103,8 @@ class RevokeToken(Operation, frozen=True, tag="r"):
         token = tokens.get(self.id)
         if token is None:
             return TokenRefused("missing")
+        if isinstance(token, User) and token.name == ROOT and tokens.enabled:
+            return TokenRefused("root")
         # `rules_everything` is the better rule, and whoever takes the request looks at that. But members of
         # two releases must decide the same here.
         if token.lasts and sum(each.lasts for each in tokens) == 1:
@@ -146,9 +149,11 @@ class DeleteRole(Operation, frozen=True, tag="R-"):
     role: str
     idempotency: Idempotency | None = None
 
-    def apply(self, machine: Machine, revision: int) -> RoleChanged | RoleRefused:
+    def apply(self, machine: Machine, revision: int) -> RoleChanged | RoleRefused | TokenRefused:
         if self.role not in machine.tokens.roles:
             return RoleRefused("missing")
+        if self.role == ROOT and machine.tokens.enabled:
+            return TokenRefused("root")
         machine.tokens.delete_role(self.role)
         machine.revision = revision
         return RoleChanged(revision)
@@ -157,4 +162,4 @@ class DeleteRole(Operation, frozen=True, tag="R-"):
         caller.check_cluster()
 
 
-TokenCommand = CreateToken | CreateIdentityToken | RevokeToken | SetRole | DeleteRole
+TokenCommand = CreateToken | CreateIdentityToken | RevokeToken | SetRole | DeleteRole | UserCommand

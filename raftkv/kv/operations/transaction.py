@@ -9,7 +9,6 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Self, assert_ne
 import msgspec
 
 from raftkv.kv import operations, record
-from raftkv.kv.machine import beginning
 from raftkv.kv.operations.append import Append
 from raftkv.kv.operations.delete import RangeDeleted
 from raftkv.kv.operations.get import GotRange
@@ -201,7 +200,7 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
     def permit(self, caller: Rights) -> None:
         super().permit(caller)
         for each in self.ranges:
-            caller.check_range("read", beginning(each.start, each.end))
+            caller.check_between("read", each.start, each.end)
 
 
 def _meant(step: operations.Step) -> operations.Step:

@@ -1,0 +1,56 @@
+"""The keys that a set of permissions covers. Ranges that touch or overlap count as one, as in etcd. PURE."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable
+from operator import itemgetter
+
+from raftkv.kv.operations.operation import KeyRole
+from raftkv.kv.tokens import Permission
+
+Span = tuple[bytes, bytes | None]  # start <= key < end, where None is no end
+
+FIRST_KEY = b"\0"  # no key is empty
+_start = itemgetter(0)
+
+
+class KeyRanges:
+    """`spans` has sorted, disjoint ranges for each role."""
+
+    __slots__ = ("permissions", "spans")
+
+    def __init__(self, permissions: tuple[Permission, ...] = ()) -> None:
+        self.permissions = permissions
+        self.spans: dict[KeyRole, list[Span]] = {
+            "read": _merged(each for each in permissions if each.reads),
+            "write": _merged(each for each in permissions if each.writes),
+        }
+
+    def covers(self, role: KeyRole, start: bytes, end: bytes | None) -> bool:
+        spans, start = self.spans[role], start or FIRST_KEY
+        at = bisect_right(spans, start, key=_start)
+        if not at:
+            return False
+        limit = spans[at - 1][1]
+        return limit is None or (end is not None and start < limit and end <= limit)
+
+    def widen(self, permissions: tuple[Permission, ...]) -> bool:
+        """Takes these permissions instead if they cover all that the present ones do. Returns whether so."""
+        if permissions == self.permissions:
+            return True
+        other = KeyRanges(permissions)
+        if not all(other.covers(role, *span) for role, spans in self.spans.items() for span in spans):
+            return False
+        self.permissions, self.spans = other.permissions, other.spans
+        return True
+
+
+def _merged(permissions: Iterable[Permission]) -> list[Span]:
+    spans: list[Span] = []
+    for start, end in sorted(((each.key, each.end) for each in permissions), key=_start):
+        if not spans or (spans[-1][1] is not None and spans[-1][1] < start):
+            spans.append((start, end))
+        elif spans[-1][1] is not None and (end is None or end > spans[-1][1]):
+            spans[-1] = spans[-1][0], end
+    return spans

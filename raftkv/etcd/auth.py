@@ -1,0 +1,286 @@
+"""etcd's Auth service, on top of raftkv's tokens and roles.
+
+A user is a token with a password (`kv/tokens.py`), and both APIs share one set of roles. The rules are in
+`kv/operations/users.py`; this module validates requests, hashes passwords, and words the errors.
+"""
+
+from __future__ import annotations
+
+import time
+from contextlib import suppress
+from typing import Final
+from urllib.parse import quote
+
+from raftkv.access.caller import ANYONE, roles_of
+from raftkv.access.guard import unknown_token
+from raftkv.access.secret import COST_OF_RANDOM, TOKEN, new_token, with_password
+from raftkv.api.request import Call
+from raftkv.api.writes import write
+from raftkv.errors import BadRequest, RaftkvError, TooManyRoles, TooManyTokens, Unauthenticated
+from raftkv.etcd import errors
+from raftkv.etcd import messages_pb2 as pb
+from raftkv.etcd.answers import header
+from raftkv.etcd.errors import Refused
+from raftkv.kv.operations import users
+from raftkv.kv.tokens import PERMISSIONS_MAX, ROLES_MAX, ROOT, TOKENS_MAX, Permission, TokenTable, User
+from raftkv.service.reads import LINEARIZABLE
+from raftkv.wire.parsing import check_key
+
+NAME_CHARACTERS_MAX: Final = 255
+PASSWORD_BYTES_MAX: Final = 1024  # a request to sign in must fit `gateway.STRANGERS_BYTES_MAX`
+
+_MESSAGES: Final[dict[users.Reason, str]] = {
+    "anonymous": errors.NO_USER,
+    "no_root_user": errors.NO_ROOT_USER,
+    "no_root_role": errors.NO_ROOT_ROLE,
+    "root_is_needed": errors.INVALID_AUTH_MANAGEMENT,
+    "user_exists": errors.USER_EXISTS,
+    "no_user": errors.USER_NOT_FOUND,
+    "role_exists": errors.ROLE_EXISTS,
+    "no_role": errors.ROLE_NOT_FOUND,
+    "role_not_granted": errors.ROLE_NOT_GRANTED,
+    "permission_not_granted": errors.PERMISSION_NOT_GRANTED,
+    "too_many_permissions": f"a role may have {PERMISSIONS_MAX} permissions; add another role",
+}
+_TYPES: Final = {  # whether each permits reads, and writes
+    pb.Permission.READ: (True, False),
+    pb.Permission.WRITE: (False, True),
+    pb.Permission.READWRITE: (True, True),
+}
+_TYPE_OF: Final = {access: kind for kind, access in _TYPES.items()}
+
+
+# --- signing in ------------------------------------------------------------------------------------------
+
+
+async def authenticate(call: Call, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
+    """Accepts a user's name and password, or a token's id and secret. Returns a token for both APIs."""
+    token = await _sign_in_as_token(call, request) or await _sign_in_as_user(call, request)
+    if token is None:
+        call.admission.denied(call.caller, call.what, unknown_token(), call.request_id)
+        raise Refused(errors.WRONG_PASSWORD)
+    return pb.AuthenticateResponse(header=header(call.service), token=token)
+
+
+async def _sign_in_as_token(call: Call, request: pb.AuthenticateRequest) -> str | None:
+    """Needs no leader if this node knows the token."""
+    if call.admission.guard is None:
+        await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    guard = call.admission.guard
+    if guard is None:
+        raise Refused(errors.NO_AUTH)
+    token = f"rkv_{request.name}_{request.password}"
+    if TOKEN.fullmatch(token):
+        with suppress(Unauthenticated):
+            await guard.identify(token, timeout_s=call.timeout_s, address=call.connection.who)
+            return token
+    return None
+
+
+async def _sign_in_as_user(call: Call, request: pb.AuthenticateRequest) -> str | None:
+    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    guard = call.admission.guard
+    if guard is None:
+        raise Refused(errors.NO_AUTH)
+    user = guard.user(request.name)
+    if user is None:
+        return None
+    if user.no_password:
+        call.admission.denied(call.caller, call.what, unknown_token(), call.request_id)
+        raise Refused(errors.NO_PASSWORD_USER)
+    return await guard.hasher.sign_in(user, request.password, f"{call.connection.who} {user.id}")
+
+
+async def status(call: Call, request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
+    if not call.admission.required:
+        await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    return pb.AuthStatusResponse(
+        header=header(call.service),
+        enabled=call.admission.guard is not None,
+        authRevision=call.service.machine.tokens.state.revision,
+    )
+
+
+async def enable(call: Call, request: pb.AuthEnableRequest) -> pb.AuthEnableResponse:
+    return pb.AuthEnableResponse(header=await _change(call, users.SwitchAuth(_anonymous(call), True)))
+
+
+async def disable(call: Call, request: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
+    if call.admission.required:
+        raise Refused(errors.AUTH_REQUIRED)
+    return pb.AuthDisableResponse(header=await _change(call, users.SwitchAuth(_anonymous(call), False)))
+
+
+# --- users -----------------------------------------------------------------------------------------------
+
+
+async def add_user(call: Call, request: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
+    _check_name(request.name, errors.NO_USER)
+    user = _new_user(call, request.name, no_password=request.options.no_password)
+    if not user.no_password:
+        user = await _with_password(call, user, request.password)
+    return pb.AuthUserAddResponse(
+        header=await _change(call, users.AddUser(_anonymous(call), user), user.name)
+    )
+
+
+async def change_password(
+    call: Call, request: pb.AuthUserChangePasswordRequest
+) -> pb.AuthUserChangePasswordResponse:
+    """As in etcd, an empty password locks the user out."""
+    if request.hashedPassword:
+        raise BadRequest("hashedPassword is not supported, because raftkv does not use bcrypt; send password")
+    source = _new_user(call, request.name)
+    if request.password:
+        source = await _with_password(call, source, request.password)
+    command = users.SetPassword(_anonymous(call), source)
+    return pb.AuthUserChangePasswordResponse(header=await _change(call, command, request.name))
+
+
+async def delete_user(call: Call, request: pb.AuthUserDeleteRequest) -> pb.AuthUserDeleteResponse:
+    command = users.DeleteUser(_anonymous(call), request.name)
+    return pb.AuthUserDeleteResponse(header=await _change(call, command, request.name))
+
+
+async def grant_role(call: Call, request: pb.AuthUserGrantRoleRequest) -> pb.AuthUserGrantRoleResponse:
+    command = users.GrantRole(_anonymous(call), request.user, request.role)
+    return pb.AuthUserGrantRoleResponse(header=await _change(call, command, request.user, request.role))
+
+
+async def revoke_role(call: Call, request: pb.AuthUserRevokeRoleRequest) -> pb.AuthUserRevokeRoleResponse:
+    command = users.RevokeRole(_anonymous(call), request.name, request.role)
+    return pb.AuthUserRevokeRoleResponse(header=await _change(call, command, request.name, request.role))
+
+
+async def get_user(call: Call, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
+    """Users may look themselves up."""
+    tokens, own = await _newest(call), call.caller.token
+    if not (isinstance(own, User) and own.name == request.name):
+        call.caller.check_cluster()
+    user = tokens.users.get(request.name)
+    if user is None:
+        raise Refused(errors.USER_NOT_FOUND)
+    return pb.AuthUserGetResponse(header=header(call.service), roles=user.roles)
+
+
+async def list_users(call: Call, request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
+    tokens = await _newest(call)
+    return pb.AuthUserListResponse(header=header(call.service), users=sorted(tokens.users))
+
+
+def _new_user(call: Call, name: str, *, no_password: bool = False) -> User:
+    """Returns a user that accepts no password yet."""
+    token_id, now_ms = new_token()[0], int(time.time() * 1000)
+    return User(
+        token_id,
+        name,
+        (),
+        b"",
+        b"",
+        COST_OF_RANDOM,
+        now_ms,
+        created_by=call.caller.id,
+        no_password=no_password,
+    )
+
+
+async def _with_password(call: Call, user: User, password: str) -> User:
+    if len(password.encode()) > PASSWORD_BYTES_MAX:
+        raise BadRequest(f"a password may have {PASSWORD_BYTES_MAX} bytes")
+    call.service.check_leads()  # a follower would hash it in vain
+    return await call.admission.hasher.run(lambda: with_password(user, password), call.connection.who)
+
+
+# --- roles -----------------------------------------------------------------------------------------------
+
+
+async def add_role(call: Call, request: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:
+    _check_name(request.name, errors.ROLE_EMPTY)
+    command = users.AddRole(_anonymous(call), request.name)
+    return pb.AuthRoleAddResponse(header=await _change(call, command, request.name))
+
+
+async def delete_role(call: Call, request: pb.AuthRoleDeleteRequest) -> pb.AuthRoleDeleteResponse:
+    command = users.RemoveRole(_anonymous(call), request.role)
+    return pb.AuthRoleDeleteResponse(header=await _change(call, command, request.role))
+
+
+async def grant_permission(
+    call: Call, request: pb.AuthRoleGrantPermissionRequest
+) -> pb.AuthRoleGrantPermissionResponse:
+    if not request.HasField("perm"):
+        raise Refused(errors.PERMISSION_NOT_GIVEN)
+    key, range_end, kind = request.perm.key, request.perm.range_end, request.perm.permType
+    if not key or kind not in _TYPES or (range_end not in (b"", b"\0") and range_end <= key):
+        raise Refused(errors.INVALID_AUTH_MANAGEMENT)
+    check_key(key, "perm.key", call.limits)
+    check_key(range_end or key, "perm.range_end", call.limits)
+    command = users.GrantPermission(_anonymous(call), request.name, Permission(key, range_end, *_TYPES[kind]))
+    return pb.AuthRoleGrantPermissionResponse(header=await _change(call, command, request.name))
+
+
+async def revoke_permission(
+    call: Call, request: pb.AuthRoleRevokePermissionRequest
+) -> pb.AuthRoleRevokePermissionResponse:
+    command = users.RevokePermission(_anonymous(call), request.role, request.key, request.range_end)
+    return pb.AuthRoleRevokePermissionResponse(header=await _change(call, command, request.role))
+
+
+async def get_role(call: Call, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
+    """Callers may look up their own roles. A grant for a prefix is shown as its range."""
+    roles = (await _newest(call)).roles
+    role = roles.get(request.role)
+    if role not in roles_of(call.caller.token, roles):
+        call.caller.check_cluster()
+    if role is None:
+        raise Refused(errors.ROLE_NOT_FOUND)
+    found = [*filter(None, map(users.as_permission, role.grants)), *role.permissions]
+    if role.name == ROOT:
+        found = [Permission(b"", b"\0", reads=True, writes=True)]
+    permissions = [
+        pb.Permission(permType=_TYPE_OF[each.reads, each.writes], key=each.key, range_end=each.range_end)
+        for each in found
+    ]
+    return pb.AuthRoleGetResponse(header=header(call.service), perm=permissions)
+
+
+async def list_roles(call: Call, request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
+    tokens = await _newest(call)
+    return pb.AuthRoleListResponse(header=header(call.service), roles=list(tokens.roles))
+
+
+# --- shared steps ----------------------------------------------------------------------------------------
+
+
+def _check_name(name: str, if_empty: str) -> None:
+    if not name:
+        raise Refused(if_empty)
+    if len(name) > NAME_CHARACTERS_MAX or not name.isprintable():
+        raise BadRequest(f"a name must consist of at most {NAME_CHARACTERS_MAX} printable characters")
+
+
+def _anonymous(call: Call) -> bool:
+    return call.caller is ANYONE
+
+
+async def _newest(call: Call) -> TokenTable:
+    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    call.admission.still(call.caller)
+    return call.service.machine.tokens
+
+
+async def _change(call: Call, command: users.UserCommand, *names: str) -> pb.ResponseHeader:
+    """Runs the command, and returns the header of its response. `names` go into the audit log."""
+    call.target_id = "/".join(quote(name[:NAME_CHARACTERS_MAX], safe="@") for name in names)
+    result = await write(call, command)
+    if isinstance(result, users.AuthRefused):
+        raise _error(result.reason)
+    return header(call.service)
+
+
+def _error(reason: users.Reason) -> RaftkvError:
+    if reason == "too_many_users":
+        return TooManyTokens(f"there are {TOKENS_MAX} users and tokens already; delete some first")
+    if reason == "too_many_roles":
+        return TooManyRoles(f"there are {ROLES_MAX} roles already; delete some first")
+    return Refused(_MESSAGES[reason])

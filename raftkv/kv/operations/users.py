@@ -1,0 +1,295 @@
+"""The commands behind etcd's Auth service: users, roles with key ranges, and `auth enable`.
+
+They change the table of tokens and roles (`kv/tokens.py`). As in etcd, they advance the auth revision and not
+the store's, and check their conditions in etcd's order.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, ClassVar, Literal
+
+from msgspec.structs import replace
+
+from raftkv.kv.machine import prefix_end
+from raftkv.kv.operations.operation import Idempotency, Operation, Rights, Sizes
+from raftkv.kv.tokens import (
+    PERMISSIONS_MAX,
+    ROLES_MAX,
+    ROLES_OF_A_PREFIX,
+    ROOT,
+    TOKENS_MAX,
+    AuthState,
+    Grant,
+    Permission,
+    RangeRole,
+    Role,
+    TokenTable,
+    User,
+)
+from raftkv.model import Refused, Result
+
+if TYPE_CHECKING:
+    from raftkv.kv.machine import Machine
+
+Reason = Literal[
+    "anonymous",
+    "no_root_user",
+    "no_root_role",
+    "root_is_needed",
+    "user_exists",
+    "no_user",
+    "role_exists",
+    "no_role",
+    "role_not_granted",
+    "permission_not_granted",
+    "too_many_users",
+    "too_many_roles",
+    "too_many_permissions",
+]
+
+
+class AuthChanged(Result, frozen=True, gc=False, tag="U"):
+    pass
+
+
+class AuthRefused(Refused, frozen=True, gc=False, tag="U!"):
+    reason: Reason
+
+
+class AuthCommand(Operation, frozen=True):
+    """`anonymous`: the request was admitted without a token. It must not take effect if `auth enable` got
+    into the log before it."""
+
+    since: ClassVar[int] = 5
+
+    anonymous: bool
+
+    def apply(self, machine: Machine, revision: int) -> AuthChanged | AuthRefused:
+        tokens = machine.tokens
+        reason = "anonymous" if self.anonymous and tokens.enabled else self.change(tokens)
+        return AuthChanged() if reason is None else AuthRefused(reason)
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        """Changes the table, or returns why not."""
+        raise NotImplementedError
+
+    def permit(self, caller: Rights) -> None:
+        caller.check_cluster()
+
+
+class SwitchAuth(AuthCommand, frozen=True, tag="Ue"):
+    enabled: bool
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        state = tokens.state
+        if state.enabled == self.enabled:
+            return None
+        if self.enabled:
+            root = tokens.users.get(ROOT)
+            if root is None:
+                return "no_root_user"
+            if ROOT not in root.roles:
+                return "no_root_role"
+        # In etcd, only disabling advances the revision.
+        tokens.set_state(AuthState(self.enabled, state.revision + (not self.enabled), state.switches + 1))
+        return None
+
+
+class AddUser(AuthCommand, frozen=True, tag="U+"):
+    user: User
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        user = self.user
+        if user.name in tokens.users or not tokens.is_id(user.id) or tokens.get(user.id) is not None:
+            return "user_exists"
+        if tokens.count >= TOKENS_MAX:
+            return "too_many_users"
+        _store(tokens, user)
+        return None
+
+    def growth(self, sizes: Sizes) -> int:
+        return 1  # it counts for no quota, but takes room
+
+
+class DeleteUser(AuthCommand, frozen=True, tag="U-"):
+    user: str
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        if tokens.enabled and self.user == ROOT:
+            return "root_is_needed"
+        user = tokens.users.get(self.user)
+        if user is None:
+            return "no_user"
+        for each in (*tokens.made_from(user.id), user):
+            tokens.delete(each.id)
+        _advance(tokens)
+        return None
+
+
+class SetPassword(AuthCommand, frozen=True, tag="Up"):
+    """Gives the user with the name of `source` its password."""
+
+    source: User
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        new = self.source
+        user = tokens.users.get(new.name)
+        if user is None:
+            return "no_user"
+        if not user.no_password:
+            user = replace(user, salt=new.salt, hash=new.hash, cost=new.cost, password_cost=new.password_cost)
+        _store(tokens, user)
+        return None
+
+
+class GrantRole(AuthCommand, frozen=True, tag="Ug"):
+    """The role `root` need not be defined."""
+
+    user: str
+    role: str
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        user = tokens.users.get(self.user)
+        if user is None:
+            return "no_user"
+        if self.role != ROOT and self.role not in tokens.roles:
+            return "no_role"
+        if self.role not in user.roles:
+            _store(tokens, replace(user, roles=tuple(sorted((*user.roles, self.role)))))
+        return None
+
+
+class RevokeRole(AuthCommand, frozen=True, tag="Ur"):
+    user: str
+    role: str
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        if tokens.enabled and self.user == self.role == ROOT:
+            return "root_is_needed"
+        user = tokens.users.get(self.user)
+        if user is None:
+            return "no_user"
+        if self.role not in user.roles:
+            return "role_not_granted"
+        _store(tokens, user.without(self.role))
+        return None
+
+
+class AddRole(AuthCommand, frozen=True, tag="UR+"):
+    role: str
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        roles = tokens.roles
+        if self.role in roles:
+            return "role_exists"
+        if len(roles) >= ROLES_MAX:
+            return "too_many_roles"
+        _store(tokens, RangeRole(self.role, (Grant("admin"),) if self.role == ROOT else ()))
+        return None
+
+    def growth(self, sizes: Sizes) -> int:
+        return 1
+
+
+class RemoveRole(AuthCommand, frozen=True, tag="UR-"):
+    role: str
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        if tokens.enabled and self.role == ROOT:
+            return "root_is_needed"
+        if self.role not in tokens.roles:
+            return "no_role"
+        tokens.delete_role(self.role)
+        _advance(tokens)
+        return None
+
+
+class GrantPermission(AuthCommand, frozen=True, tag="UP+"):
+    """Replaces what the role permits for exactly that range."""
+
+    role: str
+    permission: Permission
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        role, new = tokens.roles.get(self.role), self.permission
+        if role is None:
+            return "no_role"
+        rest = _without(role, new.key, new.range_end)
+        if len(rest.ranges) >= PERMISSIONS_MAX:
+            return "too_many_permissions"
+        _store(tokens, replace(rest, ranges=tuple(sorted((*rest.ranges, new), key=lambda each: each.key))))
+        return None
+
+    def growth(self, sizes: Sizes) -> int:
+        return 1
+
+
+class RevokePermission(AuthCommand, frozen=True, tag="UP-"):
+    role: str
+    key: bytes
+    range_end: bytes
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        role = tokens.roles.get(self.role)
+        if role is None:
+            return "no_role"
+        rest = _without(role, self.key, self.range_end)
+        if (rest.grants, rest.permissions) == (role.grants, role.permissions):
+            return "permission_not_granted"
+        _store(tokens, rest)
+        return None
+
+
+def as_permission(grant: Grant) -> Permission | None:
+    """Returns the keys of a grant in etcd's notation, or None if it is not about keys."""
+    if grant.role not in ROLES_OF_A_PREFIX:
+        return None
+    key, end = grant.prefix or b"\0", prefix_end(grant.prefix) or b"\0"
+    return Permission(key, end, reads=grant.role != "write", writes=grant.role != "read")
+
+
+def _without(role: Role, key: bytes, range_end: bytes) -> RangeRole:
+    """Returns the role without its permissions and grants for exactly that range. `root` keeps its grants."""
+
+    def stays(permission: Permission | None) -> bool:
+        return permission is None or (permission.key, permission.range_end) != (key, range_end)
+
+    grants = tuple(each for each in role.grants if role.name == ROOT or stays(as_permission(each)))
+    return RangeRole(role.name, grants, tuple(filter(stays, role.permissions)))
+
+
+def _store(tokens: TokenTable, record: User | Role) -> None:
+    if isinstance(record, User):
+        tokens.set(record)
+    else:
+        tokens.set_role(record)
+    _advance(tokens)
+
+
+def _advance(tokens: TokenTable) -> None:
+    state = tokens.state
+    tokens.set_state(replace(state, revision=state.revision + 1))
+
+
+UserCommand = (
+    SwitchAuth
+    | AddUser
+    | DeleteUser
+    | SetPassword
+    | GrantRole
+    | RevokeRole
+    | AddRole
+    | RemoveRole
+    | GrantPermission
+    | RevokePermission
+)

@@ -1,0 +1,428 @@
+"""etcd's users and `auth enable`, through both APIs. `test_beside_etcd.py` compares with a real etcd."""
+
+import asyncio
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from random import Random
+
+import aiohttp
+import pytest
+from grpc.aio import AioRpcError
+
+from cluster.local import LocalCluster, find_base_port
+from raftkv.access import secret
+from raftkv.access.guard import Guard, Hasher
+from raftkv.config.limits import Limits
+from raftkv.errors import Forbidden, Unauthenticated
+from raftkv.etcd import errors
+from raftkv.etcd import messages_pb2 as pb
+from raftkv.etcd.api import etcd_api
+from raftkv.etcd.errors import Code
+from raftkv.etcd.methods import PUT, RANGE, WATCH
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import DeletePrefix, DeleteRange, Get, GetRange, Put, users
+from raftkv.kv.tokens import Permission, User
+from raftkv.net.tls.credentials import Security
+from raftkv.node.restore import level_of
+from tests.contract.conftest import start_node
+from tests.contract.tokens import admit, make
+from tests.etcd.peers import Caller
+from tests.seeds import seeds
+from tests.waiting import HANG_S
+
+INVALID_TOKEN = (Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
+DENIED = (Code.PERMISSION_DENIED, "etcdserver: permission denied")
+ANONYMOUS = (Code.INVALID_ARGUMENT, errors.NO_USER)
+
+
+@pytest.fixture(autouse=True)
+def fast_passwords(monkeypatch):
+    monkeypatch.setattr(secret, "COST", secret.COST_OF_RANDOM)
+
+
+class Client(Caller):
+    """Speaks both APIs with one token."""
+
+    def __init__(self, port):
+        super().__init__(port)
+        self.http = aiohttp.ClientSession(f"http://127.0.0.1:{port}")
+        self.headers = {}
+
+    def use(self, token):
+        super().use(token)
+        self.headers = {} if token is None else {"Authorization": f"Bearer {token}"}
+
+    async def do(self, method, **fields):
+        response = await self.auth(method, **fields)
+        assert not isinstance(response, tuple), (method, response)
+        return response
+
+    async def sign_in(self, name, password=None):
+        token = (await self.do("Authenticate", name=name, password=password or f"{name}-password")).token
+        self.use(token)
+        return token
+
+    async def add_users(self):
+        """Adds root, and alice, who may read and write the keys from b to d."""
+        for name, role in (("root", "root"), ("alice", "admin")):
+            await self.do("UserAdd", name=name, password=f"{name}-password")
+            await self.do("RoleAdd", name=role)
+            await self.do("UserGrantRole", user=name, role=role)
+        await self.grant(b"b", b"d")
+
+    async def grant(self, key, range_end=b""):
+        permission = pb.Permission(permType=pb.Permission.READWRITE, key=key, range_end=range_end)
+        await self.do("RoleGrantPermission", name="admin", perm=permission)
+
+    async def put(self, key):
+        response = await self.ask(PUT, pb.PutRequest(key=key), pb.PutResponse)
+        return response if isinstance(response, tuple) else None
+
+    async def status(self, method, path, **options):
+        async with self.http.request(method, path, headers=self.headers, **options) as response:
+            return response.status
+
+    async def json(self, path):
+        async with self.http.get(path, headers=self.headers) as response:
+            return await response.json()
+
+    async def watch(self, key):
+        stream = self.stream(WATCH, pb.WatchRequest, pb.WatchResponse)
+        await add_watch(stream, key)
+        return stream
+
+    async def close(self):
+        await super().close()
+        await self.http.close()
+
+
+async def add_watch(stream, key):
+    await stream.write(pb.WatchRequest(create_request=pb.WatchCreateRequest(key=key)))
+    assert not (await stream.read()).canceled
+
+
+async def assert_ends(stream):
+    with pytest.raises(AioRpcError) as raised:
+        await stream.read()
+    assert raised.value.code().value[0] == Code.UNAUTHENTICATED
+
+
+@asynccontextmanager
+async def two_clients(**options):
+    node = await start_node(Limits(), other=etcd_api(), **options)
+    node.consensus.keep_history(level=5)
+    node.consensus.leadership = replace(node.consensus.leadership, level=5)
+    clients = Client(node.api.port), Client(node.api.port)
+    try:
+        async with asyncio.timeout(HANG_S):
+            yield node, *clients
+    finally:
+        for each in clients:
+            await each.close()
+        await node.close()
+
+
+@pytest.mark.parametrize("fronted", [False, True])
+async def test_auth_enable_protects_both_apis(fronted):
+    async with two_clients(fronted=fronted) as (_, root, client):
+        await root.add_users()
+        assert await client.status("PUT", "/v1/kv/a") == 201
+        async with client.http.get("/v1/watch?key=a", headers={"Accept": "application/x-ndjson"}) as watch:
+            stream = await client.watch(b"a")
+            await root.do("AuthEnable")
+            for method in ("GET", "PUT", "DELETE"):
+                assert await client.status(method, "/v1/kv/a") == 401
+            assert await client.put(b"a") == await client.auth("AuthDisable") == ANONYMOUS
+            await root.sign_in("root")
+            assert await root.status("PUT", "/v1/kv/a", data=b"classified") == 200
+            await assert_ends(stream)
+            assert b"classified" not in await watch.read()
+
+        await client.sign_in("alice")
+        for path, status in {
+            "kv/b": 404,
+            "kv/a": 403,
+            "kv/d": 403,
+            "kv?prefix=c": 200,
+            "kv?start=b&end=d": 200,
+            "kv?start=b&end=d0": 403,
+            "kv?start=b": 403,
+            "tokens": 403,
+            "roles": 403,
+        }.items():
+            assert await client.status("GET", f"/v1/{path}") == status, path
+        client.use(None)
+        await root.do("AuthDisable")
+        assert await client.status("GET", "/v1/kv/a") == 200
+
+
+async def test_auth_disable_does_not_open_a_node_that_requires_tokens():
+    async with two_clients(security=Security(auth="tokens")) as (node, root, client):
+        root.use(admit(make(("admin", b"")), node).text)
+        await root.add_users()
+        await root.do("AuthEnable")
+        await root.sign_in("root")
+        assert await root.auth("AuthDisable") == (Code.FAILED_PRECONDITION, errors.AUTH_REQUIRED)
+        machine = node.consensus.machine  # a leader without the flag would log it
+        machine.apply(machine.applied_index + 1, 0, users.SwitchAuth(False, False))
+        assert await client.put(b"a") == ANONYMOUS
+        assert (await client.do("AuthStatus")).enabled
+
+
+async def test_a_token_ends_with_its_password_and_its_user():
+    async with two_clients() as (node, root, client):
+        await root.add_users()
+        await root.do("AuthEnable")
+        await root.sign_in("root")
+        token = await client.sign_in("alice")
+        stored = b"".join(node.consensus.machine.tokens.table.read(b"", None, 100)[1])
+        assert "alice-password" not in token
+        assert b"alice-password" not in stored
+        assert token.rpartition("_")[2].encode() not in stored
+        for wrong in ("", "root-password", "alice-password\0"):
+            assert (await client.auth("Authenticate", name="alice", password=wrong))[
+                1
+            ] == errors.WRONG_PASSWORD
+
+        await root.do("UserChangePassword", name="alice", password="alice-password")
+        assert await client.put(b"b") == INVALID_TOKEN
+        await client.sign_in("alice")
+        assert await client.put(b"b") is None
+        await root.do("UserDelete", name="alice")
+        await root.do("UserAdd", name="alice", password="alice-password")
+        assert await client.put(b"b") == INVALID_TOKEN
+
+
+async def test_a_watch_survives_a_grant_and_ends_with_a_revocation():
+    async with two_clients() as (_, root, client):
+        await root.add_users()
+        await root.do("AuthEnable")
+        await root.sign_in("root")
+        await client.sign_in("alice")
+        stream = await client.watch(b"b")
+        await root.grant(b"x")
+        await add_watch(stream, b"x")
+        await root.put(b"b")
+        assert (await stream.read()).events
+        await root.do("RoleRevokePermission", role="admin", key=b"b", range_end=b"d")
+        await root.put(b"b")
+        await assert_ends(stream)
+
+
+async def test_a_watch_that_began_while_auth_was_off_does_not_outlast_auth_enable():
+    async with two_clients() as (_, root, client):
+        await root.add_users()
+        await root.do("AuthEnable")
+        await root.sign_in("root")
+        await client.sign_in("alice")
+        stream = await client.watch(b"b")
+        await root.do("AuthDisable")
+        await add_watch(stream, b"classified")
+        await root.do("AuthEnable")
+        await root.put(b"classified")
+        await assert_ends(stream)
+
+
+async def test_both_apis_show_one_model():
+    async with two_clients() as (node, root, client):
+        await root.add_users()
+        await root.grant(b"\xff")
+        await root.do("AuthEnable")
+        await root.sign_in("root")
+        grants = [{"role": "read", "prefix": "app/"}]
+        assert await root.status("PUT", "/v1/roles/apps", json={"grants": grants}) == 200
+        assert list((await root.do("RoleGet", role="apps")).perm) == [
+            pb.Permission(key=b"app/", range_end=b"app0")
+        ]
+        roles = {each["name"]: each["grants"] for each in (await root.json("/v1/roles"))["roles"]}
+        ranges = ({"start": "b", "end": "d"}, {"key_base64": "/w=="})
+        assert roles["admin"] == [{"role": role, **keys} for keys in ranges for role in ("read", "write")]
+        tokens = {each["name"]: each for each in (await root.json("/v1/tokens"))["tokens"]}
+        assert tokens["alice"]["user"] == {"roles": ["admin"]}
+        for path in (f"tokens/{tokens['root']['id']}", "roles/root"):
+            assert await root.status("DELETE", f"/v1/{path}") == 409
+
+        # The role that etcd calls "admin" is not the built-in one.
+        client.use(admit(make(("admin", b"x")), node).text)
+        assert (await client.put(b"x"), await client.put(b"b")) == (None, DENIED)
+        assert [each["name"] for each in (await client.json("/v1/tokens"))["tokens"]] == ["t"]
+        assert await client.status("DELETE", f"/v1/tokens/{tokens['alice']['id']}") == 403
+
+
+async def test_auth_enable_holds_on_every_node_and_after_a_restart(tmp_path):
+    with LocalCluster(tmp_path, base_port=find_base_port(3)) as local:
+        local.start_all()
+        await asyncio.to_thread(local.wait_ready)
+        leader = await asyncio.to_thread(local.wait_leader)
+        clients = [
+            Client(local.api_port(name)) for name in sorted(local.names, key=lambda name: name == leader)
+        ]
+        follower = clients[0]
+        async with asyncio.timeout(HANG_S):
+            while isinstance(await follower.auth("AuthDisable"), tuple):  # until the cluster is at level 5
+                pass
+        await follower.add_users()
+        await follower.do("AuthEnable")
+        token = await follower.sign_in("alice")
+        for each in reversed(clients):
+            each.use(None)
+            assert await each.status("GET", "/v1/kv/b") == await each.status("PUT", "/v1/kv/b") == 401
+            each.use(token)
+            assert (await each.put(b"b"), await each.put(b"a")) == (None, DENIED)
+            each.use(None)
+
+        local.kill_all()
+        local.start_all()
+        async with asyncio.timeout(HANG_S):  # no write gets in while the nodes replay their logs
+            for each in clients:
+                while (refusal := await each.put(b"a")) != ANONYMOUS:
+                    assert refusal is not None
+                    await asyncio.sleep(0.005)
+            follower.use(token)
+            while isinstance(
+                found := await follower.ask(RANGE, pb.RangeRequest(key=b"b"), pb.RangeResponse), tuple
+            ):
+                assert found[0] == Code.UNAVAILABLE
+        assert found.count == 1
+        for each in clients:
+            await each.close()
+
+
+def test_an_anonymous_command_behind_auth_enable_has_no_effect():
+    machine = Machine()
+    commands = (
+        users.AddUser(True, new_user("root", "1" * 8, "x")),
+        users.GrantRole(True, "root", "root"),
+        users.SwitchAuth(True, True),
+    )
+    for command in commands:
+        assert command.apply(machine, 1) == users.AuthChanged()
+    assert users.SwitchAuth(True, False).apply(machine, 1) == users.AuthRefused("anonymous")
+    restored = Machine()  # as a restore to an earlier time does it
+    restored.tokens.replace(machine.tokens)
+    assert (restored.tokens.enabled, list(restored.tokens.users), level_of(restored)) == (True, ["root"], 5)
+
+
+# --- random commands against an oracle -------------------------------------------------------------------
+
+BOUNDS = (b"\0", b"a", b"a\0", b"a/", b"a/1", b"a0", b"b", b"c", b"\xff")
+# One key from each interval that the bounds, and the keys right after them, make.
+PROBES = {key + tail for key in BOUNDS for tail in (b"", b"\0", b"\0\0", b"\xfe")} | {b"\1", b"a/2", b"d"}
+
+
+def new_user(name, token_id, password):
+    return secret.with_password(User(token_id, name, (), b"", b"", (0, 0, 0), 0), password)
+
+
+def keys_in(key, range_end):
+    if not range_end:
+        return {key}
+    return {each for each in PROBES if key <= each and (range_end == b"\0" or each < range_end)}
+
+
+class Oracle:
+    """Users and roles as plain sets of keys."""
+
+    def __init__(self):
+        self.users = {}  # the names of each user's roles
+        self.roles = {}  # whether each range may be read, and written
+
+    def apply(self, command):
+        held, role = self.users.get(getattr(command, "user", None)), getattr(command, "role", None)
+        match command:
+            case users.AddUser():
+                self.users.setdefault(command.user.name, set())
+            case users.DeleteUser():
+                self.users.pop(command.user, None)
+            case users.GrantRole() if held is not None and (role in self.roles or role == "root"):
+                held.add(role)
+            case users.RevokeRole() if held is not None:
+                held.discard(role)
+            case users.AddRole():
+                self.roles.setdefault(role, {})
+            case users.RemoveRole() if self.roles.pop(role, None) is not None:
+                for each in self.users.values():
+                    each.discard(role)
+            case users.GrantPermission(permission=new) if role in self.roles:
+                self.roles[role][new.key, new.range_end] = new.reads, new.writes
+            case users.RevokePermission() if role in self.roles:
+                self.roles[role].pop((command.key, command.range_end), None)
+
+    def keys(self, name, *, writes):
+        if "root" in self.users[name]:
+            return PROBES
+        ranges = (each for role in self.users[name] for each in self.roles[role].items())
+        return {key for bounds, access in ranges if access[writes] for key in keys_in(*bounds)}
+
+
+def draw_range(random):
+    key = random.choice(BOUNDS)
+    return key, random.choice([b"", b"\0", *(end for end in BOUNDS if end > key)])
+
+
+def draw_command(random, number):
+    name, role = random.choice("uvw"), random.choices(("admin", "read", "r", "root"), (5, 5, 5, 1))[0]
+    access = random.choice(((True, False), (False, True), (True, True)))
+    weighted = (
+        (3, users.AddUser(False, new_user(name, f"{number:08}", str(number)))),
+        (1, users.DeleteUser(False, name)),
+        (1, users.SetPassword(False, new_user(name, "", str(number)))),
+        (5, users.GrantRole(False, name, role)),
+        (3, users.RevokeRole(False, name, role)),
+        (3, users.AddRole(False, role)),
+        (1, users.RemoveRole(False, role)),
+        (6, users.GrantPermission(False, role, Permission(*draw_range(random), *access))),
+        (9, users.RevokePermission(False, role, *draw_range(random))),
+    )
+    return random.choices([each for _, each in weighted], [weight for weight, _ in weighted])[0]
+
+
+def is_permitted(caller, operation):
+    try:
+        operation.permit(caller)
+    except Forbidden:
+        return False
+    return True
+
+
+@pytest.mark.parametrize("seed", seeds(4))
+async def test_users_may_do_exactly_what_an_oracle_says(seed):
+    random, machine, oracle, hasher = Random(seed), Machine(), Oracle(), Hasher()
+    guard = Guard(lambda: machine.tokens, hasher, lambda: asyncio.sleep(0))
+    tokens, ended, streams, decisions = {}, [], [], set()
+    for number in range(400):
+        command = draw_command(random, number)
+        changed = machine.apply(number + 1, 0, command).result == users.AuthChanged()
+        oracle.apply(command)
+        assert {name: set(user.roles) for name, user in machine.tokens.users.items()} == oracle.users
+        if changed and isinstance(command, users.AddUser | users.SetPassword | users.DeleteUser):
+            subject = command.source if isinstance(command, users.SetPassword) else command.user
+            name = getattr(subject, "name", subject)
+            ended += [tokens.pop(name)] if name in tokens else []
+            if name in oracle.users:
+                tokens[name] = secret.token_of(guard.user(name), str(number))
+        for token in ended[-2:]:
+            with pytest.raises(Unauthenticated):
+                await guard.identify(token, timeout_s=HANG_S)
+
+        for name, token in tokens.items():
+            caller = await guard.identify(token, timeout_s=HANG_S)
+            readable, writable = oracle.keys(name, writes=False), oracle.keys(name, writes=True)
+            key, range_end = draw_range(random)
+            end, wanted = Permission(key, range_end, True, True).end, keys_in(key, range_end)
+            for operation, expected in (
+                (Get(key), key in readable),
+                (Put(key, b""), key in writable),
+                (GetRange(key, end, 1, 1), wanted <= readable),
+                (DeleteRange(key, end, 1), wanted <= writable),
+                (DeletePrefix(b"a/", 1), keys_in(b"a/", b"a0") <= writable),
+            ):
+                assert is_permitted(caller, operation) == expected, (number, name, operation)
+                decisions.add(expected)
+            streams.append((caller, name, token, readable))
+        for caller, name, token, readable in streams[-20:]:
+            if tokens.get(name) != token or not readable <= oracle.keys(name, writes=False):
+                with pytest.raises(Unauthenticated):
+                    guard.check_still(caller)
+    assert decisions == {False, True}
+    hasher.close()
