@@ -13,9 +13,10 @@ from raftkv.errors import Forbidden, Unauthenticated
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.methods import PUT
-from raftkv.kv.operations import EndLease, GrantLease, LeasedPut, Put
+from raftkv.kv.operations import EndLease, GrantLease, LeasedPut, Put, Transaction
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.protocol import WITH_FORWARDING
+from raftkv.service.writes import TOGETHER_BYTES_MAX
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import request
 from tests.contract.tokens import admit, make, revoke
@@ -110,6 +111,21 @@ async def test_a_forwarded_write_does_not_overtake_a_relayed_one(follower: Node,
         )
         assert [(await connection.reply()).status for _ in range(2)] == [201, 201]
     assert seen == [1]
+
+
+async def test_transactions_that_arrive_together_fit_into_log_entries() -> None:
+    """A worker passes on all that its clients have sent in one turn of its loop."""
+    node = await start_node(Limits())
+    sizes: list[int] = []
+    commands = [Transaction((), (Put(b"a", bytes(40_000)),), ())] * 60
+    size_bytes = sum(each.size_bytes for each in commands)
+    node.service.writes.write_all(
+        commands, lambda _, count, __: sizes.append(count), timeout_s=60, size_bytes=size_bytes
+    )
+    assert node.service.writes.bytes_in_flight > 60 * 40_000
+    await until(lambda: sum(sizes) == 60)
+    assert max(sizes) * 40_000 <= TOGETHER_BYTES_MAX
+    await node.close()
 
 
 async def test_the_leader_checks_a_forwarded_write_against_its_own_tokens_and_leases() -> None:

@@ -172,6 +172,11 @@ class Transaction(Operation, frozen=True, tag="t"):
             level = max(level, each.level)
         return level
 
+    @property
+    def size_bytes(self) -> int:
+        """Its encoded size, since comparisons and reads carry keys and values too."""
+        return len(msgspec.msgpack.encode(self))
+
 
 class RangeTransaction(Transaction, frozen=True, tag="T"):
     """One that also compares ranges. Transactions within it choose their branches before anything is done, as
