@@ -1,16 +1,17 @@
-"""etcd's API, version 3, on the port of ours.
+"""etcd's v3 API, served on the same port as the native API.
 
-**The problem.** Patroni, Kubernetes and clients in every language speak etcd's protocol, and rely on its
-exact answers, down to the words of its errors. But there is one store: a key that was written through one API
-is read, watched, locked and expired through the other, under the same tokens, limits and quota.
+**The problem.** Patroni, Kubernetes and many client libraries depend on etcd's exact responses, including its
+error strings. Yet there is only one store: a key written through either API can be read, watched, locked and
+expired through the other, under the same credentials, limits and quota.
 
-So a method only decodes its message to the operations that our own API uses, and encodes their result.
-Everything between happens in `api/pipeline.py`, as for any other request.
+Unary calls run through `api/pipeline.py`, and gets, writes and transactions decode to the native API's
+operations. Streams call `service/` directly. What only etcd has is implemented here: multiplexed watch
+streams, snapshot files, and the mapping of users and roles to tokens.
 
 **Where to start.**
 
-    api.py        all of it, for `http/app.py`
-    methods.py    the table of methods: path, message, who may call it, which function answers
+    api.py        assembles the API for the HTTP server
+    methods.py    the table of methods: path, message, required access and handler
     ranges.py     reads of one key or a range
     keys.py       gets, puts, deletes, compaction; `transactions.py`: transactions
     watching.py   all watches of one stream
@@ -19,15 +20,15 @@ Everything between happens in `api/pipeline.py`, as for any other request.
     cluster.py    status, alarms, hashes
     auth.py       users, roles, sign-in and `auth enable`
     probes.py     health probes; `metrics.py`: metrics under etcd's names
-    answers.py    what answers are made of: headers, items, ids
+    answers.py    the parts of a response: headers, items and IDs
     encoding.py   stored records as protobuf, for lists and watches; `responses.py`: whole responses
-    errors.py     our errors in etcd's words
-    gateway.py    carries messages as JSON; `grpc.py`: over gRPC
+    errors.py     maps raftkv's errors to etcd's codes and strings
+    gateway.py    the JSON gateway; `grpc.py`: the gRPC transport
     messages.proto
 
 **Concepts.**
 
-- A **range** is `key` and `range_end`: one key, up to an end, or from a key on (`ranges.bounds`).
-- etcd names the revision that was **compacted**, we name the oldest one that is still there
+- A **range** is `key` and `range_end`: one key, an interval, or all keys from `key` on (`ranges.bounds`).
+- etcd's **compacted** revision is the one after the floor of raftkv's history
   (`answers.compacted`).
 """
