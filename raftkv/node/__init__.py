@@ -10,6 +10,7 @@ on a worker thread and returns its result to the loop as a callback. No code her
     startup.py         what a start reads from the disk, and how it brings journal and snapshot in line
     checkpoint.py      turns the start of a long journal into a snapshot, so that it need not fit in memory
     links.py           joins a cluster, lets other members in, and passes their messages on
+    commit_delay.py    lets the next append carry the commit index while writes follow each other closely
     client_urls.py     checks that requests can be forwarded to the other members
     threads.py         threads for work that blocks
     snapshots.py       local snapshots, and the cluster's backup

@@ -6,13 +6,16 @@ connections. `Links` keeps the three up to date, and passes messages on to the e
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from raftkv.clock import now_s
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember, ReleaseTooOld
 from raftkv.model import Member, Membership
 from raftkv.net.tls.credentials import Credentials
+from raftkv.node.commit_delay import CommitDelay
 from raftkv.node.data_directory import DataDirectory
 from raftkv.node.threads import Workers
 from raftkv.peers.forming import Action, Formed, Forming, Persist, Tell
@@ -22,7 +25,7 @@ from raftkv.peers.known_members import IDENTITY_REFUSALS, KnownMembers
 from raftkv.peers.transport import Callbacks, Limits, Transport
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
-from raftkv.raft.messages import Message
+from raftkv.raft.messages import Forward, Message
 
 log = logging.getLogger("raftkv.node")
 
@@ -68,6 +71,12 @@ class Links:
         self._forming = Forming(
             disk.stored.identity, members, founding=disk.stored.founding, draw=draw_id, joining=joining
         )
+        self._commits = CommitDelay(
+            lambda peer, message: self.transport.send(peer, message),
+            now_s,
+            asyncio.get_running_loop().call_later,
+        )
+        self.send = self._commits.send
         self.transport = Transport(
             listen=listen,
             secrets=secrets,
@@ -163,6 +172,8 @@ class Links:
 
     def _on_message(self, peer: Hello, message: Message) -> None:
         engine = self._engine()
+        if type(message) is Forward:
+            self._commits.forwarded(peer.name)
         if engine is not None:
             engine.receive(peer.name, peer.instance, message)
 

@@ -361,7 +361,7 @@ class RaftNode:
     # --- Ports: what the engine needs of the world --------------------------------------------------------
 
     def send(self, peer: str, message: Message) -> None:
-        self._links.transport.send(peer, message)
+        self._links.send(peer, message)
 
     def run(self, worker: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
         self._workers.run(worker, job, done)

@@ -332,6 +332,8 @@ class Engine:
             if self._role_changed:
                 self._handle_role_change()
             if core.last_applied < core.commit_index and not self._state_discarded:
+                if self.machine.level and not core.is_leader:
+                    self._start_sync()  # Appends often bring a commit along, so apply while the disk works.
                 self._apply_some()
             leading = core.leading
             if leading and self._led_term != core.term:
