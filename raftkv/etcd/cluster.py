@@ -25,6 +25,7 @@ from raftkv.etcd.messages_pb2 import (
     AlarmType,
     DefragmentRequest,
     DefragmentResponse,
+    DowngradeInfo,
     HashKVRequest,
     HashKVResponse,
     HashRequest,
@@ -39,7 +40,8 @@ from raftkv.service.past import everything_then
 from raftkv.service.reads import LINEARIZABLE
 
 # The release of etcd whose answers these are. Clients choose by it what they ask for.
-VERSION: Final = "3.5.24"
+VERSION: Final = "3.6.5"
+SERIES: Final = "3.6.0"  # etcd's versions of the cluster and the storage have no patch level
 ALL: Final = 1 << 62
 HASHED_AT_ONCE: Final = 1_000  # keys
 
@@ -61,6 +63,9 @@ async def status(call: Call, asked: StatusRequest) -> StatusResponse:
         raftAppliedIndex=known.applied_index,
         errors=[] if known.ready else [known.ready_reason],
         isLearner=known.role == "learner",
+        storageVersion=SERIES,
+        dbSizeQuota=service.capacity.quota_bytes,
+        downgradeInfo=DowngradeInfo(),
     )
 
 

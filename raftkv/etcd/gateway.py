@@ -21,7 +21,7 @@ from raftkv.api.routes import TIMEOUT, WRITE_HEADERS, Route
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.etcd import locks
 from raftkv.etcd import messages_pb2 as messages
-from raftkv.etcd.cluster import VERSION
+from raftkv.etcd.cluster import SERIES, VERSION
 from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, status_of
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
 from raftkv.etcd.responses import MESSAGE, LargeMessage
@@ -251,7 +251,7 @@ async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> A
 
 async def version_of_etcd(call: Call) -> Answer:
     await _body(call)
-    return json_answer(200, {"etcdserver": VERSION, "etcdcluster": VERSION.rpartition(".")[0] + ".0"})
+    return json_answer(200, {"etcdserver": VERSION, "etcdcluster": SERIES})
 
 
 # --- errors ----------------------------------------------------------------------------------------------

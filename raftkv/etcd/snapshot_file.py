@@ -5,9 +5,11 @@ The file is a bbolt database, followed by its SHA-256. These buckets matter:
     key    revision u64 | "_" | sub-revision u64 | "t" if it is a deletion  ->  KeyValue      big endian
     lease  id u64 big endian  ->  StoredLease
     meta   the revision of the last compaction, in the format of a key above
+    raftkvAccess   raftkv's tokens, users and roles, as `kv/tokens.py` stores them; etcd ignores it
 
 A file from raftkv is compacted at its revision: it has the current version of each key, and no history.
-Content types, tokens and idempotency keys have no place in it.
+Content types and idempotency keys have no place in it. etcd's own users are not converted in either
+direction, because it stores passwords as bcrypt hashes.
 """
 
 from __future__ import annotations
@@ -34,6 +36,7 @@ from raftkv.kv.image import PAGE_RECORDS, MachineState, Page, Section
 from raftkv.kv.leases import LeaseTable
 from raftkv.kv.machine import Machine
 from raftkv.kv.state_hash import HASH_BYTES
+from raftkv.kv.tokens import RECORDS_MAX
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.raft.protocol import WITH_LOGGED_LEASES
 
@@ -45,6 +48,7 @@ _DIGEST_BYTES: Final = 32
 _SECTOR_BYTES: Final = 512
 _REVISION = struct.Struct(">QcQ")
 _TOMBSTONE: Final = b"t"
+_ACCESS_BUCKET: Final = b"raftkvAccess"
 _COMPACTION_KEYS: Final = (b"finishedCompactRev", b"scheduledCompactRev")
 # etcd expects these to exist, and `etcdutl snapshot restore` fills them.
 _EMPTY_BUCKETS: Final = (
@@ -77,12 +81,14 @@ class SnapshotFile:
         self._runs: list[tuple[tuple[bytes, ...], tuple[bytes, ...]]] = []  # records and keys, by revision
         self._leases = LeaseTable()
         self._deleted: list[bytes] = []  # in the last revision
+        access = list(zip(*machine.tokens.table.read(b"", None, RECORDS_MAX)[:2], strict=True))
         compaction = _REVISION.pack(self.revision, b"_", 0)
         self._writer = bbolt.Writer(
             {
                 **dict.fromkeys(_EMPTY_BUCKETS, tuple),
                 b"key": self._key_bucket,
                 b"lease": self._lease_bucket,
+                _ACCESS_BUCKET: lambda: access,
                 b"meta": lambda: [(key, compaction) for key in _COMPACTION_KEYS],
             }
         )
@@ -179,6 +185,15 @@ def load(data: bytes | mmap.mmap) -> Loaded:
     return Loaded(machine, bool(trailer_bytes), dict(database.items(b"auth")).get(b"authEnabled") == b"\x01")
 
 
+def _access_pages(database: bbolt.Reader) -> list[Page]:
+    """An etcd that was restored from one of our files keeps the bucket for ever, and fills `members`. Those
+    tokens may long have been revoked, so they are left out."""
+    access = dict(database.items(_ACCESS_BUCKET))
+    if not access or any(database.items(b"members")):
+        return []
+    return [Page(Section.TOKENS, list(access), list(access.values()))]
+
+
 def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
     leases = (StoredLease.FromString(value) for _, value in database.items(b"lease"))
     ttls_s = {unsigned(lease.ID): lease.TTL for lease in leases if lease.ID}
@@ -198,7 +213,8 @@ def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:
             records[item.key] = record.pack(*revisions, DEFAULT_CONTENT_TYPE, item.value, lease)
     keys = sorted(records)
     state = MachineState(_RESTORED_INDEX, revision, 0, 0, state_hash)
-    machine = Machine.load(state, [Page(Section.ITEMS, keys, [records[key] for key in keys])])
+    items = Page(Section.ITEMS, keys, [records[key] for key in keys])
+    machine = Machine.load(state, [items, *_access_pages(database)])
     for lease, ttl_s in ttls_s.items():
         machine.leases.add(lease, ttl_s * 1000, _RESTORED_INDEX, now_ms=machine.log_time_ms)
     for key in keys:

@@ -17,7 +17,8 @@ from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.snapshot_file import SnapshotFile
 from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
-from raftkv.kv.operations import Delete, Put
+from raftkv.kv.operations import Delete, Put, users
+from raftkv.kv.tokens import User
 from tests.etcd.peers import ETCD, Caller, real_etcd
 
 KV, LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
@@ -47,6 +48,21 @@ def saved(machine, meanwhile=lambda: None):
         data = b"".join(file.chunks())
     assert len(data) == file.database_bytes + 32
     return data
+
+
+def test_users_and_auth_enable_survive_unless_the_file_has_been_through_etcd():
+    root = User("1" * 8, "root", (), b"", b"", (0, 0, 0), 0)
+    machine = machine_of(
+        [users.AddUser(True, root), users.GrantRole(True, "root", "root"), users.SwitchAuth(True, True)]
+    )
+    data = saved(machine, meanwhile=lambda: machine.tokens.delete(root.id))
+    tokens = snapshot_file.load(data).machine.tokens
+    assert (tokens.enabled, tokens.users["root"].roles) == (True, ("root",))
+
+    reader = bbolt.Reader(data)
+    buckets = {name: dict(reader.items(name)) for name in (b"key", b"meta", b"raftkvAccess")}
+    tokens = snapshot_file.load(database({**buckets, b"members": {b"1": b"{}"}})).machine.tokens
+    assert (tokens.enabled, tokens.count) == (False, 0)
 
 
 sized = st.tuples(st.binary(min_size=1, max_size=4), st.sampled_from([1, 1, 50, 700, 5000]))
