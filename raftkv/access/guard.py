@@ -90,7 +90,7 @@ class Hasher:
         self._queue: dict[Turn, str] = {}  # with the caller, the oldest first
         self._running: Turn | None = None
         self._failed: dict[str, None] = {}  # callers whose last secret was wrong, the oldest first
-        self._rests_until = 0.0  # for those, in the loop's time
+        self._resting: asyncio.TimerHandle | None = None  # those wait until it fires
 
     async def hash(self, secret: bytes, token: Token, caller: str = "") -> bytes:
         """With the token's salt and cost. Raises Overloaded."""
@@ -123,9 +123,14 @@ class Hasher:
         if len(self._failed) >= FAILED_MAX:
             del self._failed[next(iter(self._failed))]
         self._failed[caller] = None
-        loop = asyncio.get_running_loop()
-        self._rests_until = loop.time() + seconds
-        loop.call_later(seconds, self._next)
+        if self._resting is not None:
+            self._resting.cancel()
+        self._resting = asyncio.get_running_loop().call_later(seconds, self._end_rest)
+
+    def _end_rest(self) -> None:
+        """This must not compare times: uvloop rounds to milliseconds, so its timers can fire early."""
+        self._resting = None
+        self._next()
 
     async def run(
         self, job: Callable[[], T], caller: str, note: Callable[[T], None] = lambda result: None
@@ -151,7 +156,7 @@ class Hasher:
 
     def _next(self) -> None:
         waiting = [turn for turn in self._queue if not turn.comes.done()]
-        if self._failed and asyncio.get_running_loop().time() < self._rests_until:
+        if self._resting is not None:
             waiting = [turn for turn in waiting if self._queue[turn] not in self._failed]
         if waiting and self._running is None:
             self._running = min(waiting, key=lambda turn: self._places.held_by(self._queue[turn]))

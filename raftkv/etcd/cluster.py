@@ -126,8 +126,17 @@ class Alarms:
         self._raised: dict[tuple[int, AlarmType], None] = {}
 
     async def alarm(self, call: Call, asked: AlarmRequest) -> AlarmResponse:
+        """Any caller may list alarms, which `etcdctl endpoint health` does. Changes need an operator."""
+        changes = asked.action != AlarmRequest.GET
+        if changes:
+            call.caller.check_operator()
         call.service.check_leads()
         await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+        call.admission.still(call.caller)
+        if changes:
+            audit, revision = call.admission.audit, call.service.machine.revision
+            audit.check()
+            audit.done(call.caller.who, call.what, status=200, revision=revision, request_id=call.request_id)
         if asked.action == AlarmRequest.ACTIVATE:
             self._raised[asked.memberID, asked.alarm] = None
             shown = [(asked.memberID, asked.alarm)]

@@ -280,7 +280,7 @@ def methods() -> tuple[Method, ...]:
             ("/maintenance/alarm",),
             messages.AlarmRequest,
             alarms.alarm,
-            access="operator",
+            access="token",
         ),
         Method(
             MAINTENANCE,

@@ -16,6 +16,7 @@ import pytest
 from raftkv.access.certificates import Certificate, Notes
 from raftkv.config.limits import Limits
 from raftkv.errors import Unauthenticated
+from raftkv.kv.tokens import Permission, RangeRole, User
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.protocol import PROTOCOL
@@ -93,6 +94,18 @@ async def test_a_certificate_has_what_its_token_permits_on_every_node(world: Wor
     for node in (world.leader, world.follower):
         node.consensus.machine.tokens.delete(token)
         assert (await world.client(node, "alice")("PUT", "/v1/kv/app/x", b"v")).status == 401
+
+
+async def test_a_certificate_signs_in_the_user_with_its_common_name(world: World) -> None:
+    user = User("1" * 8, "alice", (), b"", b"", (0, 0, 0), 0, roles=("app",), no_password=True)
+    for node in (world.leader, world.follower):
+        tokens = node.consensus.machine.tokens
+        tokens.set_role(RangeRole("app", (), (Permission(b"k", b"", reads=True, writes=True),)))
+        tokens.set(user)
+    for node in (world.leader, world.follower):
+        assert (await world.client(node, "alice")("PUT", "/v1/kv/k", b"v")).status in (200, 201)
+        assert (await world.client(node, "alice")("PUT", "/v1/kv/k2", b"v")).status == 403
+        assert (await world.client(node, "bob")("PUT", "/v1/kv/k", b"v")).status == 401
 
 
 async def test_a_member_is_not_taken_for_the_client_whose_request_it_passes_on(world: World) -> None:

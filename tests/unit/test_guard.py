@@ -619,3 +619,32 @@ def test_a_traceback_loses_it_too() -> None:
 def test_other_lines_are_left_as_they_are() -> None:
     text = 'role_changed node=n1 term=7 role=leader what="PUT /v1/kv/{key}" rkv_x bearer'
     assert redacted(text, [SECRET.decode()]) == text
+
+
+async def test_an_attempt_after_a_wrong_secret_runs_even_if_the_timer_fires_early(monkeypatch) -> None:
+    loop, hasher, record = asyncio.get_running_loop(), Hasher(), make().record
+    monkeypatch.setattr("raftkv.access.guard.REST", 1e12)
+    timers = []
+
+    def call_later(seconds, callback):
+        timers.append(callback)
+        return loop.call_soon(lambda: None)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio, "get_running_loop", lambda: LoopWith(loop, call_later))
+        assert not await hasher.verify(b"wrong", record, "client")
+    second = asyncio.create_task(hasher.verify(b"wrong", record, "client"))
+    await asyncio.sleep(0)
+    timers[0]()
+    assert not await asyncio.wait_for(second, 60)
+    hasher.close()
+
+
+class LoopWith:
+    """The event loop, with another `call_later`."""
+
+    def __init__(self, loop, call_later) -> None:
+        self._loop, self.call_later = loop, call_later
+
+    def __getattr__(self, name):
+        return getattr(self._loop, name)

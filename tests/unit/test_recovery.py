@@ -18,7 +18,8 @@ from raftkv.backup.ranges import object_name
 from raftkv.backup.recovery import History, Target, recover
 from raftkv.errors import BadRequest, SnapshotMissing
 from raftkv.kv.command import encode, encode_entry
-from raftkv.kv.operations import CreateToken, RevokeToken
+from raftkv.kv.operations import CreateToken, RevokeToken, users
+from raftkv.kv.tokens import User
 from tests.contract.tokens import make
 from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_ms, same
 
@@ -117,6 +118,24 @@ def test_a_state_of_the_past_has_the_newest_tokens(source: Source, snapshot_at: 
     source.archive(27, newest=newest)
     assert source.recover(recovered.target).machine.state_hash == machine.state_hash, "as it was planned"
     assert {token.id for token in source.recover(to_index=10).machine.tokens} == {new.id}
+
+
+@pytest.mark.parametrize("snapshot_at", [None, 14, 25])
+def test_a_state_of_the_past_has_the_newest_users_and_auth_enable(source: Source, snapshot_at) -> None:
+    root, old = (User(name * 2, name, (), b"", b"", (0, 0, 0), 0) for name in ("root", "gone"))
+    for index, command in {
+        6: users.AddUser(True, old),
+        12: users.AddUser(True, root),
+        13: users.GrantRole(True, "root", "root"),
+        16: users.SwitchAuth(True, True),
+        17: users.DeleteUser(False, "gone"),
+    }.items():
+        source.log[index] = (TERM, b"\0" + encode_entry(log_time_ms(index), [encode(command)]))
+    if snapshot_at:
+        source.publish(snapshot_at)
+    source.archive(11, 25)
+    tokens = source.recover(to_index=10).machine.tokens
+    assert (tokens.enabled, list(tokens.users)) == (True, ["root"])
 
 
 def test_a_time_is_the_last_entry_that_was_made_by_then(source: Source) -> None:
