@@ -54,8 +54,8 @@ async def test_a_client_that_compresses_with_gzip_is_served(node: Node) -> None:
 @pytest.mark.parametrize(
     ("encoding", "message", "code", "text"),
     [
-        ("gzip", gzip.compress(bytes(5 << 20)), Code.INVALID_ARGUMENT, "request is too large"),
-        ("gzip", gzip.compress(b"\x0a\x01a")[:-3], Code.INVALID_ARGUMENT, "complete gzip stream"),
+        ("gzip", gzip.compress(bytes(5 << 20), mtime=0), Code.INVALID_ARGUMENT, "request is too large"),
+        ("gzip", gzip.compress(b"\x0a\x01a", mtime=0)[:-3], Code.INVALID_ARGUMENT, "complete gzip stream"),
         ("gzip", b"plain text", Code.INVALID_ARGUMENT, "not valid gzip"),
         ("identity", b"", Code.INVALID_ARGUMENT, "marked as compressed"),
         ("snappy", b"", Code.UNIMPLEMENTED, "must be gzip or identity"),

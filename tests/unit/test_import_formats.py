@@ -179,7 +179,7 @@ LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for 
         ("a.xlsx", b"PK\x03\x04", "Excel"),
         ("-", 'db.host = "x"', "pass --format env or --format toml"),
         ("-", "db/host\ndb.example.org", "not recognized"),
-        ("-", gzip.compress(b"a: 1\n")[:-4], "gzip data is truncated"),
+        ("-", gzip.compress(b"a: 1\n", mtime=0)[:-4], "gzip data is truncated"),
     ],
     ids=lambda each: repr(each)[:30],
 )
