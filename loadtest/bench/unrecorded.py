@@ -5,14 +5,10 @@ python -m loadtest.bench.unrecorded serve …        as python -m raftkv
 
 from __future__ import annotations
 
-from raftkv.raft.engine import Engine
+from raftkv.raft.first_commands import FirstCommands
 
-
-def _begin_nothing(engine: Engine) -> None:
-    engine._history_term = engine.core.term
-
-
-Engine._begin_history = _begin_nothing  # type: ignore[method-assign,assignment]
+# A leader's first command is what starts the history.
+FirstCommands.entries = lambda *_: iter(())  # type: ignore[method-assign]
 
 if __name__ == "__main__":
     from cluster.cli import main

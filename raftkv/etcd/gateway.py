@@ -56,7 +56,7 @@ def handlers() -> Iterator[tuple[Route, Handler]]:
 
 
 def _message_handler(method: Method) -> Handler:
-    planned = Planned(_body, partial(_decode, method))
+    planned = Planned(request_body, partial(_decode, method))
     return planned if method.plan is not None else planned.__call__  # then it always needs a task
 
 
@@ -145,8 +145,8 @@ async def _respond_in_json(method: Method, call: Call) -> Answer | Streamed:
     return Answer(200, await _in_json(method.response, response.body, wrapped=method.streams), JSON)
 
 
-async def _body(call: Call) -> bytes:
-    """To be parsed now."""
+async def request_body(call: Call) -> bytes:
+    """Reads the body. Some clients of etcd send one even with a GET."""
     if call.route.access == "open":
         if len(call.value) > STRANGERS_BYTES_MAX:  # over gRPC, it has already arrived
             raise _too_long_for_a_stranger(None)
@@ -163,7 +163,7 @@ def _too_long_for_a_stranger(size: int | None) -> RaftkvError:
 
 async def _read_json(call: Call, kind: type[Message]) -> Any:
     """Whatever its Content-Type says: etcd's clients send all kinds."""
-    body = await _body(call)
+    body = await request_body(call)
     most = 3 * call.limits.transaction_operations_max * PARTS_AN_OPERATION  # a transaction has three lists
     if sum(map(body.count, (b"{", b"[", b","))) > most:
         raise BadRequest(f"body: it has too many parts; allowed are {most} braces and commas")
@@ -250,7 +250,7 @@ async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> A
 
 
 async def version_of_etcd(call: Call) -> Answer:
-    await _body(call)
+    await request_body(call)
     return json_answer(200, {"etcdserver": VERSION, "etcdcluster": SERIES})
 
 

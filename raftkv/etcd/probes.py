@@ -6,10 +6,11 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final
 
-from raftkv.api.request import Call, Handler, no_body
+from raftkv.api.request import Call, Handler
 from raftkv.api.routes import EXCLUDE, VERBOSE, Route
 from raftkv.errors import NotReady, RaftkvError
 from raftkv.etcd.cluster import own_alarms
+from raftkv.etcd.gateway import request_body
 from raftkv.etcd.messages_pb2 import CORRUPT, AlarmType
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.wire.responses import Answer, json_answer
@@ -31,7 +32,7 @@ def _route(path: str, *query: Parameter) -> Route:
 
 
 async def health(call: Call) -> Answer:
-    await no_body(call)
+    await request_body(call)
     alarms = {AlarmType.Name(kind) for _, kind in own_alarms(call.service)}
     try:
         if raised := alarms.difference(call.query.get("exclude", ())):
@@ -44,7 +45,7 @@ async def health(call: Call) -> Answer:
 
 
 async def _run(name: str, check: Check, call: Call) -> Answer:
-    await no_body(call)
+    await request_body(call)
     try:
         if name not in call.query.get("exclude", ()):
             await check(call)
