@@ -5,8 +5,8 @@ error strings. Yet there is only one store: a key written through either API can
 expired through the other, under the same credentials, limits and quota.
 
 Unary calls run through `api/pipeline.py`, and gets, writes and transactions decode to the native API's
-operations. Streams call `service/` directly. What only etcd has is implemented here: multiplexed watch
-streams, snapshot files, and the mapping of users and roles to tokens.
+operations. The pipeline also admits streams, which then call `service/` directly. What only etcd has is
+implemented here: multiplexed watch streams, snapshot files, and the mapping of users and roles to tokens.
 
 **Where to start.**
 
