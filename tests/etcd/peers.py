@@ -30,7 +30,7 @@ BUILT = Path(__file__).parents[2] / ".venv" / "programs"
 
 @cache
 def newest_etcd() -> str | None:
-    """Returns etcd 3.7 if Go can build it, and the installed etcd otherwise."""
+    """Returns etcd 3.7 if Go can build it, which takes minutes once, and otherwise the installed etcd."""
     BUILT.mkdir(parents=True, exist_ok=True)
     with (BUILT / "lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)  # several pytest processes may get here at once

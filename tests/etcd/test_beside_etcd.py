@@ -51,13 +51,14 @@ ENDS_SESSIONS = (
 )
 
 
-@pytest.fixture
-async def both(tmp_path: Path) -> AsyncIterator[tuple[Caller, Caller]]:
+@pytest.fixture(params=["installed", pytest.param("newest", marks=pytest.mark.soak)])
+async def both(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[tuple[Caller, Caller]]:
     """Ours, and etcd's."""
+    program = ETCD if request.param == "installed" else await asyncio.to_thread(newest_etcd)
     node = await start_node(Limits(), other=etcd_api())
     node.consensus.keep_history(level=5)
     node.consensus.leadership = replace(node.consensus.leadership, level=5)
-    async with real_etcd(tmp_path, await asyncio.to_thread(newest_etcd)) as port:
+    async with real_etcd(tmp_path, program) as port:
         callers = Caller(node.api.port), Caller(port)
         yield callers
         for each in callers:
@@ -81,6 +82,7 @@ async def test_a_node_answers_as_etcd_does(both: tuple[Caller, Caller]) -> None:
                 requests.learn(asked, expected)
 
 
+@pytest.mark.parametrize("both", [pytest.param("newest", marks=pytest.mark.soak)], indirect=True)
 async def test_users_and_permissions_behave_as_in_etcd(
     both: tuple[Caller, Caller], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -481,7 +483,7 @@ class Requests:
 
 
 def comparable(request: Message, response: Any) -> str:
-    """With `keys_only`, etcd 3.7 leaves the lease out, and 3.5 does not."""
+    """With `keys_only`, etcd 3.7 leaves the lease out, and older releases do not."""
     text = shown(response)
     return re.sub(r" lease: -?\d+", "", text) if "keys_only" in line(request) else text
 

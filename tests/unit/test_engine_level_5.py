@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Any
 
 import msgspec
 import pytest
 
 from raftkv.config.limits import Limits, with_lasting_history
-from raftkv.errors import NotReady
+from raftkv.errors import NoLeader, NotReady
 from raftkv.kv import state_hash
 from raftkv.kv.command import decode, encode
 from raftkv.kv.history import Window
@@ -33,12 +34,14 @@ from raftkv.kv.operations import (
     RenewLeases,
     operation,
     transaction,
+    users,
 )
 from raftkv.kv.operations import leases as lease_operations
 from raftkv.kv.operations.fenced import LockLost
 from raftkv.kv.operations.leases import LeaseRefused, LeasesRenewed
 from raftkv.kv.operations.operation import ALL_KEYS, TOO_MUCH, Incoming
 from raftkv.kv.operations.transaction import TooMuchToRead
+from raftkv.kv.tokens import User
 from raftkv.raft import long_entries
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.lease_deadlines import CHECKPOINT_S_MIN, GRACE_S
@@ -341,3 +344,30 @@ def test_the_history_lasts_from_the_first_etcd_client_on() -> None:
 def test_the_lasting_history_follows_the_memory_unless_it_is_set(limits: Limits, expected: Any) -> None:
     lasting = with_lasting_history(limits, 0, 16 << 30)
     assert (lasting.history_changes_max, lasting.history_bytes_max) == expected
+
+
+def test_new_leader_rejects_writes_that_it_admitted_before_it_applied_auth_enable(trio: Trio) -> None:
+    old = trio.elect()
+    write(trio, old, users.AddUser(True, User("1" * 8, "root", (), b"", b"", (0, 0, 0), 0)))
+    write(trio, old, users.GrantRole(True, "root", "root"))
+    propose(old, users.SwitchAuth(True, True))
+    old.work()
+    while old.outbox:  # the followers get the entry, but never learn that it is committed
+        peer, message = old.outbox.popleft()
+        trio.nodes[peer].engine.receive(old.name, old.instance, message)
+    trio.cut = {old.name}
+    outcomes: list[list[Any]] = []
+
+    def write_once_elected(node: Node) -> None:
+        if node.engine.core.is_leader:
+            assert not node.engine.machine.tokens.enabled
+            outcomes.append(node.put(b"anonymous"))
+
+    others = [node for node in trio.nodes.values() if node is not old]
+    for node in others:
+        node.engine.on_role = partial(write_once_elected, node)
+    trio.wait(4)
+    assert [type(error) for (error,) in outcomes] == [NoLeader]
+    for node in others:
+        assert node.engine.machine.tokens.enabled
+        assert node.engine.machine.get(b"anonymous") is None
