@@ -22,7 +22,7 @@ from tests.sim.test_simulation import simulate
 # A planted bug -> the violations that it may cause. Any other violation is a bug of its own.
 FOUND_SOON = {
     "range-reports-later-revision": "response",
-    "range-is-stale": "linearizability",
+    "range-is-stale": "linearizability|error",  # A stale node also rejects a known revision as a future one.
     "transaction-deletes-part": "response|write",
     "read-lease-never-responds": "deadline",
     "partitioned-node-reports-progress": "stale watch",
