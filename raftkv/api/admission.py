@@ -1,14 +1,14 @@
-"""Lets each request in or refuses it: by its route, and by each operation in it.
+"""Authenticates and authorizes each request: first its route, then each operation in it.
 
-    site        the web page that sent it, and the name in Host               403, 421
-    identify    the token, before anything else is done with a request        401, 429
-    admit       the route's `access`, before its body is read                 403
-    operation   a transaction, a line of a batch, any write                   403
-    still       after a read has waited: the token may have been revoked      401
+    site        checks the Origin and Host headers                            403, 421
+    identify    checks the token, before any other work on the request        401, 429
+    admit       checks the route's `access`, before the body is read          403
+    operation   checks a transaction, a line of a batch, or any write         403
+    still       rechecks the token after a wait, in case it was revoked       401
 
-`access/caller.py` decides what each of them needs. A route without an `access` is refused. Every request
-passes here, and nothing else in the server decides. With `--auth off` everyone is let in until etcd's
-`auth enable`, and administrators' actions are still audited.
+`access/caller.py` defines the required permissions. A route without an `access` is denied. Every request
+passes through here, and no other part of the server makes these decisions. With `--auth off`, all requests
+are allowed until etcd's `auth enable`, and administrative actions are still audited.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ DENIALS = (Unauthenticated, Forbidden, RateLimited)
 
 
 class Admission:
-    """`required`: the node was started with `--auth tokens`. No replicated state can override that."""
+    """`required` is set by `--auth tokens`. No replicated state can override it."""
 
     def __init__(
         self,
@@ -57,30 +57,32 @@ class Admission:
 
     @property
     def guard(self) -> Guard | None:
-        """None while requests need no token. It can change whenever the log is applied.
+        """The guard, or None while authentication is off. This can change whenever the log is applied.
 
-        This reads the state each time. A notification would be faster, but a missed one would leave the
-        node open."""
+        It reads the state each time. A notification would be faster, but a missed one would leave the node
+        open.
+        """
         return self._guard if self.required or self._consensus.machine.tokens.enabled else None
 
     async def close(self) -> None:
         await self._guard.close()
 
     def site(self, head: Head, route: Route) -> None:
-        """Raises WrongHost, ForeignOrigin. Load balancers may check a node's health under any name."""
+        """Raises WrongHost or ForeignOrigin. Health checks are exempt: load balancers use any host name."""
         if head.from_browser and (route.access != "open" or route.method != "GET"):
             self.sites.check(route.method, head.host, head.headers)
 
     def shown(self, head: Head, certificate: Certificate | None) -> str | None:
-        """The request's Authorization, or a note about the connection's certificate."""
+        """Returns the Authorization header, or a bearer note that stands for the client certificate."""
         proof = self._proof(head, certificate)
         if self._notes is None or not isinstance(proof, Certificate):
             return head.headers.get("Authorization")
         return f"Bearer {self._notes.write(proof)}"
 
     def _proof(self, head: Head, certificate: Certificate | None) -> Head | Certificate:
-        """Which of the two says who asks. A member that passes a request on shows its own certificate, which
-        says nothing about the client."""
+        """Returns whichever of the two identifies the caller. A member that relays a request presents its own
+        certificate, which says nothing about the client.
+        """
         if certificate is None or self._notes is None:
             return head
         headers = head.headers
@@ -89,9 +91,9 @@ class Admission:
     async def identify(
         self, head: Head, certificate: Certificate | None, *, timeout_s: float, address: str
     ) -> Caller:
-        """Returns the caller, and counts one operation against its rate limit. `address`: the client's.
+        """Returns the caller, and counts one operation against its rate limit. `address` is the client's.
 
-        Raises Unauthenticated, RateLimited, Overloaded, NotReady.
+        Raises Unauthenticated, RateLimited, Overloaded or NotReady.
         """
         if self.guard is None:
             return ANYONE
@@ -120,8 +122,7 @@ class Admission:
         self._guard.check_rate(caller)
 
     def admit(self, caller: Rights, route: Route, key: bytes | None, query: Mapping[str, Any]) -> None:
-        """Checks that the caller may use the route. `key`: the one in the request, on routes of one key.
-        Raises Forbidden."""
+        """Raises Forbidden unless the caller may use the route. `key` is set on single-key routes."""
         if self.guard is None:
             return
         match route.access:
@@ -155,8 +156,9 @@ class Admission:
                 assert_never(route.access)
 
     def touched(self, route: Route, key: bytes | None, query: Mapping[str, Any]) -> Touched | None:
-        """What the request reads and writes, as far as the route tells: for the audit log, if that has keys.
-        Raises NotAudited if this must be recorded and can't be."""
+        """Returns the keys that the route reads and writes, or None if the audit log does not record keys.
+        Raises NotAudited if the request must be audited and can't be.
+        """
         if route.audited:
             self.audit.check()
         if not self.audit.writes:
@@ -167,14 +169,15 @@ class Admission:
         return touched
 
     def operation(self, caller: Caller, operation: Command | Get | GetRange) -> None:
-        """Raises Forbidden, or Unauthenticated if the token was revoked meanwhile."""
+        """Raises Forbidden, or Unauthenticated if the token has been revoked in the meantime."""
         if self.guard is not None:
             self._guard.check_still(caller)
             operation.permit(caller)
 
     def line(self, caller: Caller, operation: Command | Get | GetRange) -> None:
-        """As `operation`, for one of many in a request. Each counts against the rate limit: raises
-        RateLimited too."""
+        """Like `operation`, for one line of a batch. Each line counts against the rate limit, so this also
+        raises RateLimited.
+        """
         if self.guard is not None:
             self._guard.check_rate(caller)
             self.operation(caller, operation)
@@ -189,7 +192,7 @@ class Admission:
             self._guard.check_still(caller)
 
     def denied(self, caller: Caller, what: str, error: RaftkvError, request_id: str) -> None:
-        """Call this with every error. It records those that are denials."""
+        """Records the error in the audit log if it is a denial. Call this with every error."""
         if isinstance(error, DENIALS):
             self.audit.denied(NOBODY if caller is ANYONE else caller.who, what, error, request_id)
 

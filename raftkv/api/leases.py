@@ -1,4 +1,4 @@
-"""Lists leases and their keys for both APIs, in steps, and as far as the caller may see them."""
+"""Lists the leases and lease keys that the caller may see. Both APIs use it, and it works in steps."""
 
 from __future__ import annotations
 
@@ -13,10 +13,11 @@ PER_STEP: Final = 1_000  # leases or keys
 
 
 async def visible_leases(call: Call, after: int, count: int) -> list[Lease]:
-    """Returns the next leases after that id.
+    """Returns up to `count` leases whose ids follow `after`.
 
-    Anyone who knows a lease without keys can end it, or attach keys to it so that its owner can no longer
-    renew it. Only callers that may read everything see such leases, or get their ids as a page's cursor."""
+    Anyone who knows the id of an empty lease can revoke it, or attach keys so that its owner can no longer
+    renew it. So only callers that may read everything see such leases, or get their ids as a page's cursor.
+    """
     found: list[Lease] = []
     while len(found) < count:
         leases = call.service.machine.leases

@@ -57,8 +57,9 @@ Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
 
 class Pipeline:
-    """`route` is what a follower does with a write by default. `spawn` runs a coroutine in a task that ends
-    with the server. `credentials` are for relaying requests to a leader."""
+    """`route` is how a follower handles a write by default. `spawn` runs a coroutine in a task that ends with
+    the server. `credentials` are used to relay requests to the leader.
+    """
 
     def __init__(
         self,
@@ -169,7 +170,7 @@ class Pipeline:
         self.service.reach_soon(plan.freshness, partial(self._fresh, call), timeout_s=call.timeout_s)
 
     def _fresh(self, call: Call, error: RaftkvError | None) -> None:
-        """A pipelined read looks its key up only when its response is next, so that it holds no memory."""
+        """Looks up a pipelined read only when its response is next, so that it holds no memory meanwhile."""
         if error is not None:
             self.fail(call, error)
         elif call.connection.is_next(call):
@@ -239,8 +240,9 @@ class Pipeline:
     # --- in a task ---------------------------------------------------------------------------------
 
     async def serve(self, call: Call, method: bytes | None = None, *, ops: bool = False) -> Answer | Streamed:
-        """Returns the response to any request. With `method`, it is an HTTP request that has yet to be
-        routed. `ops`: it came to the listener for probes. Raises ConnectionError if the client is gone."""
+        """Returns the response to any request. If `method` is given, the HTTP request is routed first. `ops`
+        means that it arrived on the probe listener. Raises ConnectionError if the client is gone.
+        """
         if call.headers.get("Origin") in self.admission.sites.origins and not ops:
             call.add_header("Access-Control-Allow-Origin", call.headers["Origin"])
             call.add_header("Access-Control-Expose-Headers", "*")
@@ -270,7 +272,9 @@ class Pipeline:
         return response
 
     async def _relay(self, call: Call) -> Answer | Streamed:
-        """etcd's clients expect a change of users or roles to hold on the member that acknowledged it."""
+        """Relays to the leader. etcd's clients expect a change of users or roles to be in effect on the
+        member that acknowledged it.
+        """
         response = await self.forwarder.relay(call)
         route = call.route
         if call.endpoint.render is not None and (route.access, route.effect) == ("cluster", "write"):
@@ -279,9 +283,9 @@ class Pipeline:
         return response
 
     async def _route(self, call: Call, method: str, *, ops: bool) -> None:
-        """Finds the endpoint and the caller. Without a token, a client learns nothing else that is wrong."""
+        """Finds the endpoint and the caller. Authentication errors take precedence over other errors."""
         refused = call.head.refusal
-        if refused is not None and not call.headers:  # they could not be read, nor could a token in them
+        if refused is not None and not call.headers:  # the headers were malformed, so there is no token
             raise refused
         path, query = split_target(call.target)
         call.timeout_s = timeout_of(query, self.limits)
@@ -309,7 +313,7 @@ class Pipeline:
             connection.identified(call)
 
     async def execute(self, call: Call, plan: Plan) -> Answer | Streamed:
-        """Carries out a plan, and raises its errors."""
+        """Executes a plan, and raises its errors."""
         if isinstance(plan, Write):
             return plan.encode(call, await writes.write(call, plan.command, size_bytes=plan.size_bytes))
         if not isinstance(plan, Lookup):
@@ -327,7 +331,7 @@ class Pipeline:
     # --- the steps that both share -----------------------------------------------------------------
 
     def _authorize(self, call: Call) -> None:
-        """Checks what the route and the query tell. `Call.permit` checks the operations in a body."""
+        """Authorizes the route and the query. `Call.permit` authorizes the operations in the body."""
         admission, route = self.admission, call.route
         key = key_of(call) if route.access in ONE_KEY and admission.guard is not None else None
         admission.admit(call.caller, route, key, call.query)
@@ -403,7 +407,7 @@ class Pipeline:
 
 
 def _redirect(target: bytes, error: NotLeader) -> Answer:
-    """Redirects to the leader's advertised URL, with the path and query exactly as they came."""
+    """Redirects to the leader's advertised URL, with the path and query unchanged."""
     path, query = split_target(target)
     target = path if query is None else path + b"?" + query
     body = encode_json({"leader": error.leader, "location": error.leader_url})

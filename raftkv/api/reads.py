@@ -1,4 +1,4 @@
-"""What every read has in common: how fresh it is, and the long poll."""
+"""The steps that all reads share: the read barrier and the long poll."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from raftkv.wire.responses import Answer
 
 
 async def reach(call: Call, *, is_long: bool = True) -> None:
-    """Returns when this node's state is as fresh as the request asks. If the answer may be a long one, it is
-    the caller's turn then."""
+    """Waits until this node's state is as fresh as the request requires. If the response may be large
+    (`is_long`), also waits for the caller's turn.
+    """
     freshness: Freshness = call.freshness()
     stale = freshness.consistency == "stale"
     if freshness.max_staleness_ms is not None and not stale:
@@ -31,7 +32,7 @@ async def reach(call: Call, *, is_long: bool = True) -> None:
 
 
 async def has_changed(call: Call, start: bytes, end: bytes | None) -> bool:
-    """A long poll (with `after`) waits here for a change. False: nothing has changed in time."""
+    """Waits for a change if the request is a long poll (`after`). Returns False if the wait times out."""
     after = call.query.get("after")
     if after is None:
         return True
@@ -40,12 +41,12 @@ async def has_changed(call: Call, start: bytes, end: bytes | None) -> bool:
     began = monotonic()
     changed = await service.watches.changed(((start, end),), after, timeout_s=call.timeout_s)
     call.waited(monotonic() - began)
-    if changed:  # perhaps for many others too
+    if changed:  # the change may have woken many requests
         await call.turn()
     call.admission.still(call.caller)
     return changed
 
 
 def not_changed(revision: int) -> Answer:
-    """The answer 304, with `revision` as the ETag."""
+    """Returns a 304 response with `revision` as the ETag."""
     return Answer(304, headers=(("ETag", f'"{revision}"'),))

@@ -1,4 +1,4 @@
-"""A request, and the plan that it decodes to: what connections, the pipeline and handlers share."""
+"""The request and plan types that connections, the pipeline and handlers share."""
 
 from __future__ import annotations
 
@@ -41,10 +41,10 @@ from raftkv.wire.problems import NotImplementedHere, UnsupportedMediaType
 from raftkv.wire.request_head import GOES_ON, Head
 from raftkv.wire.responses import JSON, Answer
 
-# What a large write takes of each node's loop: to receive, log, send and apply it.
+# Event loop time per byte that each node spends to receive, log, send and apply a large write.
 SECONDS_A_BYTE: Final = 4e-9
-SECONDS_A_KEY: Final = 1.3e-6  # of a range that is deleted, read or searched
-RANGE_KEYS_LONG: Final = 1_000  # of one write. Those with more take turns
+SECONDS_A_KEY: Final = 1.3e-6  # to delete, read or search one key of a range
+RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for its turn
 
 ADMINISTRATION: Final = frozenset({"tokens", "operator", "cluster"})  # values of `Route.access`
 PERCENT: Final = ord("%")
@@ -54,12 +54,13 @@ _Body = TypeVar("_Body")
 
 @dataclass(frozen=True, slots=True)
 class Streamed:
-    """A response whose body is made while it is sent. `holds` is the memory that it pins meanwhile.
-    `size_bytes` is the length of the body, if gRPC is to send it as one message."""
+    """A response whose body is generated while it is sent. `holds` is the memory that it pins, in bytes.
+    `size_bytes` is the length of the body, if gRPC is to send it as one message.
+    """
 
     answer: Answer
     chunks: AsyncIterator[bytes]
-    then: Callable[[bool], asyncio.Protocol] | None = None  # takes over after them; True: in chunks
+    then: Callable[[bool], asyncio.Protocol] | None = None  # takes over afterwards; True means chunked
     holds: int = 0
     size_bytes: int | None = None
 
@@ -77,7 +78,8 @@ class Write(msgspec.Struct, gc=False):
 
 class Lookup(msgspec.Struct, gc=False):
     """The plan of a request that reads one key. `encode` gets the key and its record. `operation` is what to
-    authorize, unless the route already tells."""
+    authorize, unless the route covers it.
+    """
 
     key: bytes
     encode: Callable[[Call, bytes, Record | None], Answer]
@@ -129,7 +131,7 @@ class Endpoint:
 
 
 class Query:
-    """The parsed parameters of a request. Requests with the same query share one, so it must not change."""
+    """The parsed parameters of a request. Requests with the same query share one, so it is immutable."""
 
     __slots__ = ("freshness", "timeout_s", "values")
 
@@ -144,7 +146,7 @@ class Query:
 
 
 class CallPipeline(Protocol):
-    """What a call needs of `pipeline.Pipeline`."""
+    """The part of `pipeline.Pipeline` that a call uses."""
 
     service: KVService
     admission: Admission
@@ -156,17 +158,17 @@ class CallPipeline(Protocol):
 
 
 class CallConnection(Carrier, Protocol):
-    """What a call needs of the connection or stream that it came on."""
+    """The interface of the connection or stream that a call arrived on."""
 
     caller: Caller
     certificate: Certificate | None
 
     def answered(self, call: Call) -> None:
-        """The call has its response."""
+        """Called when the response is ready."""
         ...
 
     def throttle(self) -> None:
-        """The client sends too many requests."""
+        """Slows down a client that sends too many requests."""
         ...
 
     def identified(self, call: Call) -> None: ...
@@ -191,7 +193,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
     request_id: str
     began: float
     timeout_s: float = 0.0
-    value: bytes = b""  # the body, once all of it is here
+    value: bytes = b""  # the body, once it is complete
     rest: bytes | None = None  # the raw part of the path that the route's template leaves open
     ending: str = GOES_ON  # the last lines of the response's head in HTTP/1.1
     stream: Body | None = None
@@ -199,15 +201,15 @@ class Call(msgspec.Struct, eq=False, gc=False):
     plan: Plan | None = None
     deferred: Callable[[Call], None] | None = None  # the connection calls it once this response is next
     answer: Answer | None = None
-    extra: str = ""  # header lines for the response, even if it is a problem
-    revision: int | None = None  # that the response shows, if that may not be the newest
+    extra: str = ""  # header lines for the response, even for an error
+    revision: int | None = None  # the revision that was read, which may not be the newest
     trace: TraceContext | None = None  # for the node that the request is relayed to
     span: AnySpan = None
-    target_id: str = ""  # what an administrator's request is about, for the audit log
+    target_id: str = ""  # the target of an administrative request, for the audit log
     touched: Touched | None = None  # the keys that it uses, if the audit log records keys
-    relayed: bool = False  # it is being relayed to the leader, or waits for that
+    relayed: bool = False  # being relayed to the leader, or queued for that
     sent_on: bool = False  # the last attempt went to another node
-    lease: int = 0  # the leader must end it if the client leaves before the response
+    lease: int = 0  # the leader revokes it if the client disconnects before the response
 
     # --- the request -------------------------------------------------------------------------------
 
@@ -248,26 +250,28 @@ class Call(msgspec.Struct, eq=False, gc=False):
 
     @property
     def cause(self) -> bytes:
-        """The request's key or prefix, for the statistics of what causes load."""
+        """The request's key or prefix, for the load statistics."""
         plan = self.plan
         key = getattr(plan.command if isinstance(plan, Write) else plan, "key", None)
         return key or self.rest or self.query.get("prefix") or b""
 
     @property
     def owner(self) -> str:
-        """The id of the token that its idempotency key belongs to. It is empty without a token, and while a
-        member may run an older release."""
+        """The id of the token that owns the idempotency key. It is empty without a token, and while a member
+        may be running an older release.
+        """
         return self.caller.id if self.service.leadership.level >= WITH_OWNED_KEYS else ""
 
     @property
     def what(self) -> str:
-        """The request as logs show it, which is never with a key."""
+        """The request's name in logs. It never includes a key."""
         return f"{self.endpoint.method} {self.endpoint.label}"
 
     @property
     def routing(self) -> str:
-        """What a follower does with the request if it needs the leader: forward, redirect or local. `--route`
-        is for our API only, since the clients of the other one can't follow a redirect."""
+        """How a follower handles the request if it needs the leader: forward, redirect or local. `--route`
+        applies only to the native API, since the other API's clients can't follow a redirect.
+        """
         return route_of(self.head.headers, "forward" if self.endpoint.render else self.pipeline.route)
 
     @property
@@ -281,7 +285,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
         )
 
     def check_writable(self, *, keyed: bool = False) -> None:
-        """As `Writes.check_leads`, but also passes on a follower that will forward the write."""
+        """Like `Writes.check_leads`, but also succeeds on a follower that will forward the write."""
         service = self.pipeline.service
         if service.leads or not (self.may_forward and service.accepts_writes):
             service.check_leads(keyed=keyed)
@@ -296,23 +300,24 @@ class Call(msgspec.Struct, eq=False, gc=False):
         return self.endpoint.handler(self)
 
     def waited(self, seconds: float) -> None:
-        """Leaves the time that the client asked to wait for others out of the request's duration."""
+        """Excludes time that the client chose to wait from the request's measured duration."""
         self.began += seconds
 
     # --- long requests -----------------------------------------------------------------------------
 
     async def turn(self) -> None:
-        """Call this right before anything that may block the loop for a while. See `scheduler.py`.
+        """Waits for the caller's turn. Call this right before blocking the event loop; see `scheduler.py`.
 
-        Raises Overloaded if the wait is too long, or if the caller fills the memory with responses that it
-        doesn't read. Raises ConnectionResetError if the client is gone."""
+        Raises Overloaded if the wait times out, or if the caller's unread responses fill the memory. Raises
+        ConnectionResetError if the client is gone.
+        """
         await self.write_turn()
         server = self.connection.server
         if server.memory.is_filled_by(self._caller_id):
             raise no_room(server)
 
     async def write_turn(self) -> None:
-        """As `turn`, before a write that is expensive for every node but has a short response."""
+        """Like `turn`, for a write that is expensive on every node but has a small response."""
         try:
             async with asyncio.timeout(self.timeout_s):
                 await self.pipeline.turns.take(self._caller_id)
@@ -325,7 +330,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
             raise ConnectionResetError("the client is gone")
 
     async def next_turn(self) -> None:
-        """As `turn`, before each further part of a long response. It has no timeout."""
+        """Like `turn`, for each further part of a large response. It has no timeout."""
         await self.pipeline.turns.take(self._caller_id, goes_on=True)
 
     def many_range_keys(self, command: Command) -> int:
@@ -343,7 +348,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
         return keys
 
     def wrote(self, size_bytes: int, keys: int) -> None:
-        """Charges the caller for an applied write of this size, which has scanned so many keys."""
+        """Charges the caller for an applied write of `size_bytes` that scanned `keys` keys."""
         self.pipeline.turns.spent(self._caller_id, size_bytes * SECONDS_A_BYTE + keys * SECONDS_A_KEY)
 
     @property
@@ -357,8 +362,8 @@ class Call(msgspec.Struct, eq=False, gc=False):
         admission = self.pipeline.admission
         if admission.guard is not None:
             admission.operation(self.caller, operation)
-        if self.touched is not None and self.route.access == "operations":  # others are known by the route
-            touched, self.touched = self.touched, None  # nothing is recorded if this is refused
+        if self.touched is not None and self.route.access == "operations":  # else the route has the keys
+            touched, self.touched = self.touched, None  # nothing is recorded if this is denied
             operation.permit(touched)
             admission.audit.check_touched(touched)
             self.touched = touched
@@ -380,7 +385,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
     # --- the response ------------------------------------------------------------------------------
 
     def add_header(self, name: str, value: str) -> None:
-        """Adds a header to the response, even if that is a problem."""
+        """Adds a header to the response, even if that is an error response."""
         self.extra += f"{name}: {value}\r\n"
 
     def reply(self, answer: Answer) -> None:
@@ -388,7 +393,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
         self.connection.answered(self)
 
 
-# --- what most handlers need first -----------------------------------------------------------------------
+# --- helpers for handlers --------------------------------------------------------------------------------
 
 
 def key_of(call: Call) -> bytes:
@@ -404,7 +409,7 @@ def key_of(call: Call) -> bytes:
 
 
 def refuse_conditions(call: Call) -> None:
-    """Rejects a condition that the route would ignore, since the write would then happen in any case."""
+    """Rejects conditional headers that the route would ignore, making the write unconditional."""
     for name in CONDITION_HEADERS:
         if name in call.headers and call.route.effect == "write" and name not in call.route.headers:
             raise BadRequest(
@@ -414,7 +419,7 @@ def refuse_conditions(call: Call) -> None:
 
 
 async def no_body(call: Call, instead: str = "allowed is none") -> None:
-    """Refuses a body that the route would ignore."""
+    """Rejects a body that the route would ignore."""
 
     def not_allowed(size: int | None) -> RaftkvError:
         return BadRequest(f"body: {call.method} takes no body here; {instead}")
@@ -423,7 +428,7 @@ async def no_body(call: Call, instead: str = "allowed is none") -> None:
 
 
 async def read_body(call: Call, shape: type[_Body], allowed: str) -> _Body:
-    """The JSON body; an empty one is `{}`. Raises BadRequest, BodyTooLarge, UnsupportedMediaType."""
+    """Decodes the JSON body, or `{}` if empty. Raises BadRequest, BodyTooLarge or UnsupportedMediaType."""
     refuse_media_type(call, JSON)
     limits = call.limits
     data = await call.body.read(limits.body_bytes_max, partial(body_too_large, limits))
@@ -434,7 +439,7 @@ async def read_body(call: Call, shape: type[_Body], allowed: str) -> _Body:
 
 
 def refuse_encoding(call: Call) -> None:
-    """A value is stored without its Content-Encoding, so a reader could not decode it."""
+    """Rejects a Content-Encoding. It is not stored, so readers could not decode the value."""
     encoding = call.headers.get("Content-Encoding")
     if encoding is not None and encoding.lower() != "identity":
         raise UnsupportedMediaType(
@@ -453,7 +458,7 @@ def refuse_media_type(call: Call, *allowed: str) -> None:
 
 
 def bounded(call: Call, name: str, limit_name: str) -> int:
-    """The value of a parameter that has a limit; the limit itself if the parameter is missing."""
+    """Returns a query parameter, which defaults to its limit."""
     value: int = call.query.get(name, getattr(call.limits, limit_name))
     return value
 

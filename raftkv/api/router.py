@@ -12,12 +12,12 @@ from raftkv.metrics import Metrics
 from raftkv.wire.parsing import parse_query, query_names
 
 UNMATCHED: Final = "unmatched"  # the route label in the metrics of requests that match no route
-QUERIES_MAX: Final = 1024  # that are cached; clients repeat the same few
-QUERY_BYTES_MAX: Final = 128  # of a cached query
+QUERIES_MAX: Final = 1024  # cached queries; clients repeat the same few
+QUERY_BYTES_MAX: Final = 128  # longer queries are not cached
 
 
 class Router:
-    """`handlers` has the handler of each route by its name. `other` is a second API on the same port."""
+    """`handlers` maps route names to handlers. `other` is a second API on the same port."""
 
     def __init__(
         self, handlers: Mapping[str, Handler], other: OtherApi | None, limits: Limits, metrics: Metrics
@@ -37,7 +37,7 @@ class Router:
     def find(
         self, method: str, path: bytes, query: bytes | None, *, ops: bool
     ) -> tuple[Endpoint, bytes | None]:
-        """Returns the endpoint, and the part of the path that its template leaves open. Raises as `match`."""
+        """Returns the endpoint and the variable part of the path. Raises the same errors as `match`."""
         found = match(method, path, query_names(query), ops=ops, others=self._other_routes)
         return self._endpoint(found.route, method), found.rest
 

@@ -1,8 +1,8 @@
-"""The table of routes. The server finds handlers in it, and the OpenAPI document is made from it. PURE.
+"""The route table, used for dispatch and to generate the OpenAPI document. PURE.
 
 Paths are compared as raw bytes. Everything after `/v1/kv/` is a key. Every other route is a fixed path, or
-has names in braces. `/v1/kv?key=` does the same as `/v1/kv/{key}`, for clients behind proxies that change
-paths.
+has parameters in braces. `/v1/kv?key=` is equivalent to `/v1/kv/{key}`, for clients behind proxies that
+rewrite paths.
 """
 
 from __future__ import annotations
@@ -21,36 +21,37 @@ from raftkv.wire.parsing import shown
 from raftkv.wire.problems import MethodNotAllowed, NoSuchRoute, NotImplementedHere
 from raftkv.wire.responses import EVENTS, JSON, NDJSON
 
-Effect = Literal["read", "write", "node"]  # on the store, on the store, on this node alone
+Effect = Literal["read", "write", "node"]  # "node" affects only this node, not the store
 
-# Who may use a route when tokens are on. `access/caller.py` says what each needs.
+# Who may use a route when authentication is on. `access/caller.py` defines the required permissions.
 Access = Literal[
     "open",  # anyone, without a token
-    "token",  # any token of this cluster, whatever it permits
+    "token",  # any valid token, whatever its permissions
     "read_key",
     "write_key",
     "read_range",
     "write_range",
     "read_lock",  # callers that may read the lock's keys
-    "operations",  # any token; each operation in the body is checked by itself
+    "operations",  # any token; each operation in the body is authorized separately
     "tokens",  # administrators, within their own prefixes
     "operator",  # operators, and administrators of every key
     "cluster",  # administrators of every key
-    "nobody",  # a route that says nothing
+    "nobody",  # the default
 ]
 
 KEY_PREFIX = b"/v1/kv/"
 KEY_TEMPLATE = "/v1/kv/{key}"
 STORE_TEMPLATE = "/v1/kv"
 
-# All known methods. Others are answered 501, not 405 (RFC 9110 §9.1).
+# All known methods. Others get 501, not 405 (RFC 9110 §9.1).
 METHODS = ("GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS", "TRACE", "CONNECT")
 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One operation. `answers` says what each status means, except for problems; `problems` are codes.
-    Without an `access`, nobody may use the route."""
+    """One API operation. `answers` describes each status that is not an error, and `problems` lists the error
+    codes. Without an `access`, nobody may use the route.
+    """
 
     name: str
     method: str
@@ -135,7 +136,7 @@ FENCE = (
     Parameter("token", "integer", "The fencing token of the lock's holder."),
 )
 
-# Writes of one key. Put and delete are methods of HTTP; the others share POST, and `op` names them.
+# Single-key writes. Put and delete have their own HTTP methods; the others share POST, selected by `op`.
 WRITES: dict[str, type[KeyWrites]] = {kind.name: kind for kind in get_args(KeyWrites) if kind.name}
 POSTED = {name: kind for name, kind in WRITES.items() if name not in ("put", "delete")}
 OP = Parameter(
@@ -147,7 +148,7 @@ OP = Parameter(
 
 
 def in_query(*kinds: type[KeyWrites]) -> tuple[Parameter, ...]:
-    """The query parameters that these operations take. A value is in the body instead."""
+    """Returns the query parameters of these operations. The value is sent in the body instead."""
     return tuple(dict.fromkeys(each for kind in kinds for each in kind.takes if each is not VALUE))
 
 
@@ -259,7 +260,7 @@ _ON_KEY: tuple[Route, ...] = (
 
 
 def _locks(kind: str, what: str, take: str, get: str, release: str) -> tuple[Route, ...]:
-    """A lock and an election are the same with other words."""
+    """Returns the routes of locks or of elections, which differ only in their names."""
     template = f"/v1/{kind}/{{name}}"
     return (
         Route(
@@ -841,7 +842,7 @@ ROUTES: tuple[Route, ...] = (
     ),
 )
 
-# They change nothing, show no key, and are called again and again.
+# These routes change nothing, reveal no keys, and are polled often.
 _NOT_AUDITED = frozenset({"list_snapshots", "get_snapshot", "get_operation", "list_roles"})
 
 OPS_ROUTES = frozenset({"livez", "readyz", "startupz", "metrics"})
@@ -880,8 +881,9 @@ _NAMED = [
 
 @dataclass(frozen=True, slots=True)
 class Match:
-    """`rest` is the part of the path that the template names, still encoded: a key or an id. If there are
-    two, they are joined by a slash, which neither contains."""
+    """`rest` holds the template's parameter, still percent-encoded: a key or an id. Two parameters are joined
+    by a slash, which neither can contain.
+    """
 
     route: Route
     rest: bytes | None
@@ -895,10 +897,10 @@ def match(
     ops: bool = False,
     others: Mapping[bytes, Route] = MappingProxyType({}),
 ) -> Match:
-    """The route of a request. `names`: its query parameters. `ops`: only what the ops listener serves.
-    `others`: routes of another API, by path.
+    """Finds the route of a request. `names` are its query parameters. `ops` restricts the search to the ops
+    listener's routes. `others` maps paths to the routes of another API.
 
-    Raises NoSuchRoute, MethodNotAllowed, NotImplementedHere, BadRequest.
+    Raises NoSuchRoute, MethodNotAllowed, NotImplementedHere or BadRequest.
     """
     if path.startswith(KEY_PREFIX) and not ops:
         return Match(_choose(method, BY_TEMPLATE[KEY_TEMPLATE], KEY_TEMPLATE), path[len(KEY_PREFIX) :])

@@ -1,20 +1,20 @@
-"""Long requests take turns, so that nobody else is far behind. PURE.
+"""Schedules expensive requests so that they do not starve cheap ones. PURE.
 
-**The problem.** One loop answers everything. A transaction of 4 MiB keeps it for 15 ms, a delete of 10,000
-keys for 13 ms, and one client may ask for hundreds of lists of 8 MiB at once. Their answers would fill the
-memory, the leader would lose its followers, and small requests of others would wait.
+**The problem.** One event loop serves everything. A 4 MiB transaction blocks it for 15 ms, a delete of 10,000
+keys for 13 ms, and one client may request hundreds of 8 MiB lists at once. The responses would exhaust
+memory, the leader would lose its followers, and other clients' small requests would wait.
 
-- In one turn of the loop, no long request begins after `ROUND_S`. The rest waits, without an answer in
+- Within one loop iteration, no long request starts after `ROUND_S`. The rest wait, with no response in
   memory.
-- Callers come one after another, however many requests each of them has. A long list is made in parts. The
-  next list of the same caller begins once this one is sent, or once its client takes no more of it. Then it
-  counts as memory that the caller uses.
-- If several callers are connected, long requests get half of the time: after `ROUND_S` or more, the loop is
-  free for as long. A caller that is alone on a node loses nothing.
-- A write of many keys keeps the loops of all nodes, and later than its turn. So the next long request waits
-  until that is over.
-- While others ask for something short, a caller rests after each long request, three times as long as that
-  took. So one that asks for one after another gets a quarter of the time.
+- Callers are served round robin, however many requests each has. A long list is built in parts. The caller's
+  next list starts once this one is sent, or once its client stops reading. It then counts toward the caller's
+  memory.
+- If several callers are connected, long requests get half of the time: after `ROUND_S` or more, they pause
+  for as long. A caller that is alone on a node loses nothing.
+- A write of many keys blocks every node's loop when it is applied, which is after its turn. The next long
+  request waits until that is over.
+- While others send short requests, a caller is throttled after each long request for three times its
+  duration. So a caller that sends them back to back gets a quarter of the time.
 """
 
 from __future__ import annotations
@@ -26,15 +26,17 @@ from functools import partial
 from typing import Final
 
 ROUND_S: Final = 0.005
-LONG_S: Final = 0.002  # nobody rests after less
+LONG_S: Final = 0.002  # shorter requests cause no throttling
 REST_TIMES: Final = 3
-RESTING_MAX: Final = 256  # before those who have rested are forgotten
-OTHERS_S: Final = 0.1  # so long after others' last short request, there may be more
+RESTING_MAX: Final = 256  # at this many throttled callers, expired entries are dropped
+OTHERS_S: Final = 0.1  # how long other callers count as active after a short request
 
 
 class Turns:
-    """`soon` calls back in the next turn of the loop, `later` after some seconds. `shared`: whether several
-    callers are connected. `asked`: the last one who has asked for something short since this was called."""
+    """`soon` schedules a callback for the next loop iteration, and `later` after a delay in seconds. `shared`
+    returns whether several callers are connected. `asked` returns the last caller to send a short request
+    since it was last called.
+    """
 
     def __init__(
         self,
@@ -50,18 +52,19 @@ class Turns:
         self._clock = clock
         self._soon = soon
         self._later = later
-        self._began: float | None = None  # the first long request of this turn of the loop
+        self._began: float | None = None  # when this iteration's first long request started
         self._first = ""  # its caller
-        self._took_s = 0.0  # by long requests, since others had the loop
+        self._took_s = 0.0  # time spent on long requests since the last pause
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # by caller; the next one is first
         self._is_due = False  # `_next` will be called
-        self._kept_until = 0.0  # by writes that all nodes carry out
-        self._resting: dict[str, float] = {}  # callers, and until when
+        self._kept_until = 0.0  # until then, a write blocks every node's loop
+        self._resting: dict[str, float] = {}  # when each caller's throttling ends
         self._others_until = 0.0
 
     async def take(self, caller: str, *, goes_on: bool = False) -> None:
-        """Returns when the caller may keep the loop for a while. Call this right before that. `goes_on`: with
-        an answer that has begun, before the caller's others."""
+        """Waits until the caller may block the loop. Call this right before doing so. `goes_on` continues a
+        response that has begun, ahead of the caller's other requests.
+        """
         while rest_s := self._rest_s(caller):
             rested: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._later(rest_s, partial(_end, rested))
@@ -74,12 +77,13 @@ class Turns:
             self._soon(self._ended)
 
     def keep(self, seconds: float) -> None:
-        """Call this after `take`, for a write that will keep every node's loop for so long. The next long
-        request waits twice as long: after a hundred of these at once, another node would be elected."""
+        """Call this after `take`, for a write that will block every node's loop for `seconds`. The next long
+        request waits twice as long, because a hundred such writes in a row would trigger an election.
+        """
         self._kept_until = max(self._kept_until, self._clock()) + 2 * seconds
 
     def spent(self, caller: str, seconds: float) -> None:
-        """A long request of the caller has kept the loop for so long."""
+        """Charges the caller for blocking the loop for `seconds`."""
         if seconds < LONG_S:
             return
         now = self._clock()
@@ -88,7 +92,7 @@ class Turns:
         self._resting[caller] = max(self._resting.get(caller, now), now) + REST_TIMES * seconds
 
     def _rest_s(self, caller: str) -> float:
-        """For how long the caller has to rest, if others ask meanwhile."""
+        """Returns how much longer the caller is throttled, or 0 if no other caller is active."""
         if caller not in self._resting:
             return 0.0
         now, asked = self._clock(), self._asked()
@@ -114,7 +118,7 @@ class Turns:
         try:
             await turn
         except asyncio.CancelledError:
-            if not turn.cancelled():  # it was this one's turn
+            if not turn.cancelled():  # pass the turn on
                 self._next()
             raise
 

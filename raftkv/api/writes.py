@@ -27,7 +27,7 @@ from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import WriteConditions, idempotency_key_of
 from raftkv.wire.problems import refusal
 
-# Of a write whose fingerprint is made on the loop. It takes 0.5 ms, and 7 ms for a transaction of 4 MiB.
+# Larger writes are fingerprinted in a thread. This size takes 0.5 ms, and a 4 MiB transaction takes 7 ms.
 HASHED_BYTES_MAX: Final = 256 << 10
 FAILURES: Final = (Refused, IdempotencyMismatch, IdempotencyExpired)
 
@@ -77,7 +77,7 @@ def is_short(call: Call, command: Command) -> bool:
 
 
 def permitted(call: Call, command: Command) -> Command:
-    """Returns the command, fenced if the request says so. Raises as `Call.permit`, and NotReady."""
+    """Returns the command, fenced if requested. Raises NotReady and the errors of `Call.permit`."""
     if call.parsed.values:
         command = fenced(call, command)
     call.permit(command)
@@ -132,10 +132,12 @@ def check_history_and_leases(call: Call, command: Command) -> None:
 
 
 def permit_lease(call: Call, lease: int, *, ends: bool = False) -> None:
-    """To attach a key to a lease, renew it or end it, a caller must be allowed to write all of its keys.
-    Otherwise anyone who may write some key could hold others' locks for ever, or keep their holders from
-    renewing them. `ends`: the keys are deleted with the lease. Raises Forbidden, which names no key: the
-    caller may not know of it."""
+    """Checks that the caller may write all keys of a lease, as attaching, renewing and revoking require.
+
+    Otherwise anyone who may write some key could hold others' locks forever, or keep their holders from
+    renewing them. `ends` means that the keys are deleted with the lease. Raises Forbidden without naming a
+    key, since the caller may not be allowed to know it.
+    """
     if call.admission.guard is None or not call.service.leads:
         return  # the leader checks again, with the newest state
     check = call.permit if ends else partial(call.admission.operation, call.caller)
@@ -143,8 +145,9 @@ def permit_lease(call: Call, lease: int, *, ends: bool = False) -> None:
 
 
 def permit_renewal(call: Call, ids: Iterable[int]) -> None:
-    """As `permit_lease`, for writes that the node makes on the caller's behalf, which the leader does not
-    check again. Raises NotLeader if the request says that it must not be forwarded."""
+    """Like `permit_lease`, for writes that the node makes on the caller's behalf, which the leader does not
+    check again. Raises NotLeader if the request must not be forwarded.
+    """
     if not call.may_forward:
         call.service.check_leads()
     if call.admission.guard is not None:
@@ -157,7 +160,7 @@ def permit_renewal(call: Call, ids: Iterable[int]) -> None:
 def _check_lease_keys(
     service: KVService, caller: Caller, lease: int, check: Callable[[Put], None], *, each: bool = False
 ) -> None:
-    """Unless `each` key must be checked, a right to their common prefix is enough, however many they are."""
+    """Checks the lease's keys. Unless `each` is set, permission on their common prefix is enough."""
     leases = service.machine.leases
     found = leases.get(lease)
     if (
@@ -181,7 +184,7 @@ def fenced(call: Call, command: Command) -> Command:
 
 
 def fence_of(call: Call) -> tuple[Key, int] | None:
-    """The lock that the request names, and its token."""
+    """Returns the prefix of the request's lock and its fencing token, or None."""
     if "lock" not in call.route.by_name:
         return None
     lock, token = call.query.get("lock"), call.query.get("token")
@@ -191,9 +194,10 @@ def fence_of(call: Call) -> tuple[Key, int] | None:
 
 
 async def choose_revision(call: Call, command: Command, revisions: tuple[int, ...]) -> Command:
-    """If-Match named several revisions, but a command takes one. Chooses the key's own if it is among them,
-    else one that will fail. The command is proposed anyway: it may repeat a request that was carried out
-    before. If that is known, the revision does not matter."""
+    """Picks one of the revisions in If-Match, since a command takes only one: the key's current revision if
+    it is listed, or else one that will fail. The command is proposed either way, because it may be a retry of
+    a request that was applied. If that outcome is known, the revision does not matter.
+    """
     if command.idempotency is not None and call.service.machine.outcome(command.idempotency) is not None:
         return command
     if isinstance(command, Fenced):

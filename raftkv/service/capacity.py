@@ -1,11 +1,10 @@
-"""Checks whether there is room for more: the quota, the disk and the memory. PURE, except for its log.
+"""Enforces the quota and the minimum of free disk space and memory. PURE, except for logging.
 
-It refuses a write that makes the data grow if that would exceed `--quota-bytes`, or while disk or memory are
-short. Deletes, and values that don't get longer, always pass. So a client can always get below the quota
-again.
+A write that grows the data is rejected if it would exceed `--quota-bytes`, or while disk or memory is low.
+Deletes, and values that don't grow, are always accepted, so a client can always get back below the quota.
 
-Only the leader checks, when it accepts a write. Nodes must agree on a command's effect, but their disks
-differ, so nothing is checked when a command is applied. Therefore writes in progress can slightly exceed the
+Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
+differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
 quota.
 """
 
@@ -25,13 +24,13 @@ log = logging.getLogger("raftkv.service.capacity")
 
 Reason = Literal["quota", "disk", "memory"]
 
-OVERHEAD_BYTES_MAX = 4096 + 1024  # of one command: its key and content type
-CLEAR_PART = 8  # low ends only at an eighth above the floor, so that it doesn't come and go
+OVERHEAD_BYTES_MAX = 4096 + 1024  # a command's key and content type
+CLEAR_PART = 8  # hysteresis: the alarm clears an eighth above the minimum
 
 
 @dataclass(frozen=True, slots=True)
 class Reading:
-    """Bytes; None if unknown."""
+    """Sizes in bytes, or None if unknown."""
 
     disk_free: int | None = None
     memory_available: int | None = None
@@ -39,7 +38,7 @@ class Reading:
 
 
 class Capacity:
-    """`quota_bytes` 0: no quota. A floor of 0 is not watched."""
+    """A quota or a minimum of 0 disables that check."""
 
     def __init__(
         self, *, quota_bytes: int = 0, disk_free_bytes_min: int = 0, memory_available_bytes_min: int = 0
@@ -51,12 +50,12 @@ class Capacity:
         self.refused = 0
         self._low: dict[Reason, str] = {}
         self._over_quota = False
-        self.bounded = quota_bytes > 0  # or disk or memory is low; else there is nothing to check
+        self.bounded = quota_bytes > 0  # also set while disk or memory is low
 
-    # --- what is left ------------------------------------------------------------------------------
+    # --- free space --------------------------------------------------------------------------------
 
     def read(self, reading: Reading) -> None:
-        """Takes in how much disk and memory is left now."""
+        """Records the current free disk space and memory."""
         self.reading = reading
         free, least = reading.disk_free, self.disk_free_bytes_min
         if self._is_low("disk", free, least):
@@ -95,19 +94,21 @@ class Capacity:
         self._over_quota = over
 
     def refusing(self, state_bytes: int) -> dict[str, str]:
-        """Why writes that grow the state are refused now, a sentence for each reason."""
+        """Returns a message for each reason why writes that grow the state are currently rejected."""
         found: dict[str, str] = {}
         if 0 < self.quota_bytes <= state_bytes:
             found["quota"] = str(self._beyond(state_bytes))
         return {**found, **{str(reason): detail for reason, detail in self._low.items()}}
 
-    # --- one write, or several ---------------------------------------------------------------------
+    # --- admitting writes --------------------------------------------------------------------------
 
     def fits(
         self, commands: Sequence[Command], machine: Machine, in_flight_bytes: int, size_bytes: int
     ) -> int:
-        """How many of the first commands fit, beside `in_flight_bytes` of other writes. `size_bytes` is the
-        total of their values. Ask only if `bounded`, and not for commands that have run already."""
+        """Returns how many leading commands fit, given `in_flight_bytes` of other writes. `size_bytes` is the
+        total size of their values. Call this only if `bounded`, and not for commands that were applied
+        already.
+        """
         taken = machine.bytes + in_flight_bytes
         enough = taken + size_bytes + OVERHEAD_BYTES_MAX * len(commands) <= self.quota_bytes
         if not self._low and enough:
@@ -120,7 +121,7 @@ class Capacity:
         return len(commands)
 
     def refusal(self, machine: Machine) -> NoRoom:
-        """The error for a command that didn't fit."""
+        """Counts and returns the error for a command that did not fit."""
         self.refused += 1
         for reason, detail in self._low.items():
             return DiskSpaceLow(detail) if reason == "disk" else MemoryLow(detail)

@@ -1,4 +1,4 @@
-"""What the service needs from the node that it runs on."""
+"""The interface between the service and the node that it runs on."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from raftkv.snapshot.codec import Chunk, Manifest
 
 
 class Snapshots(Protocol):
-    """`node/snapshots.py` implements it."""
+    """Implemented by `node/snapshots.py`."""
 
     @property
     def publishes(self) -> bool:
@@ -34,14 +34,14 @@ class Snapshots(Protocol):
 
 
 class Consensus(Protocol):
-    """`node/raft_node.py` implements it."""
+    """Implemented by `node/raft_node.py`."""
 
     @property
     def machine(self) -> Machine: ...
 
     @property
     def leadership(self) -> Leadership:
-        """Ready to read, since every answer needs it. It is replaced when something in it changes."""
+        """Precomputed, since every response needs it. The object is replaced when a field changes."""
         ...
 
     @property
@@ -51,12 +51,11 @@ class Consensus(Protocol):
 
     @property
     def inherited_index(self) -> int:
-        """The last index of the log when this node last began to lead. Earlier leaders took the writes up to
-        there."""
+        """The last log index when this node last became leader. Entries up to it are from earlier terms."""
         ...
 
     def check_formed(self) -> None:
-        """Raises NotReady until the node is part of a cluster: before that, its empty state is no answer."""
+        """Raises NotReady until the node has joined a cluster. Before that, its empty state means nothing."""
         ...
 
     def propose_soon(self, commands: Sequence[Command], done: Done, *, timeout_s: float) -> None:
@@ -70,7 +69,7 @@ class Consensus(Protocol):
         ...
 
     def forward_soon(self, command: Command, done: Done, *, timeout_s: float, owner: str) -> None:
-        """As `propose_soon`, through the leader. `done` gets the result once this node has applied it."""
+        """Like `propose_soon`, via the leader. `done` gets the result once this node has applied it."""
         ...
 
     def on_forwarded(self, accept: Callable[[ForwardedWrites], None]) -> None:
@@ -87,16 +86,16 @@ class Consensus(Protocol):
 
     async def wait_revision(self, revision: int, *, timeout_s: float) -> None: ...
     def on_applied(self, told: Callable[[], None]) -> None:
-        """`told` is called whenever the machine has changed, before anything else runs. It must not raise."""
+        """Calls `told` after each change to the machine, before anything else runs. It must not raise."""
         ...
 
     def status(self) -> NodeStatus: ...
     def keep_lease(self, lease: int) -> int | None:
-        """As `raft.lease_deadlines.Deadlines.keep`."""
+        """See `raft.lease_deadlines.Deadlines.keep`."""
         ...
 
     def lease_left_ms(self, lease: int) -> int | None:
-        """As `raft.lease_deadlines.Deadlines.left_ms`."""
+        """See `raft.lease_deadlines.Deadlines.left_ms`."""
         ...
 
     def staleness_ms(self) -> float: ...

@@ -30,7 +30,7 @@ from raftkv.service.past import STEPS_AT_ONCE
 
 
 class Claim(NamedTuple):
-    """One key of a lock. `token`: the revision at which it was created."""
+    """One key of a lock. `token` is the revision at which it was created."""
 
     token: int
     item: Item
@@ -41,14 +41,15 @@ def lock_prefix(name: bytes) -> bytes:
 
 
 def claims(machine: Machine, prefix: bytes) -> list[Claim]:
-    """The holder's claim, then those of the waiting callers, in their order. Raises BadRequest if there are
-    too many keys to look at all of them: the holder's may be among the rest."""
+    """Returns the holder's claim, then the waiters' claims in order. Raises BadRequest if there are too many
+    keys to scan, since the holder's may be among the rest.
+    """
     made = [Claim(token, record.item(key, found)) for token, key, found in claim_records(machine, prefix)]
     return sorted(made, key=lambda each: each.token)
 
 
 def claim_of(machine: Machine, prefix: bytes, token: int | None = None) -> Claim | None:
-    """The claim with that token; None: the holder's. A seventh of the work of `claims`."""
+    """Returns the claim with `token`, or the holder's by default. It costs a seventh of `claims`."""
     made = claim_records(machine, prefix)
     found = min((each for each in made if token in (None, each[0])), default=None)
     return None if found is None else Claim(found[0], record.item(*found[1:]))
@@ -68,7 +69,7 @@ def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Recor
 
 
 async def was_released(machine: Machine, prefix: bytes, token: int) -> bool:
-    """Whether that claim was released and did not end with its lease, as far as the history tells."""
+    """Returns whether the history shows that the claim was released, rather than ending with its lease."""
     history = machine.history
     made: Key | None = None
     for number, segment in enumerate(history.after(token - 1) if token > history.floor else (), 1):

@@ -1,6 +1,6 @@
-"""Images of the data for exports. Their number is limited, because each one keeps old values in memory.
+"""Point-in-time images for exports. Their number is limited, because each one pins old values in memory.
 
-Callers share the places (`raftkv/budget.py`), so slow exports of one caller don't keep others from theirs.
+Callers share the slots (`raftkv/budget.py`), so one caller's slow exports can't lock the others out.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from raftkv.kv.table import TableView
 
 
 class Exports:
-    """`caller` is whose share an export takes up, and `holder` is what has to give way to another caller."""
+    """An export counts toward the share of `caller`. `holder` is evicted if another caller needs the slot."""
 
     def __init__(self, machine: Callable[[], Machine], *, count_max: int) -> None:
         self._machine = machine
@@ -24,11 +24,11 @@ class Exports:
 
     @property
     def count(self) -> int:
-        """The exports in progress."""
+        """The number of exports in progress."""
         return self._places.taken
 
     def check_count(self, caller: str, holder: Holder) -> None:
-        """Raises Overloaded if there is no place for one more."""
+        """Raises Overloaded if no slot is available."""
         self._place(caller, holder).release()
 
     def _place(self, caller: str, holder: Holder) -> Part:
@@ -51,7 +51,7 @@ class Exports:
 
     @contextmanager
     def image(self, prefix: bytes, caller: str, holder: Holder) -> Iterator[Image]:
-        """The items whose keys begin with `prefix`, as they are now. Raises Overloaded."""
+        """Yields an image of the items under `prefix`. Raises Overloaded."""
         with self.slot(caller, holder), closing(self._machine().image_of_items(prefix)) as image:
             yield image
 
@@ -59,8 +59,9 @@ class Exports:
     def view(
         self, start: bytes, end: bytes | None, caller: str, holder: Holder, *, is_long: bool
     ) -> Iterator[TableView]:
-        """The items with `start <= key < end`, as they are now. Only a long view takes up a place, since
-        others end at once. Raises Overloaded."""
+        """Yields a point-in-time view of `start <= key < end`. Only a long view takes a slot, since others
+        end immediately. Raises Overloaded.
+        """
         place = self._place(caller, holder) if is_long else None
         view = self._machine().view(start, end)
         try:

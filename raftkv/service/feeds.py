@@ -1,7 +1,7 @@
-"""Turns the history of changes into messages for watchers. No protocol, no sockets.
+"""Turns the history of changes into messages for watchers, independent of protocol and I/O.
 
-Watchers of the same ranges that want the same message format share a `Feed`, which encodes each message once.
-`service/watches.py` decides whose turn it is.
+Watchers with the same ranges and message format share a `Feed`, which encodes each message once.
+`service/watches.py` schedules them.
 """
 
 from __future__ import annotations

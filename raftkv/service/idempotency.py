@@ -1,10 +1,10 @@
-"""Idempotency keys of writes that the state machine has not applied yet.
+"""Tracks the idempotency keys of writes that the state machine has not applied yet.
 
-- If the leader's data has the outcome, it answers from there, whatever else is full. The outcome is final. A
-  refusal could make the client repeat the write after its key was forgotten.
-- At most one write under a key is in progress. A second one learns that the outcome is not known yet.
-- A write with an unknown outcome may still be committed. Until that is decided, no answer under its key says
-  that nothing happened.
+- If the leader has a stored outcome, it returns that even when overloaded. The outcome is final, and a
+  rejection could make the client retry after the key has expired.
+- At most one write per key is in flight. A second one is told that the outcome is not known yet.
+- A write with an unknown outcome may still commit. Until that is decided, no response under its key says that
+  nothing happened.
 """
 
 from __future__ import annotations
@@ -25,15 +25,15 @@ from raftkv.service.consensus import Consensus
 
 C = TypeVar("C", bound=Command)
 
-OUTCOME_BYTES: Final = 300  # of an outcome without values
-SHARE_STEP_MS: Final = 10_000  # how exactly the time of outcomes is known
+OUTCOME_BYTES: Final = 300  # the size of an outcome without values
+SHARE_STEP_MS: Final = 10_000  # the resolution at which outcomes' ages are tracked
 
 
 def keyed(command: C, key: bytes, extra: bytes = b"", asked: Command | None = None, *, owner: str = "") -> C:
-    """The command under an idempotency key, with the fingerprint of its meaning. `owner`: the token's id.
+    """Returns the command with an idempotency key and a fingerprint. `owner` is the token's id.
 
-    `extra`: what the client asked for and the command does not show. `asked`: the command to fingerprint
-    instead, if a setting of this node decided something that the client left open.
+    `extra` covers parts of the request that are not in the command. `asked` is fingerprinted instead of
+    `command` if this node's settings filled in something that the client left open.
     """
     fingerprint = hashlib.blake2b(meaning(asked or command) + extra, digest_size=16).digest()
     owned = b"%b\0%b" % (owner.encode(), key) if owner else key
@@ -45,8 +45,7 @@ def keys_of(commands: Sequence[Command]) -> Sequence[Idempotency]:
 
 
 class IdempotencyKeys:
-    """`outcome_bytes_max`, `outcomes_max`: new keys are refused once the state machine holds more outcomes
-    than this."""
+    """New keys are rejected once the stored outcomes exceed `outcome_bytes_max` or `outcomes_max`."""
 
     def __init__(self, consensus: Consensus, *, outcome_bytes_max: int, outcomes_max: int) -> None:
         self._consensus = consensus
@@ -54,12 +53,12 @@ class IdempotencyKeys:
         self.outcomes_max = outcomes_max
         self._shares = Shares(lambda: consensus.machine.log_time_ms)
         self._in_flight: dict[bytes, bytes] = {}  # key to fingerprint
-        # Keys of writes that ended in doubt, each with the last index of the log at that time. Once that
-        # index is applied, the doubt is over. So there are never more of these keys than commands in the log.
+        # Keys of writes with an unknown outcome, each with the last log index at that time. The outcome is
+        # decided once that index is applied, so there are never more of these keys than commands in the log.
         self._in_doubt: dict[bytes, int] = {}
 
     def known_outcome(self, keyed: Idempotency) -> Applied | None:
-        """The answer for a key that was used before; None for a new key. Raises InFlight."""
+        """Returns the result for a key that was used before, or None for a new key. Raises InFlight."""
         known = self._consensus.machine.outcome(keyed)
         first = self._in_flight.get(keyed.key)
         if known is not None or first is None:
@@ -71,7 +70,7 @@ class IdempotencyKeys:
         )
 
     def count_new(self, commands: Sequence[Command]) -> int:
-        """How many of the first commands have no key, or a key that is unknown here."""
+        """Returns how many leading commands have no key, or a key that is unknown here."""
         machine = self._consensus.machine
         seen: set[bytes] = set()
         for number, command in enumerate(commands):
@@ -97,7 +96,7 @@ class IdempotencyKeys:
     # --- doubt --------------------------------------------------------------------------------------------
 
     def note_doubt(self, keys: Sequence[Idempotency]) -> None:
-        """These writes may still be committed, though nobody waits for them any more."""
+        """Records that these writes may still commit, although nobody waits for them any more."""
         doubts, applied = self._in_doubt, self._consensus.machine.applied_index
         while doubts and next(iter(doubts.values())) <= applied:
             del doubts[next(iter(doubts))]
@@ -106,8 +105,9 @@ class IdempotencyKeys:
             doubts[keyed.key] = self._consensus.last_index
 
     def truthful(self, error: RaftkvError, keys: Sequence[Idempotency]) -> RaftkvError:
-        """The error to return for a refused write. The write itself did nothing. But if an earlier one under
-        its key may still be committed, the error must not say that the write will not happen."""
+        """Returns the error to report for a rejected write. The write itself did nothing, but if an earlier
+        one under its key may still commit, the error must not promise that the write will not happen.
+        """
         decided = error.outcome == "unknown" or isinstance(error, NotLeader)  # the leader will know
         if decided or not any(self._may_be_committed(keyed.key) for keyed in keys):
             return error
@@ -124,20 +124,21 @@ class IdempotencyKeys:
     # --- the table of outcomes ----------------------------------------------------------------------------
 
     def has_no_room_for(self, owner: str) -> bool:
-        """Whether all outcomes take too much memory, or those of this owner take more than is left. So one
-        owner can use half of the memory, two a third each, and there is always some for another one."""
+        """Whether the outcomes exceed their limits, or this owner's take more memory than is left. So one
+        owner can use half of the memory, two a third each, and some is always left for another.
+        """
         machine = self._consensus.machine
         taken = machine.idempotency_bytes
         own = min(self._shares.of(owner), taken)
         return self.outcome_bytes_max - taken < own or machine.idempotency_records > self.outcomes_max
 
     def charge(self, owner: str, keys: Sequence[Idempotency], answer_bytes: int) -> None:
-        """The outcomes of these writes will be kept. Most outcomes of a client replace its older ones."""
+        """Charges the owner for storing these writes' outcomes. Most replace the client's older outcomes."""
         more = sum(map(self._consensus.machine.keeps_more, keys))
         self._shares.note(owner, more * OUTCOME_BYTES + answer_bytes)
 
     def refusal(self) -> Overloaded:
-        """The error for a new key while there is no room for its outcome."""
+        """Returns the error for a new key whose outcome can't be stored."""
         machine = self._consensus.machine
         return Overloaded(
             f"outcomes of {machine.idempotency_records} keyed writes take {machine.idempotency_bytes} bytes "
@@ -147,12 +148,12 @@ class IdempotencyKeys:
 
 
 class Shares:
-    """Bytes of the outcomes of each owner, estimated from what this node proposed while they are kept."""
+    """Estimates the bytes of each owner's stored outcomes from the writes that this node proposed."""
 
     def __init__(self, log_time_ms: Callable[[], int]) -> None:
         self._log_time_ms = log_time_ms
         self._held: Counter[str] = Counter()
-        self._noted: deque[tuple[int, Counter[str]]] = deque()  # since when, and what was added then
+        self._noted: deque[tuple[int, Counter[str]]] = deque()  # start time, and bytes added by owner
 
     def note(self, owner: str, size: int) -> None:
         now_ms = self._log_time_ms()
@@ -163,5 +164,5 @@ class Shares:
 
     def of(self, owner: str) -> int:
         while self._noted and self._noted[0][0] + SHARE_STEP_MS + KEEP_MS <= self._log_time_ms():
-            self._held -= self._noted.popleft()[1]  # owners without any are left out
+            self._held -= self._noted.popleft()[1]  # this drops owners that reach zero
         return self._held[owner]

@@ -1,4 +1,4 @@
-"""`KVService`: what a client can ask of a node. It brings the parts of this package together."""
+"""`KVService` combines the parts of this package into the operations that a node offers to clients."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from raftkv.service.scans import read_transaction
 from raftkv.service.watches import Watches
 from raftkv.service.writes import NODE_OWNER, Writes
 
-LONG_BYTES = 64 << 10  # of a value or a transaction. Larger ones take longer than 0.1 ms
+LONG_BYTES = 64 << 10  # a larger value or transaction takes more than 0.1 ms
 OWN_WRITE_S = 5.0  # the timeout of a write that no client waits for
 
 
@@ -41,8 +41,7 @@ class Changed:
 
 
 class KVService:
-    """Bounds are plain numbers; `name` is the node's own. `answer_bytes_max`: of what one write or
-    transaction is answered with."""
+    """`name` is the node's name. `answer_bytes_max` limits the response to one write or transaction."""
 
     def __init__(
         self,
@@ -60,11 +59,11 @@ class KVService:
         capacity: Capacity | None = None,
         requires_token: bool = False,
     ) -> None:
-        """`requires_token`: clients need a token, so the node is not ready until the cluster has one."""
+        """With `requires_token`, the node is not ready until the cluster has a token."""
         self.name = name
         self.consensus = consensus
         self.retiring = False
-        self.takes_clients: Callable[[], bool] = lambda: True  # whether any process of this node does
+        self.takes_clients: Callable[[], bool] = lambda: True  # whether any of the node's processes does
         self.list_bytes_max = list_bytes_max
         self._long_read = asyncio.Lock()
         self._requires_token = requires_token
@@ -124,9 +123,10 @@ class KVService:
         turn: Callable[[], Awaitable[None]] | None = None,
         forward: bool = False,
     ) -> Applied:
-        """As `Writes.write_soon`, but raises the errors that `done` would get. If cancelled, it may still
-        happen. What only reads is not logged: this node answers it as a linearizable read. Then it awaits
-        `turn` before it reads, since that may take long."""
+        """Like `Writes.write_soon`, but raises the errors that `done` would get. A cancelled write may still
+        be applied. A read-only command is not logged: this node serves it as a linearizable read, and awaits
+        `turn` first, since reading may take long.
+        """
         if not command.only_reads:
             future: asyncio.Future[Sequence[Applied]] = asyncio.get_running_loop().create_future()
             done = callback_for(future)
@@ -145,11 +145,11 @@ class KVService:
             return await read_transaction(self.machine, command)
 
     def page(self, wanted: Range, *, limit: int, cursor: str | None) -> RangePage:
-        """As `read_page`, for the current range. The pages that follow show what the store holds then."""
+        """Like `read_page`, on the current state. Later pages may show a later revision."""
         return read_page(self.machine, wanted, limit=limit, cursor=cursor, bytes_max=self.list_bytes_max)
 
     async def page_then(self, revision: int, wanted: Range, *, limit: int, cursor: str | None) -> RangePage:
-        """The same, as it was at that revision. Raises as `past.page_then`."""
+        """Like `page`, at `revision`. Raises the same errors as `past.page_then`."""
         bytes_max = self.list_bytes_max
         return await page_then(
             lambda: self.machine, revision, wanted, limit=limit, cursor=cursor, bytes_max=bytes_max
@@ -173,13 +173,14 @@ class KVService:
             ended(error)
 
     def has_long_value(self, key: Key) -> bool:
-        """Whether a read of this key takes so long that it has to wait for its turn."""
+        """Whether the value is so large that a read has to wait for its turn."""
         found = self.machine.lookup(key)
         return found is not None and len(found) > LONG_BYTES
 
     def lease_left_ms(self, lease: int) -> int | None:
-        """The time that the lease has left; None if this node can't tell. Only the leader knows which leases
-        were renewed. But leases of single keys are hardly ever renewed, so every node can tell theirs."""
+        """Returns the lease's remaining time, or None if this node can't tell. Only the leader knows which
+        leases were renewed, but a single key's own lease is rarely renewed, so any node reports those.
+        """
         found = self.machine.leases.get(lease)
         if found is None or not (found.own or self.leads):
             return None
@@ -188,7 +189,7 @@ class KVService:
     # --- members ------------------------------------------------------------------------------------------
 
     async def change_membership(self, change: Change, *, dry_run: bool, timeout_s: float) -> Changed:
-        """Changes the members. With `dry_run` nothing is changed, but the same requests are refused.
+        """Changes the membership. `dry_run` runs the same checks but changes nothing.
 
         Raises NotLeader, NoLeader, NotReady, Draining, ChangeInFlight, QuorumAtRisk, NotCaughtUp,
         TransferFailed, NoSuchMember, MemberExists, BadRequest (not applied); CommitTimeout, LeaderChanged
@@ -203,9 +204,9 @@ class KVService:
         )
 
     async def transfer_leadership(self, to: str | None) -> Leadership:
-        """Returns who leads then. With `to` None, the member with most of the log takes over.
+        """Returns the new leadership. If `to` is None, the most up-to-date member takes over.
 
-        Raises NotLeader, NoLeader, NotReady, Draining, NoSuchMember, TransferFailed.
+        Raises NotLeader, NoLeader, NotReady, Draining, NoSuchMember or TransferFailed.
         """
         self.check_leads()
         names = [peer.name for peer in self.consensus.status().peers]
@@ -223,8 +224,9 @@ class KVService:
         return self._requires_token and not self.machine.tokens.count
 
     async def check_ready(self, *, timeout_s: float) -> None:
-        """Returns if a linearizable read succeeds here, the node takes requests, and clients can be let in.
-        Otherwise raises the reason."""
+        """Raises unless the node accepts requests, a linearizable read succeeds, and clients can
+        authenticate.
+        """
         if self.retiring:
             raise Draining("the node is shutting down")
         status = self.consensus.status()
@@ -240,12 +242,12 @@ class KVService:
             )
 
     def retire(self) -> None:
-        """The node is no longer ready, but still answers everything."""
+        """Marks the node as not ready and ends its watches. It still serves requests."""
         self.retiring = True
         self.watches.close()
 
     def drain(self) -> None:
-        """Takes no more writes; those in flight are still answered. Idempotent."""
+        """Rejects new writes. Those in flight still get their responses. Idempotent."""
         self.retire()
         if not self.writes.draining:
             self.writes.draining = True

@@ -46,8 +46,7 @@ class Leases:
         self._open: dict[float, _Batch] = {}  # by timeout, in whole seconds if it is longer than one
 
     async def renew(self, lease: int, *, timeout_s: float) -> int:
-        """Restarts the lease's time, and returns its time to live in ms. Raises NoSuchLease, and as
-        `renew_all` does."""
+        """Renews a lease and returns its TTL in ms. Raises NoSuchLease and the errors of `renew_all`."""
         (ttl_ms,) = await self.renew_all((lease,), timeout_s=timeout_s)
         if not ttl_ms:
             raise NoSuchLease(f"there is no lease {lease:x}; if it has ended, its keys are deleted")

@@ -82,7 +82,7 @@ class LockRequest:
 
 
 class Client(NamedTuple):
-    """`recheck_token` raises Unauthenticated. `waited` is told for how many seconds others held the lock."""
+    """`recheck_token` raises Unauthenticated. `waited` is called with the seconds spent waiting."""
 
     is_gone: Callable[[], bool]
     recheck_token: Callable[[], None]
@@ -285,8 +285,10 @@ class _Waiter:
         return True
 
     def _gives_up(self) -> bool:
-        """Call it when the cluster is unavailable. This node may be the one that is cut off, so a client that
-        can keep its place is sent to another node after a while. Any other would lose its place."""
+        """Decides whether to fail while the cluster is unavailable. This node may be the partitioned one, so
+        a client that can keep its queue position is sent to another node after a while. Others would lose
+        theirs.
+        """
         now = self._now()
         self._unavailable_since = min(self._unavailable_since, now)
         return now >= self._deadline or (

@@ -1,7 +1,6 @@
-"""Reads of the past: the data at an earlier revision, and the latest changes.
+"""Historical reads: the data at an earlier revision, and the latest changes.
 
-Both go through the history in small steps, since it may have 100,000 changes, and the event loop has other
-work.
+Both walk the history in small steps, since it may hold 100,000 changes and must not block the event loop.
 """
 
 from __future__ import annotations
@@ -17,11 +16,11 @@ from raftkv.kv.past import Past
 from raftkv.kv.record import Key, Record
 from raftkv.service.ranges import Range, RangePage, bounds_of, folded_into, read_page
 
-STEPS_AT_ONCE = 16  # of 1,024 changes each: about a millisecond
+STEPS_AT_ONCE = 16  # segments of 1,024 changes each; about a millisecond
 
 
 class ChangeAt(NamedTuple):
-    """`unix_ms`: by the clock of the leader of that time."""
+    """`unix_ms` comes from the clock of the leader at that time."""
 
     unix_ms: int
     change: Change
@@ -66,8 +65,9 @@ def check_after(machine: Machine, revision: int, *, linearizable: bool) -> int:
 
 
 async def record_then(machine: Callable[[], Machine], revision: int, key: Key) -> Record | None:
-    """The key as it was at `revision`. `machine()` returns the node's current machine. Raises as
-    `check_revision`, and NotReady."""
+    """Returns the key's record at `revision`. `machine()` returns the node's current state machine. Raises
+    the same errors as `check_revision`, and NotReady if a snapshot is installed meanwhile.
+    """
     past = await _walked(machine, Past(machine(), revision, key, key + b"\0", 1))
     return next(iter(past.scan_page(key, None, 1).records), None)
 
@@ -81,7 +81,7 @@ async def page_then(
     cursor: str | None,
     bytes_max: int,
 ) -> RangePage:
-    """As `read_page`, of the range as it was at `revision`. Raises as `record_then`."""
+    """Like `read_page`, at `revision`. Raises the same errors as `record_then`."""
     start, end = bounds_of(wanted, cursor)
     rows = limit + 1  # one more row shows that there is another page
     past = Past(machine(), revision, start, end, rows, lambda key: folded_into(wanted, key) or key)
@@ -92,17 +92,16 @@ async def page_then(
 async def everything_then(
     machine: Callable[[], Machine], revision: int, start: Key, end: Key | None, limit: int
 ) -> tuple[list[Key], list[Record]]:
-    """The first `limit` keys of a range with their records, as they were at `revision`. Raises as
-    `record_then`."""
+    """Returns a range's first `limit` keys and records at `revision`. Raises like `record_then`."""
     past = await _walked(machine, Past(machine(), revision, start, end, limit))
     return past.keys[:limit], past.records[:limit]
 
 
 async def count_then(machine: Callable[[], Machine], revision: int, start: Key, end: Key | None) -> int:
-    """How many keys the range had at `revision`. Raises as `record_then`."""
+    """Returns the number of keys in the range at `revision`. Raises like `record_then`."""
     began = machine()
     check_revision(began, revision)
-    was_there: dict[Key, bool] = {}  # each key of the range that has changed since: whether it was there
+    was_there: dict[Key, bool] = {}  # for each key that has changed since, whether it existed
     at = revision
     while segments := list(began.history.after(at)):
         for number, segment in enumerate(segments, 1):
@@ -132,7 +131,7 @@ async def _walked(machine: Callable[[], Machine], past: Past) -> Past:
 
 
 def _check_same(machine: Callable[[], Machine], began: Machine) -> None:
-    """Raises NotReady if another machine has taken its place: the old one may be cleared."""
+    """Raises NotReady if the state machine has been replaced, since the old one may have been cleared."""
     if machine() is not began:
         raise NotReady("this node took over a snapshot meanwhile; ask again")
 
@@ -140,8 +139,9 @@ def _check_same(machine: Callable[[], Machine], began: Machine) -> None:
 async def latest_changes(
     machine: Machine, start: bytes, end: bytes | None, limit: int, bytes_max: int
 ) -> list[ChangeAt]:
-    """The newest changes of keys with `start <= key < end`, newest first. Ends with the change whose records
-    bring the total to `bytes_max`."""
+    """Returns the latest changes to `start <= key < end`, newest first. Stops after `limit` changes, or after
+    the change whose records bring the total to `bytes_max`.
+    """
     history = machine.history
     found: list[ChangeAt] = []
     size = 0

@@ -1,4 +1,4 @@
-"""Pages of keys, and the cursors that lead to the next page."""
+"""Paginated range reads and their cursors."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _CURSOR_VERSION = 1
 
 @dataclass(frozen=True, slots=True)
 class Range:
-    """Keys with `prefix`, from `start` on and below `end` (None: no end)."""
+    """The keys that have `prefix` and satisfy `start <= key < end`. An `end` of None is unbounded."""
 
     prefix: bytes = b""
     start: bytes = b""
@@ -38,8 +38,9 @@ class Folded:
 
 @dataclass(frozen=True, slots=True)
 class RangePage:
-    """`rows` in key order, as they were at `revision`: read them once. Their `size` in bytes stays in memory
-    until then. `cursor` is None at the end of the range."""
+    """`rows` are in key order as of `revision`, and can be iterated only once. They pin `size` bytes until
+    then. `cursor` is None at the end of the range.
+    """
 
     revision: int
     rows: Iterable[Item | Folded]
@@ -50,9 +51,9 @@ class RangePage:
 def read_page(
     source: Machine | Past, wanted: Range, *, limit: int, cursor: str | None, bytes_max: int
 ) -> RangePage:
-    """One page of the range as the source has it: at most `limit` rows, and fewer if they reach `bytes_max`.
+    """Returns one page of the range: at most `limit` rows, and fewer if they reach `bytes_max`.
 
-    The cursor is good for the same range only. Raises BadRequest for any other cursor.
+    Raises BadRequest if the cursor is malformed or belongs to another range.
     """
     lower, upper = bounds_of(wanted, cursor)
     read = _fold if wanted.delimiter else _rows
@@ -61,8 +62,9 @@ def read_page(
 
 
 def bounds_of(wanted: Range, cursor: str | None = None) -> tuple[bytes, bytes | None]:
-    """The rest of the range after the cursor, as `lower <= key < upper`; an upper of None means no end.
-    Raises BadRequest for an invalid cursor."""
+    """Returns the rest of the range after the cursor, as `lower <= key < upper`. An `upper` of None is
+    unbounded. Raises BadRequest for an invalid cursor.
+    """
     upper = prefix_end(wanted.prefix)
     if wanted.end is not None:
         upper = wanted.end if upper is None else min(upper, wanted.end)
@@ -71,7 +73,7 @@ def bounds_of(wanted: Range, cursor: str | None = None) -> tuple[bytes, bytes | 
 
 
 def folded_into(wanted: Range, key: bytes) -> bytes | None:
-    """The prefix, up to and with the delimiter, that the key shares with others. None: it has its own row."""
+    """Returns the key's prefix up to and including the delimiter, or None if the key has its own row."""
     cut = key.find(wanted.delimiter, len(wanted.prefix)) if wanted.delimiter else -1
     return None if cut < 0 else key[: cut + len(wanted.delimiter)]
 
@@ -79,7 +81,7 @@ def folded_into(wanted: Range, key: bytes) -> bytes | None:
 # --- rows, and where the next page begins ------------------------------------------------------------------
 
 
-_Rows = tuple[Iterable[Item | Folded], int, bytes | None]  # with their size, and the key that follows
+_Rows = tuple[Iterable[Item | Folded], int, bytes | None]  # rows, their size, and the next page's start
 
 
 def _rows(
@@ -93,9 +95,9 @@ def _rows(
 def _fold(
     source: Machine | Past, lower: bytes, upper: bytes | None, limit: int, bytes_max: int, wanted: Range
 ) -> _Rows:
-    """As `_rows`, but all keys that share their start up to a delimiter after the prefix become one row.
+    """Like `_rows`, but keys that are equal up to the first delimiter after the prefix become one row.
 
-    One seek for each such row, so the cost does not grow with the number of keys in it.
+    Each such row takes one seek, however many keys it covers.
     """
     rows: list[Item | Folded] = []
     size = 0
@@ -120,7 +122,7 @@ def _fold(
 
 
 def _following(source: Machine | Past, lower: bytes, upper: bytes | None) -> bytes | None:
-    """`lower` if there is any key from there on."""
+    """Returns `lower` if the range has any key, or else None."""
     return lower if len(source.scan_page(lower, upper, 1)) else None
 
 
@@ -128,7 +130,7 @@ def _following(source: Machine | Past, lower: bytes, upper: bytes | None) -> byt
 
 
 def _cursor(position: bytes, wanted: Range) -> str:
-    """Opaque to clients: the position to go on from, and a mark of the range that it belongs to."""
+    """Returns an opaque cursor: the position to resume from, and a hash of its range."""
     raw = msgspec.msgpack.encode((_CURSOR_VERSION, position, _mark(wanted)))
     return base64.urlsafe_b64encode(raw).rstrip(b"=").decode()
 

@@ -1,4 +1,4 @@
-"""How fresh a read must be, and the wait until this node's data is."""
+"""Freshness requirements, and the read barrier that waits until this node meets them."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Consistency = Literal["linearizable", "stale"]
 
 @dataclass(frozen=True, slots=True)
 class Freshness:
-    """`min_revision` and `max_staleness_ms`: None is no requirement."""
+    """A `min_revision` or `max_staleness_ms` of None imposes no requirement."""
 
     consistency: Consistency = "linearizable"
     min_revision: int | None = None
@@ -27,7 +27,7 @@ LINEARIZABLE = Freshness()
 
 
 class Reads:
-    """`in_flight`: reads that wait for this node's state to be fresh enough."""
+    """`in_flight` counts the reads that are waiting for this node's state to be fresh enough."""
 
     def __init__(self, consensus: Consensus, *, in_flight_max: int) -> None:
         self.in_flight = 0
@@ -35,9 +35,8 @@ class Reads:
         self._in_flight_max = in_flight_max
 
     async def reach(self, freshness: Freshness, *, timeout_s: float) -> None:
-        """Returns when this node's state is as fresh as asked.
-
-        Raises NoLeader, NotReady, TooStale, Overloaded.
+        """Waits until this node's state is fresh enough. Raises NoLeader, NotReady, TooStale or
+        Overloaded.
         """
         self._consensus.check_formed()
         if freshness.min_revision is not None:

@@ -1,4 +1,4 @@
-"""Free disk space and memory, according to the kernel. Blocks if the file system does.
+"""Reads free disk space and memory from the kernel. These functions block if the file system does.
 
 Free memory is the smaller of the system's and what is left below the process's cgroup limits.
 """
@@ -13,7 +13,7 @@ from raftkv.service.capacity import Reading
 
 
 def read(data_dir: Path, root: Path = Path("/"), *, memory_bytes_max: int = 0) -> Reading:
-    """`memory_bytes_max`: what this process may use; 0: as much as there is."""
+    """`memory_bytes_max` limits this process's memory; 0 means no limit."""
     available, resident = memory_available(root), memory_resident(root)
     if memory_bytes_max and resident is not None:
         left = max(0, memory_bytes_max - resident)
@@ -22,7 +22,7 @@ def read(data_dir: Path, root: Path = Path("/"), *, memory_bytes_max: int = 0) -
 
 
 def disk_free(path: Path) -> int | None:
-    """How many bytes this user can still write there."""
+    """Returns the bytes available to this user on the file system of `path`."""
     try:
         found = os.statvfs(path)
     except OSError:
@@ -36,7 +36,7 @@ def memory_available(root: Path = Path("/")) -> int | None:
 
 
 def memory_limit(root: Path = Path("/")) -> int:
-    """What this process can have: the tightest limit of its control groups, or the machine's memory."""
+    """Returns the tightest of the process's cgroup limits and the machine's memory, in bytes."""
     machine = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     return min(machine, cgroups.memory_limit(root) or machine)
 
@@ -55,7 +55,7 @@ def _of_system(root: Path) -> int | None:
 
 
 def _text(path: Path) -> str:
-    """Empty if there is nothing to read."""
+    """Returns the file's text, or "" if it can't be read."""
     try:
         return path.read_text()
     except (OSError, UnicodeDecodeError):

@@ -27,9 +27,9 @@ from raftkv.kv.machine import Machine
 from raftkv.service.feeds import Feed, FeedIndex, Form, Range, Revision, Watcher
 
 # Work is counted as in `feeds.py`.
-TURN_WORK: Final = 125  # then other tasks on the loop get their turn
-FIRST_WORK: Final = 32  # before the writes that were just applied get their responses
-LOOKUPS_MAX: Final = 8 << 10  # keys of one round of writes that are looked up one by one
+TURN_WORK: Final = 125  # then other tasks on the loop may run
+FIRST_WORK: Final = 32  # done before responding to the writes that were just applied
+LOOKUPS_MAX: Final = 8 << 10  # above this many changed keys, feeds are woken by range instead
 TICK_S: Final = 1.0
 PROGRESS_S: Final = 9  # between two progress messages to one watcher; 10 s are promised
 STALE_S: Final = 5  # longer than an election, also with generous timeouts
