@@ -1,14 +1,14 @@
-"""`/v1/batch`: reads one operation a line, and answers one line for each, in the same order.
+"""`/v1/batch`: reads one operation per line, and responds with one line for each, in the same order.
 
-Lines are proposed in order without waiting for each other, up to a limit of lines and bytes. A `get` waits
-for the lines before it, and the lines after it wait for the `get`, so that it sees exactly the earlier ones.
-At the limit, or if the client doesn't read its answers, no more of the body is read. So neither side ever
-keeps everything in memory.
+Lines are proposed in order without waiting for each other, up to a limit on lines and bytes. A `get` waits
+for the lines before it, and later lines wait for the `get`, so that it sees exactly the earlier ones. At the
+limit, or if the client stops reading responses, backpressure stops the body. So neither side has to keep the
+whole batch in memory.
 
-Lines that arrive together are parsed, admitted and proposed together, because a single line would cost as
-much as a request. Each one still has its own status, code and outcome, and an error in one doesn't affect the
-others. They share one `timeout`, however often one of them waits for those before it. An `Idempotency-Key`
-for the whole batch becomes one for each line that has none. So does a lock.
+Lines that arrive together are parsed, admitted and proposed together, because a line on its own would cost as
+much as a request. Each still has its own status, code and outcome, and an error in one doesn't affect the
+others. They share one `timeout`, however often they wait for earlier lines. A batch's `Idempotency-Key` and
+lock apply to each line that has none of its own.
 """
 
 from __future__ import annotations
@@ -41,10 +41,10 @@ from raftkv.wire.responses import JSON, NDJSON, Answer, encode_json, envelope, r
 
 log = logging.getLogger("raftkv.http")
 
-BYTES_IN_FLIGHT_MAX = 8 << 20  # of lines and answers in one batch; the number of lines has its own limit
-OUT_BYTES = 16 << 10  # answers are sent in pieces of about this size
-# Lines that are proposed together: enough to make their shared cost small, but few enough that other work
-# gets its turn and that several parts are in progress at once.
+BYTES_IN_FLIGHT_MAX = 8 << 20  # lines and responses of one batch; the line count has its own limit
+OUT_BYTES = 16 << 10  # responses are sent in pieces of about this size
+# Limits on the lines that are proposed together: enough to amortize their shared cost, but few enough that
+# other work can run and several parts are in flight at once.
 PART_LINES_MAX = 256
 PART_BYTES_MAX = 256 << 10
 PIECE_BYTES_MIN = 4 << 10  # smaller pieces of an unfinished line are joined, since each has an overhead
@@ -56,20 +56,21 @@ async def batch(call: Call) -> Streamed:
     refuse_media_type(call, NDJSON, JSON, "application/jsonl", "application/octet-stream")
     idempotency_key_of(call.headers)
     call.check_writable()
-    call.body.ask()  # the answer begins before the body is read
+    call.body.ask()  # the response starts before the body is read
     return Streamed(Answer(200, content_type=NDJSON), Batch(call).answers())
 
 
 class TooLongLine:
-    """Takes the place of a line that was skipped because it was longer than allowed."""
+    """A placeholder for a line that was skipped because it exceeded the size limit."""
 
     def __len__(self) -> int:
         return 0
 
 
 class Part:
-    """Lines that are handled together, until their answers are sent. `size` is what they hold in memory:
-    their own bytes, then those of their answers."""
+    """Lines that are handled together, until their responses are sent. `size` is the memory that they hold:
+    first their own bytes, then those of their responses.
+    """
 
     __slots__ = ("answers", "first", "groups", "lines", "pending", "size")
 
@@ -83,8 +84,9 @@ class Part:
 
 
 class Batch:
-    """A task reads lines and proposes them, callbacks bring the answers, and the generator `answers` yields
-    those in order."""
+    """A task reads and proposes the lines, callbacks deliver the responses, and `answers` yields them in
+    order.
+    """
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -92,22 +94,23 @@ class Batch:
         self._key = idempotency_key_of(call.headers)
         self._fence = fence_of(call)
         self._lines_max = call.limits.batch_in_flight_max
-        self._number = 0  # of lines that were read so far
-        self._deadline = 0.0  # of the lines that are being taken
-        self._parts: deque[Part] = deque()  # in order; the first ones may have their answers already
+        self._number = 0  # lines read so far
+        self._deadline = 0.0  # of the lines being processed
+        self._parts: deque[Part] = deque()  # in order; the first ones may be complete
         self._lines = 0  # in all parts
         self._bytes = 0
-        self._unfinished = 0  # bytes of a line whose end has not come
-        self._unanswered = 0  # parts without answers
-        self._ended = False  # no more will come
-        self._left = False  # nobody takes answers any more, though writes may go on
+        self._unfinished = 0  # bytes of an incomplete line
+        self._unanswered = 0  # parts that await their responses
+        self._ended = False  # no more lines will arrive
+        self._left = False  # the response has ended, though writes may still be in flight
         self._failure: RaftkvError | None = None
-        self._to_hand_out = asyncio.Event()  # there may be answers to send
-        self._to_go_on = asyncio.Event()  # there may be room again, or the last missing answer
+        self._to_hand_out = asyncio.Event()  # there may be responses to send
+        self._to_go_on = asyncio.Event()  # there may be room again, or a response has arrived
 
     async def answers(self) -> AsyncIterator[bytes]:
-        """An error in a line becomes that line's answer. An error in the body ends the stream with a last
-        line that says so, and closes the connection."""
+        """Yields the responses. An error in a line becomes that line's response. An error in the body is
+        reported in a final line, and closes the connection.
+        """
         gone = False
         try:
             async with asyncio.TaskGroup() as group:
@@ -128,7 +131,7 @@ class Batch:
             raise self._failure
 
     def _ready(self) -> bytes:
-        """The next answers in order, up to the first that is missing."""
+        """Takes the responses that are ready, in order, up to the first missing one."""
         parts, size = self._parts, 0
         out: list[bytes] = []
         while parts and (answers := parts[0].answers) is not None and size < OUT_BYTES:
@@ -140,7 +143,7 @@ class Batch:
         self._to_go_on.set()
         return b"".join(out)
 
-    # --- taking lines ------------------------------------------------------------------------------
+    # --- reading lines -----------------------------------------------------------------------------
 
     async def _read(self) -> None:
         limits = self._call.limits
@@ -151,12 +154,12 @@ class Batch:
         except RaftkvError as error:
             self._failure = error.bare()
         except ConnectionError:
-            pass  # the client is gone; writes go on, and sending answers ends this batch
+            pass  # the client is gone; writes continue, and the next send ends this batch
         self._ended = True
         self._to_hand_out.set()
 
     async def _pieces(self) -> AsyncIterator[bytes]:
-        """The body. Reports what this batch keeps in memory of it."""
+        """Yields the body, and accounts for the memory that this batch holds."""
         async for piece in self._call.body.pieces():
             end = piece.rfind(b"\n") + 1
             self._unfinished = len(piece) - end + (0 if end else self._unfinished)
@@ -164,7 +167,7 @@ class Batch:
             yield piece
 
     def _weigh(self) -> None:
-        if self._left:  # the request is over, so nothing would ever give these bytes back
+        if self._left:  # the request is over, so these bytes would never be released
             return
         unfinished = min(self._unfinished, self._call.limits.batch_line_bytes_max)
         self._call.body.keep(self._bytes + unfinished)
@@ -174,7 +177,7 @@ class Batch:
             await self._take(some)
 
     async def _take(self, lines: Sequence[bytes | TooLongLine]) -> None:
-        """Starts all these lines, once there is room."""
+        """Waits until there is room, and starts the lines."""
         size = sum(map(len, lines))
         await self._until(
             lambda: (
@@ -198,20 +201,21 @@ class Batch:
         self._write(together)
 
     async def _is_long(self, operation: Fenced) -> bool:
-        """Whether many keys begin with the lock's name. Every node looks at all of them, so such lines take
-        turns with others, and are done one by one."""
+        """Whether many keys have the lock's prefix. Every node scans all of them, so such lines wait for
+        their turn and run one at a time.
+        """
         keys = await self._call.range_turn(operation)
         self._call.wrote(0, keys)
         return keys > 0
 
     def _fenced(self, line: Line | RaftkvError) -> Line | RaftkvError:
-        """The line, limited to the holder of the batch's lock, unless it names one itself."""
+        """Returns the line fenced by the batch's lock, unless it names its own."""
         if self._fence is None or isinstance(line, RaftkvError) or not isinstance(line.operation, KeyWrites):
             return line
         return replace(line, operation=Fenced(*self._fence, line.operation))
 
     def _permitted(self, line: Line | RaftkvError) -> Line | RaftkvError:
-        """The line, or the error that refuses it."""
+        """Returns the line, or the error that rejects it."""
         call = self._call
         if isinstance(line, RaftkvError) or line.operation is None:
             return line
@@ -227,7 +231,7 @@ class Batch:
         return line
 
     def _time_left_s(self) -> float:
-        """Raises Overloaded if there is none."""
+        """Returns the time until the deadline. Raises Overloaded if it has passed."""
         left_s = round(self._deadline - monotonic(), 3)
         if left_s <= 0:
             raise Overloaded(
@@ -301,7 +305,7 @@ class Batch:
         return operation if key is None else keyed(operation, key, owner=self._call.owner)
 
     def _written(self, part: Part, start: int, count: int, outcome: Outcome) -> None:
-        """`count` lines of the part have their outcome."""
+        """Records the outcome of `count` lines of the part."""
         lines = part.lines[start : start + count]
         if self._call.admission.audit.writes:
             for number, line in enumerate(lines):
@@ -332,7 +336,7 @@ class Batch:
         return _line({"status": status, **body, **replayed})
 
     def _record(self, operation: Command | Get | None, status: int) -> None:
-        """Each line is recorded by itself."""
+        """Writes one line's audit record."""
         call = self._call
         call.touched = call.admission.touched(call.route, None, {})
         if call.touched is not None and operation is not None:
@@ -410,7 +414,7 @@ async def lines_of(
 
 
 class _UnfinishedLine:
-    """Keeps a line in pieces. Growing one buffer would leave holes in the heap that no budget counts."""
+    """Buffers a line in pieces. Growing one buffer would fragment the heap, which no limit accounts for."""
 
     def __init__(self, bytes_max: int) -> None:
         self._bytes_max = bytes_max
@@ -456,7 +460,7 @@ def cut(lines: Sequence[bytes | TooLongLine], lines_max: int) -> Sequence[Sequen
 
 
 def parsed(lines: Sequence[bytes | TooLongLine], limits: Limits) -> Sequence[Line | RaftkvError]:
-    """Each line, or the error in it."""
+    """Returns each line parsed, or its error."""
     good = [line for line in lines if isinstance(line, bytes)]
     found = parse_lines(good, limits)
     if len(good) == len(lines):

@@ -1,7 +1,7 @@
-"""JSON bodies: a transaction, and a line of a batch. PURE.
+"""Decodes the JSON of transactions and batch lines. PURE.
 
-Each operation in `kv/operations/` says what it takes, and the schemas here are made from that. They refuse
-unknown members. Otherwise, a misspelt condition would be ignored, and the write would happen without it.
+The schemas are derived from the parameters that each operation in `kv/operations/` declares. They reject
+unknown members, because ignoring a misspelt condition would make the write unconditional.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ from raftkv.wire.parsing import (
 T = TypeVar("T")
 Text = str | UnsetType
 Number = int | UnsetType
-Ttl = str | int | float | UnsetType  # a text with a unit, or seconds
+Ttl = str | int | float | UnsetType  # a string with a unit, or seconds
 
 TRANSACTION_DEPTH_MAX = 8  # of nested transactions
 
-# The operations that requests can name: on a key, and on a range where there is one.
+# The operations that requests can name, in their single-key and range forms.
 ON_KEY: Final[dict[str, Any]] = {
     kind.name: kind for kind in get_args(Step) if kind.name and issubclass(kind, KeyOperation)
 }
@@ -77,7 +77,7 @@ class _RangeBody(_KeyBody):
 
 
 def _members(takes: Iterable[Parameter]) -> dict[str, tuple[str, Any, Any]]:
-    """Name, type and default of each member."""
+    """Returns the name, type and default of each member."""
     made: dict[str, tuple[str, Any, Any]] = {}
     for each in takes:
         kind: Any = Text
@@ -101,7 +101,7 @@ def _members(takes: Iterable[Parameter]) -> dict[str, tuple[str, Any, Any]]:
 
 
 def _given(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> dict[str, Any]:
-    """What the body says, as arguments for the operation."""
+    """Converts the body's members to the operation's arguments."""
     given: dict[str, Any] = {}
     for each in takes:
         if each.kind == "value":
@@ -134,8 +134,7 @@ def _value(
     at: str,
     limits: Limits,
 ) -> tuple[bytes, str]:
-    """`(value, content type)`. A document is stored as it was written, as JSON unless another type is
-    given."""
+    """Returns `(value, content type)`. A `json` member is stored verbatim, by default as JSON."""
     if (value is UNSET) + (encoded is UNSET) + (document is UNSET) != 2:
         what = "missing" if value is encoded is document else "there twice"
         raise BadRequest(f"{at}: the value is {what}; allowed is one of value, base64 and json")
@@ -166,7 +165,7 @@ class CompareBody(_RangeBody, kw_only=True):
 
 
 def _operation_body(name: str) -> type[msgspec.Struct]:
-    """The shape of the operation's member in the body."""
+    """Returns the type of the operation's member in the body."""
     key = ON_KEY[name]
     if name not in ON_RANGE:
         return defstruct(f"{key.__name__}Body", _members(key.takes).values(), bases=(_KeyBody,))
@@ -200,7 +199,7 @@ _transaction_decoder = msgspec.json.Decoder(TransactionBody)
 
 _RANGE = "key, prefix, or start and end, each as text or as NAME_base64"
 _OPERATIONS = f"one of {', '.join(OperationBody.__struct_fields__)}"
-# What is allowed at the place of a schema error, by the last name in its path.
+# What a schema error lists as valid, by the last name in its path.
 _ALLOWED = {
     "": "compare, success, failure",
     "compare": f"{_RANGE}; target, op, value, base64",
@@ -236,7 +235,7 @@ def _count(body: TransactionBody, depth: int) -> int:
 
 
 def _transaction(body: TransactionBody, at: str, limits: Limits, *, within: bool = False) -> Transaction:
-    """`within`: it is nested in another transaction, so it must have the type that an operation can have."""
+    """`within` marks a nested transaction, which must have a type that is valid as an operation."""
     success = _branch(body.success, at + "success", limits)
     failure = _branch(body.failure, at + "failure", limits) if body.failure else ()
     plain: list[Compare] = []
@@ -282,7 +281,7 @@ def _on_key(name: str, said: Any, condition: Condition | None, at: str, limits: 
 
 
 def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | None]:
-    """`start <= key < end`; if `end` is None, there is no upper bound."""
+    """Returns the bounds of `start <= key < end`. An `end` of None is unbounded."""
     if _named(body, "key", at) is not None:
         key = _key(body, at, limits)
         return key, key + b"\0"
@@ -332,7 +331,7 @@ def _compared(body: CompareBody, at: str) -> tuple[RangeTarget, bytes | bool | i
 
 
 class Line(msgspec.Struct, frozen=True, gc=False):
-    """`operation` is None for the last line of an export, which asks for nothing."""
+    """`operation` is None for the trailer of an export, which is a no-op."""
 
     operation: KeyWrites | Fenced | Get | None
     idempotency_key: bytes | None = None
@@ -364,7 +363,7 @@ class _Head(msgspec.Struct):
 
 
 def _line_body(name: str) -> type[msgspec.Struct]:
-    """The members that the operation takes, and those that a single call has in its headers and its query."""
+    """Returns a line's type: the operation's members, plus what a request has in its headers and query."""
     kind = ON_KEY[name]
     members = list(_members(kind.takes).values())
     if issubclass(kind, KeyWrite):
@@ -384,8 +383,9 @@ _plain_decoder = msgspec.json.Decoder(PlainPut)
 
 
 def parse_lines(lines: Sequence[bytes], limits: Limits) -> list[Line | RaftkvError]:
-    """The result of `parse_line` for each line, or the error that it raises. Much faster if all are plain
-    puts. No line may be longer than allowed, or hold a line end."""
+    """Returns the result or the error of `parse_line` for each line. This is much faster if all are plain
+    puts. No line may exceed the size limit or contain a newline.
+    """
     plain = _plain_puts(lines)
     made: list[Line | RaftkvError] = []
     for line in lines if plain is None else plain:
@@ -397,11 +397,11 @@ def parse_lines(lines: Sequence[bytes], limits: Limits) -> list[Line | RaftkvErr
 
 
 def _plain_puts(lines: Sequence[bytes]) -> Sequence[PlainPut] | None:
-    """None unless each line is one JSON object that is a plain put.
+    """Decodes all lines in one call. Returns None unless each is one JSON object that is a plain put.
 
-    The decoder reads one value after another and ignores line ends. But each line begins with { and ends with
-    }, and no value can go on with a { after that }. So each line holds whole values only. If there are as
-    many values as lines, each line holds one.
+    The decoder reads one value after another and ignores newlines. But each line begins with { and ends with
+    }, and no value can continue with a { after that }. So each line holds only whole values. If there are as
+    many values as lines, each line holds exactly one.
     """
     whole = b"\n".join(lines)
     if whole[:1] != b"{" or whole[-1:] != b"}" or whole.count(b"}\n{") != len(lines) - 1:
@@ -415,7 +415,7 @@ def _plain_puts(lines: Sequence[bytes]) -> Sequence[PlainPut] | None:
 
 
 def _plain_line(body: PlainPut, limits: Limits) -> Line:
-    """The second half of `parse_line`, for a line that is decoded."""
+    """The second half of `parse_line`, for a line that is already decoded."""
     key = check_key(_text(body.key, "line.key"), "line.key", limits)
     condition = None if body.if_revision is UNSET else _revision_condition(body.if_revision)
     value, kind = _value(body.value, body.base64, UNSET, body.content_type, "line", limits)
@@ -490,7 +490,7 @@ def _key(body: _KeyBody, at: str, limits: Limits) -> bytes:
 
 
 def _named(body: _KeyBody, name: str, at: str) -> bytes | None:
-    """A key, or the beginning of one. None if the body doesn't have it."""
+    """Returns a key or prefix given as text or in base64, or None if it is absent."""
     text, encoded = getattr(body, name), getattr(body, f"{name}_base64")
     if encoded is UNSET:
         return None if text is UNSET else _text(text, f"{at}.{name}")
@@ -536,7 +536,7 @@ _LAST_NAME = re.compile(r"\.([a-z_]+)(?:\[(?:\d+|\.\.\.)\])?$")
 
 
 def _explain(error: Exception, what: str, body: bytes, allowed_at: dict[str, str]) -> str:
-    """The decoder's message, the place in the body, and what is allowed there."""
+    """Returns an error message with the decoder's message, the path in the body, and the valid values."""
     if isinstance(error, RecursionError):
         return f"{what}: it is nested too deeply; allowed are a few hundred levels"
     if not body.strip():

@@ -1,5 +1,6 @@
-"""The console: the page at `/`, and its files. They hold no data, so they need no token; what the page shows
-comes from the API, with the token of the person who looks at it."""
+"""Serves the web console: the page at `/`, and its files. They hold no data, so they need no token. The page
+gets its data from the API, with the user's token.
+"""
 
 from __future__ import annotations
 
@@ -20,7 +21,7 @@ TYPES = {
     "js": "text/javascript; charset=utf-8",
     "svg": "image/svg+xml",
 }
-# The page runs only its own files, and talks only to the node that it came from.
+# The page runs only its own scripts, and connects only to the node that served it.
 POLICY = "; ".join(
     (
         "default-src 'none'",
@@ -62,7 +63,7 @@ async def _answer(call: Call, name: str) -> Answer:
 
 
 def _file(name: str, *, packed: bool) -> tuple[bytes, str]:
-    """The file's bytes and their ETag. Raises NoSuchRoute."""
+    """Returns the file's bytes and ETag. Raises NoSuchRoute."""
     if name not in _names():
         raise NoSuchRoute(f"the console has no file {shown(name)}; the page is at /")
     return _read(name, packed)
@@ -70,7 +71,7 @@ def _file(name: str, *, packed: bool) -> tuple[bytes, str]:
 
 @cache
 def _names() -> frozenset[str]:
-    """Those that exist, so that no name leads out of the folder."""
+    """Returns the names that may be served. This allowlist prevents path traversal."""
     files = (resources.files("raftkv") / "console").iterdir()
     return frozenset(each.name for each in files if each.name.rpartition(".")[2] in TYPES)
 

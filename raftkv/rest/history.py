@@ -1,4 +1,4 @@
-"""`/v1/history`: the latest changes, how to remove them, and their form in JSON."""
+"""`/v1/history`: lists the latest changes, compacts the history, and encodes changes as JSON."""
 
 from __future__ import annotations
 
@@ -20,8 +20,7 @@ from raftkv.wire.responses import Answer, envelope, json_answer
 
 
 def range_of(call: Call) -> tuple[bytes, bytes | None]:
-    """`start <= key < end` for a request that names one key, a prefix or a range; all keys if it names
-    none."""
+    """Returns the bounds of the request's key, prefix or range. The default is all keys."""
     query = call.query
     given = [name for name in ("key", "prefix", "start") if name in query]
     if len(given) > 1 or ("end" in query and "start" not in query):
@@ -35,7 +34,7 @@ def range_of(call: Call) -> tuple[bytes, bytes | None]:
 
 
 def change_body(change: Change, *, previous: bool = False) -> dict[str, Any]:
-    """`previous`: include the item that was replaced."""
+    """Returns a change as JSON. `previous` includes the item that it replaced."""
     if is_gone(change.new):
         cause = "expired" if change.new == EXPIRED else "deleted"
         made: dict[str, Any] = {"type": "delete", **key_fields(change.key), "cause": cause}

@@ -1,4 +1,4 @@
-"""One key: `/v1/kv/{key}` and `/v1/kv?key=`. Decodes these requests, and encodes their responses."""
+"""Decodes single-key requests (`/v1/kv/{key}` and `/v1/kv?key=`), and encodes their responses."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ async def _receive_read(call: Call) -> bytes:
 def _decode_read(call: Call) -> Plan:
     key, query = key_of(call), call.parsed.values
     if call.head.read_conditions is None:
-        read_conditions(call.headers)  # raises what is wrong with them
+        read_conditions(call.headers)  # raises the parse error
     if call.value:
         raise BadRequest("a read takes no body")
     freshness = call.parsed.freshness
@@ -72,7 +72,7 @@ def _encode_lookup(call: Call, key: bytes, found: record.Record | None) -> Answe
 
 
 async def _read_in_steps(call: Call, key: bytes) -> Answer:
-    """A long poll, or a read of an earlier revision."""
+    """Serves a long poll, or a read of an earlier revision."""
     await reach(call, is_long=call.service.has_long_value(key))
     changed = await has_changed(call, key, key + b"\0")
     revision = call.query.get("revision")
@@ -106,11 +106,11 @@ def _encode_item(call: Call, key: bytes, found: record.Record | None, revision: 
     return json_answer(200, body, ("ETag", f'"{item.mod_revision}"'))
 
 
-# --- writes: PUT, DELETE, and POST with `op`. The file of each operation says what it takes. --------------
+# --- writes: PUT, DELETE, and POST with `op`. Each operation declares its own parameters. -----------------
 
 
 async def _receive_write(call: Call) -> bytes:
-    """Makes every check that doesn't need the body first, so that the client needn't send it in vain."""
+    """Reads the body, after all checks that don't need it, so that the client doesn't send it in vain."""
     _decode_write(call)
     kind, _, takes_value = _operation(call.method, call.parsed)
     if not takes_value:
@@ -176,7 +176,7 @@ def _posted(query: Mapping[str, Any]) -> type[KeyWrites]:
 
 
 async def _write_over_one_of(call: Call, command: Command, conditions: WriteConditions) -> Answer:
-    """If-Match names several revisions."""
+    """Handles a write whose If-Match lists several revisions."""
     return _encode_result(call, await write(call, command, conditions, len(call.value)))
 
 

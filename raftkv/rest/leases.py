@@ -38,7 +38,7 @@ from raftkv.wire.parsing import check_key, check_value, decoded, lease_of, shown
 from raftkv.wire.problems import idempotency_mismatch
 from raftkv.wire.responses import Answer, json_answer, key_lists
 
-LEASE_DIGITS_MAX: Final = 16  # of the id that a lock's keys end with
+LEASE_DIGITS_MAX: Final = 16  # of the lease id at the end of a lock's key
 
 
 class LeaseBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -65,7 +65,7 @@ async def grant_lease(call: Call) -> Answer:
     body = await read_body(call, LeaseBody, '{"ttl": "30s"}')
     ttl_ms = ttl_ms_of(body.ttl, "body.ttl")
     named = 0 if isinstance(body.id, UnsetType) else lease_of(body.id, "body.id")
-    # Random, not counted: anyone who guesses the id of a lease without keys could end it.
+    # The id is random, because anyone who guesses the id of an empty lease could revoke it.
     drawn = named or secrets.randbits(63) or 1
     result = await write(call, GrantLease(ttl_ms, drawn), asked=GrantLease(ttl_ms, named))
     assert isinstance(result, LeaseGranted)
@@ -105,7 +105,7 @@ async def get_lease(call: Call) -> Answer:
 
 
 async def list_leases(call: Call) -> Answer:
-    """In order of id, in pages."""
+    """Returns a page of leases, ordered by id."""
     limit = bounded(call, "limit", "list_items_max")
     await no_body(call)
     call.service.check_leads()
@@ -142,15 +142,15 @@ async def take_lock(call: Call) -> Answer:
     value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", call.limits)
     own = not isinstance(body.lease, UnsetType)
     repeats = own or "Idempotency-Key" in call.headers
-    # If another node leads meanwhile, the request goes on there and finds its place by this key.
+    # After a leader change, the request continues there and finds its claim by this key.
     if "Idempotency-Key" not in call.headers:
         call.head = call.head.under_key(secrets.token_hex(16))
     lease = lease_of(str(body.lease), "body.lease") if own else _own_lease(call, prefix)
-    if not repeats:  # nobody comes back for the place
+    if not repeats:  # the client can't return to its claim
         call.lease = lease
     await _check_present(call)
     timeout_s = call.timeout_s
-    call.timeout_s = wait_s + timeout_s  # leaves time for the answer if the request is passed on
+    call.timeout_s = wait_s + timeout_s  # leaves time for the response if the request is relayed
     permit_renewal(call, (lease,))
     check_kept(call.service.machine)
     await _lock_turn(call, prefix)
@@ -183,21 +183,22 @@ async def take_lock(call: Call) -> Answer:
 
 
 async def _check_present(call: Call) -> None:
-    """Raises ConnectionResetError if the client is gone. After a pause of this node, it may long have had the
-    lock from another one, and released it. It would get it once more, and keep others waiting."""
-    for _ in range(2):  # the loop hears of the connection's end after the request
+    """Raises ConnectionResetError if the client is gone. While this node was paused, the client may have
+    acquired and released the lock through another. Granting it again would block the other waiters.
+    """
+    for _ in range(2):  # the loop sees the connection close only after the request
         await asyncio.sleep(0)
     if call.body.abandoned():
         raise ConnectionResetError("the client is gone")
 
 
 async def _lock_turn(call: Call, prefix: bytes) -> None:
-    """What follows looks at all keys that begin with the lock's name, as a write for its holder does."""
+    """Waits for a turn to scan all keys under the lock's prefix, as a fenced write does."""
     call.wrote(0, await call.range_turn(Fenced(prefix, 0, Put(prefix, b""))))
 
 
 def _own_lease(call: Call, prefix: bytes) -> int:
-    """Made from the idempotency key, so that a repeated request finds its place."""
+    """Derives the lease id from the idempotency key, so that a retry finds its claim."""
     key = call.headers["Idempotency-Key"]
     asked = b"\0".join((call.caller.id.encode(), key.encode(), prefix))
     return int.from_bytes(hashlib.blake2b(asked, digest_size=8).digest(), "big") >> 1 or 1
@@ -219,7 +220,7 @@ async def release_lock(call: Call) -> Answer:
     token = call.query.get("token")
     if token is None:
         raise BadRequest("query parameter token: it is missing; allowed is the one that the lock came with")
-    # Before it tells whether there is such a claim, and which lease it has.
+    # Authorize first, since the response reveals whether the claim exists, and its lease.
     call.admission.operation(call.caller, Put(prefix, b""))
     await no_body(call)
     call.check_writable()
@@ -227,7 +228,7 @@ async def release_lock(call: Call) -> Answer:
     await _lock_turn(call, prefix)
     machine = call.service.machine
     claim = claim_of(machine, prefix, token)
-    if claim is None:  # perhaps a repeated request, whose first answer was lost
+    if claim is None:  # this may be a retry after a lost response
         released = await was_released(machine, prefix, token)
         return json_answer(200, {"revision": machine.revision, "released": released})
     item = claim.item

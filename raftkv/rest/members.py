@@ -1,4 +1,4 @@
-"""Changes of leadership and of the cluster's members."""
+"""Handlers for leadership transfers and membership changes."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
-"""Information about the node itself: status, limits, members, health, snapshots, metrics, documents.
+"""Handlers for the node itself: status, limits, members, health, snapshots, metrics and API docs.
 
-Everything except `/readyz` is answered at once, from what the node knows.
+Status and health come from the node's local state. Only `/readyz` waits for a read barrier.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ from raftkv.wire.responses import Answer, encode_json, json_answer
 
 READY_TIMEOUT_S = 1.0  # how long probes wait by default
 OPERATIONS_MAX = 100  # how many finished operations are remembered
-CHUNKS_SENT_MAX = 4  # at once: each takes about 8 MiB of memory until its reader has it
-PIECE_BYTES = 256 << 10  # of a chunk, so that a slow reader does not fill another buffer as well
+CHUNKS_SENT_MAX = 4  # concurrently; each holds about 8 MiB until the client has read it
+PIECE_BYTES = 256 << 10  # chunks are sent in pieces, so that a slow reader doesn't fill a second buffer
 _NUMBER = re.compile(rb"[0-9]{1,9}")
 
 ACKNOWLEDGED_MEANS = "fsynced on a majority of the members, the leader among them"
@@ -49,7 +49,7 @@ except PackageNotFoundError:  # run from a checkout that is not installed
     VERSION = "0.0.0"
 
 
-# --- what is known ---------------------------------------------------------------------------------------
+# --- status ----------------------------------------------------------------------------------------------
 
 
 async def limits(call: Call) -> Answer:
@@ -109,7 +109,7 @@ def healthy(call: Call, checks: list[tuple[str, str]]) -> Answer:
 
 
 def unhealthy(call: Call, error: RaftkvError, check: str) -> Answer:
-    """Says which check failed, if the request asked for that; else raises the error like any other."""
+    """Returns a response that names the failed check if the request is verbose. Otherwise raises `error`."""
     if not call.query.get("verbose", False):
         raise error
     made = msgspec.to_builtins(
@@ -139,7 +139,7 @@ class Operation:
 
 @dataclass(slots=True)
 class Operations:
-    """Work that takes longer than a request. One of each kind runs: a second request gets the same one."""
+    """Long-running operations. Only one of each kind runs at a time; a second request joins it."""
 
     by_id: dict[str, Operation] = field(default_factory=dict)
     tasks: dict[str, asyncio.Task[None]] = field(default_factory=dict)
@@ -186,7 +186,7 @@ class Operations:
 
 
 def manifest_body(manifest: Manifest) -> dict[str, Any]:
-    """The parts of a snapshot's manifest that clients see: neither its chunks nor the membership."""
+    """Returns the public part of a snapshot's manifest, without its chunks and membership."""
     made_at = datetime.fromtimestamp(manifest.time_ms / 1000, UTC)
     return {
         "id": manifest.id,
@@ -219,7 +219,7 @@ def _octets(data: bytes, sha256: str) -> Answer:
 
 
 def _api_description(tokens: bool) -> bytes:
-    """Imported here because this and the next line would take a seventh of a node's start."""
+    """Builds the OpenAPI document. Importing and building it eagerly would take a seventh of startup."""
     from raftkv.rest.openapi import document
 
     return encode_json(document(VERSION, tokens=tokens))
@@ -237,7 +237,7 @@ class NodeHandlers:
         audit: Audit,
         workers: Callable[[], int] = lambda: 0,
     ) -> None:
-        """`workers`: how many other processes serve this node's clients now."""
+        """`workers` returns the current number of worker processes."""
         self._workers = workers
         self._service = service
         self._security = security
@@ -246,7 +246,7 @@ class NodeHandlers:
         self._chunks_sent = 0
         counted.source(lambda: samples(service, VERSION, security, audit))
         self._audit = audit
-        self._document: bytes | None = None  # made when somebody asks for it
+        self._document: bytes | None = None  # built on first use
         self._page = resources.files("raftkv.rest").joinpath("static/docs.html").read_bytes()
 
     async def status(self, call: Call) -> Answer:
@@ -300,7 +300,7 @@ class NodeHandlers:
         await no_body(call)
         base = ""
         if self._service.consensus.snapshots.publishes:
-            self._service.check_leads()  # a follower passes it on, so the operation may run on another node
+            self._service.check_leads()  # a follower relays this, so the operation may run on another node
             base = self._service.leadership.leader_url or ""
         return self._started("snapshot", self._create(), base)
 
@@ -332,8 +332,9 @@ class NodeHandlers:
         return Streamed(_octets(b"", chunk.sha256), self._pieces(data))
 
     async def _pieces(self, data: bytes) -> AsyncIterator[bytes]:
-        """Counts the chunk from its first piece on, because a HEAD asks for none. Chunks that are still being
-        read are not counted here; the consensus limits those."""
+        """Counts the chunk only from its first piece on, because a HEAD request reads none. Chunks that are
+        still being loaded are limited by the node instead.
+        """
         self._chunks_sent += 1
         try:
             for at in range(0, len(data), PIECE_BYTES):
@@ -349,7 +350,7 @@ class NodeHandlers:
     async def verify_snapshot(self, call: Call) -> Answer:
         await no_body(call)
         name = _id_of(call)
-        # 404 at once rather than an operation that fails.
+        # Fail with 404 now, rather than start an operation that fails.
         await self._service.consensus.snapshots.manifest(name)
         return self._started(f"verify-{name}", self._verify(name))
 
@@ -382,7 +383,7 @@ class NodeHandlers:
     async def openapi(self, call: Call) -> Answer:
         if self._document is None:
             tokens = self._security.auth == "tokens"
-            self._document = await asyncio.to_thread(_api_description, tokens)  # the event loop goes on
+            self._document = await asyncio.to_thread(_api_description, tokens)  # don't block the event loop
         return Answer(200, self._document)
 
     async def docs(self, call: Call) -> Answer:

@@ -1,6 +1,6 @@
-"""The OpenAPI 3.1 document, made from the tables that the server uses: routes, problems, limits. PURE.
+"""Generates the OpenAPI 3.1 document. PURE.
 
-So the document can't differ from the server.
+It uses the server's own tables of routes, problems and limits, so the two can't drift apart.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ COMMON_HEADERS = {
     "Raftkv-Term": "The raft term on this node.",
     "Request-Id": "The request's id, or a new one.",
 }
-# Headers of single answers; `headers_of` says which answer has which.
+# Headers that only some responses have; see `headers_of`.
 ANSWER_HEADERS = {
     "Allow": "The methods that the route takes.",
     "Content-Security-Policy": "What a browser may do with it: with a value, nothing.",
@@ -65,7 +65,7 @@ for _kind, _row in TABLE.items():
 
 
 def document(version: str, *, tokens: bool = False) -> dict[str, Any]:
-    """The whole document. `tokens`: this node asks for them (`--auth tokens`)."""
+    """Returns the whole document. `tokens` means that this node requires them (`--auth tokens`)."""
     return {
         "openapi": "3.1.0",
         "info": {
@@ -110,14 +110,14 @@ def paths() -> dict[str, Any]:
 
 
 def without_bodies(described: dict[str, Any]) -> dict[str, Any]:
-    """For HEAD: the same answers, without their bodies."""
+    """Removes the response bodies, for HEAD."""
     for answer in described["responses"].values():
         answer.pop("content", None)
     return described
 
 
 def _merge(place: dict[str, Any], method: str, other: dict[str, Any]) -> None:
-    """Merges `/v1/kv?key=` into the same path and method: OpenAPI has room for only one operation."""
+    """Merges `/v1/kv?key=` into the same path and method, for which OpenAPI allows only one operation."""
     if method not in place:
         place[method] = other
         return
@@ -137,7 +137,7 @@ def _merge(place: dict[str, Any], method: str, other: dict[str, Any]) -> None:
 
 
 def _either(one: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
-    """Allows either of two shapes of JSON."""
+    """Returns content that matches either of two schemas."""
     made = {**one, **other}
     for kind in one.keys() & other.keys():
         made[kind] = {"schema": {"anyOf": [other[kind]["schema"], one[kind]["schema"]]}}
@@ -188,7 +188,7 @@ def _path_parameters(route: Route) -> list[dict[str, Any]]:
 
 
 def _query_parameters(parameter: Parameter) -> Iterator[dict[str, Any]]:
-    """Two for a key or a part of one: it can be given in base64 as well."""
+    """Yields the parameter, and for a key or prefix also its base64 variant."""
     told = [(parameter.name, parameter.help, _schema(parameter))]
     for name, plain in IN_BASE64.items():
         if plain == parameter.name:
@@ -252,7 +252,7 @@ def _content(route: Route, kind: str) -> dict[str, Any]:
 
 
 def headers_of(route: Route, status: int) -> tuple[str, ...]:
-    """The headers of an answer that is not a problem, beside those of every answer."""
+    """Returns the headers of a response that is not an error, other than the common ones."""
     found = []
     if status in (202, 307):
         found.append("Location")
@@ -278,7 +278,7 @@ def _headers(names: tuple[str, ...]) -> dict[str, Any]:
 
 
 def codes_of(route: Route) -> tuple[str, ...]:
-    """Every problem that the route may answer."""
+    """Returns every problem code that the route can respond with."""
     return tuple(dict.fromkeys((*EVERYWHERE, *_DENIALS.get(route.access, _OF_TOKENS), *route.problems)))
 
 
@@ -287,7 +287,7 @@ _DENIALS: dict[Access, tuple[str, ...]] = {"open": (), "token": ("unauthenticate
 
 
 def _problems(route: Route) -> dict[str, Any]:
-    """One answer for each status, which names its codes."""
+    """Returns one response per error status, which lists its codes."""
     by_status: dict[int, list[str]] = {}
     for code in codes_of(route):
         by_status.setdefault(STATUS_BY_CODE[code].status, []).append(code)
@@ -326,7 +326,7 @@ def headers() -> dict[str, Any]:
 
 
 def examples() -> dict[str, Any]:
-    """A problem for each code."""
+    """Returns an example problem for each code."""
     return {
         code: {
             "value": {

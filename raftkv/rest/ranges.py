@@ -1,4 +1,4 @@
-"""Many keys: lists, deletes of a prefix or range, exports."""
+"""Handlers for many keys: lists, prefix and range deletes, and exports."""
 
 from __future__ import annotations
 
@@ -21,9 +21,9 @@ from raftkv.service.ranges import Folded, Range, RangePage, bounds_of
 from raftkv.wire.parsing import wants_ndjson
 from raftkv.wire.responses import NDJSON, Answer, encode_json, envelope, json_answer, key_lists
 
-EXPORT_ITEMS = 250  # of one page, which holds the loop for 0.7 ms
-STREAMED_BYTES_MIN = 256 << 10  # a list with as many is made while it is sent
-PART_BYTES = 64 << 10  # of such a list
+EXPORT_ITEMS = 250  # per page; a page blocks the event loop for 0.7 ms
+STREAMED_BYTES_MIN = 256 << 10  # a list of at least this size is streamed
+PART_BYTES = 64 << 10  # per part of a streamed list
 
 DEFAULT_LIMITS = Limits()
 
@@ -46,7 +46,7 @@ async def list_keys(call: Call) -> Answer | Streamed:
         page = call.service.page(wanted, limit=limit, cursor=cursor)
     else:
         page = await call.service.page_then(revision, wanted, limit=limit, cursor=cursor)
-    call.revision = page.revision  # clients watch from there on
+    call.revision = page.revision  # clients start watching from this revision
     keys_only = query.get("keys_only", False)
     if wants_ndjson(call.headers):
         headers = () if page.cursor is None else (("Raftkv-Next-Cursor", page.cursor),)
@@ -73,7 +73,7 @@ def _object(page: RangePage, keys_only: bool, *, folds: bool) -> Iterator[bytes]
 
 
 def _lines(page: RangePage, keys_only: bool) -> Iterator[bytes]:
-    """A line for each item or folded prefix, in key order; then one with `next_cursor` if there is more."""
+    """Yields a line per item or folded prefix in key order, then `next_cursor` if there are more."""
     for rows in _parts(page.rows):
         lines = [
             encode_json(
@@ -89,7 +89,7 @@ def _lines(page: RangePage, keys_only: bool) -> Iterator[bytes]:
 
 
 def _parts(rows: Iterable[Item | Folded]) -> Iterator[list[Item | Folded]]:
-    """Each with values of `PART_BYTES` or one that is larger."""
+    """Splits the rows into parts. A part ends with the value that brings it to `PART_BYTES`."""
     part: list[Item | Folded] = []
     size = 0
     for row in rows:
@@ -102,7 +102,7 @@ def _parts(rows: Iterable[Item | Folded]) -> Iterator[list[Item | Folded]]:
 
 
 async def _in_turns(call: Call, parts: Iterator[bytes]) -> AsyncIterator[bytes]:
-    """A client that reads slowly, or not at all, costs no more than it takes."""
+    """Builds each part only on demand, so a slow reader costs no more than it reads."""
     for part in parts:
         yield part
         await call.next_turn()
@@ -153,7 +153,7 @@ async def export(call: Call) -> Streamed:
 
 
 async def export_lines(call: Call, prefix: bytes) -> AsyncIterator[bytes]:
-    """All items as they were when the first line was asked for, page by page."""
+    """Yields all items, page by page, as they were when the first line was requested."""
     digest = hashlib.sha256()
     count = 0
     with call.service.exports.image(prefix, call.connection.who, call.connection) as image:

@@ -1,4 +1,4 @@
-"""Defines and deletes roles, and reads the grants in requests."""
+"""Defines and deletes roles, and parses the grants in requests."""
 
 from __future__ import annotations
 

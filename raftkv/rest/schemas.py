@@ -1,7 +1,7 @@
-"""The form of each body, with an example, for the OpenAPI document. PURE.
+"""The schema and an example of each body, for the OpenAPI document. PURE.
 
-Schemas come from the code's types where there is one. A test compares them with the answers of live nodes,
-and with their examples.
+Schemas are derived from types where there is one. A test validates the examples and the responses of live
+nodes against them.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ KEY: dict[str, Json] = {
     "key": {**TEXT, "description": "Where it is UTF-8."},
     "key_base64": {**BASE64, "description": "Where it is not."},
 }
-CHANGE: dict[str, Json] = {  # beside its type
+CHANGE: dict[str, Json] = {  # all fields but the type
     **KEY,
     "cause": {"enum": ["deleted", "expired"], "description": "Of a delete."},
     "value": {"type": "string", "description": "Of a put, where it is UTF-8; else base64."},
@@ -146,7 +146,7 @@ SCHEMAS: dict[str, Json] = {
     ),
     "PastChange": record({**REVISION, "time": TIME, "type": CHANGE_TYPE}, CHANGE),
     **{kind.answer.__name__: _of_result(kind.answer) for kind in POSTED.values()},
-    # After those, since `touch` is answered as a put is: without what only the server needs to know.
+    # These come later to override the derived schemas: `touch` responds like a put, without internal fields.
     "Written": record(REVISION, PREVIOUS),
     "Deleted": record({**REVISION, "deleted": WHOLE}, PREVIOUS),
     "Snapshot": record(SNAPSHOT, {"damage": {**TEXT, "description": "Why it can't be read."}}),
@@ -335,7 +335,7 @@ class Shape:
     example: Any
 
 
-# The bodies of 2xx answers, by the route's name. For routes that stream lines: one line.
+# The bodies of 2xx responses, by route name. For a route that streams lines, this is one line.
 ANSWERS: dict[str, Shape] = {
     "get_key": Shape(ref("Item"), ITEM),
     "put_key": Shape(ref("Written"), {"revision": 57}),
@@ -619,7 +619,7 @@ BODIES: dict[str, Shape] = {
     "set_role": Shape(ref("RoleBody"), {"grants": ROLE_EXAMPLE["grants"]}),
 }
 
-# Examples of what problems say, by code: sentences from real nodes. A code without one shows its title.
+# Example details by problem code, taken from real nodes. A code without one shows its title.
 PROBLEM_DETAILS: dict[str, str] = {
     "bad_request": "query parameter consistency: 'sometimes' is not allowed; allowed is linearizable or "
     "stale",

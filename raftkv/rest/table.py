@@ -1,4 +1,4 @@
-"""The handler of each route of our API."""
+"""Maps each route of the native API to its handler."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from raftkv.rest.watch import Watching
 
 
 def handlers(own: node.NodeHandlers, watching: Watching, hasher: Hasher) -> dict[str, Handler]:
-    """Returns the handlers by the names of their routes."""
+    """Returns the handlers by route name."""
     found: dict[str, Handler] = {
         "get_key": keys.get_key,
         "put_key": keys.write_key,

@@ -1,8 +1,8 @@
 """Creates, lists and revokes tokens.
 
-A token is shown only in the answer that creates it. This node hashes it before it proposes it, so the log and
-the other nodes get only the hash. Therefore the request takes no idempotency key: no stored outcome could
-return the token again. If the outcome is unknown, look at the list, and revoke a token that nobody received.
+A token appears only in the response that creates it. This node hashes it before proposing it, so the log and
+the other nodes get only the hash. The request therefore takes no idempotency key, since no stored outcome
+could return the token again. If the outcome is unknown, list the tokens and revoke any that nobody received.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from raftkv.wire.responses import Answer, json_answer
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}", re.ASCII)
 RATE_MAX = 1_000_000
 EXPIRES_SECONDS_MAX = 100 * 366 * 86_400
-# Of `TOKENS_MAX`, for administrators of every key: those of a prefix could use up all places.
+# Reserved for administrators of every key, so that prefix administrators can't use up `TOKENS_MAX`.
 TOKENS_KEPT = TOKENS_MAX // 4
 IDENTITY_CHARACTERS_MAX = 255  # OpenID Connect Core 1.0, section 2
 _ALLOWED = (
@@ -181,11 +181,11 @@ async def revoke_token(call: Call) -> Answer:
             refused = refusal(TokenRefused("last_admin"))
             assert refused is not None
             raise refused
-    elif "Idempotency-Key" not in call.headers:  # with a key, this may be a repeated request
+    elif "Idempotency-Key" not in call.headers:  # with a key, this may be a retry
         raise NoSuchToken(f"there is no token with the id {shown(name)}")
     result = await write(call, RevokeToken(name))
     assert isinstance(result, TokenRevoked)
-    # Nobody can use these any more. The caller's may be one of them, so they go last.
+    # These are unusable already. The caller's own token may be among them, so they are revoked last.
     made = call.service.machine.tokens.made_from(name)
     await asyncio.gather(
         *(call.service.write(RevokeToken(each.id), timeout_s=call.timeout_s) for each in made),
@@ -195,7 +195,7 @@ async def revoke_token(call: Call) -> Answer:
 
 
 def described(token: Token) -> dict[str, Any]:
-    """The public part of a token: neither its hash nor its salt."""
+    """Returns the public fields of a token, without its hash and salt."""
     identity = (
         {"issuer": token.issuer, "subject": token.subject} if isinstance(token, IdentityToken) else None
     )

@@ -1,8 +1,8 @@
 """`GET /v1/watch`: a stream of changes.
 
-The request is answered as any other: who asks, which range, how fresh. Then its connection leaves the request
-loop for a `WatchStream`, which has no task, no parser and no timer: ten thousand idle ones are ten thousand
-sockets. `raftkv/service/watches.py` says when there is something to take.
+The request is authorized and passes the read barrier like any other. Its connection is then handed to a
+`WatchStream`, which has no task, parser or timer, so an idle watch costs only its socket.
+`raftkv/service/watches.py` schedules the streams.
 
     text/event-stream                        application/x-ndjson: the same objects, one a line
       id: 58
@@ -43,7 +43,7 @@ from raftkv.wire.responses import EVENTS, NDJSON, Answer, encode_json, envelope
 
 log = logging.getLogger("raftkv.http")
 
-PAGE_ITEMS: Final = 250  # of the items at the start; a page takes half a millisecond
+PAGE_ITEMS: Final = 250  # per page of initial items; a page takes half a millisecond
 PAGE_BYTES: Final = 256 << 10
 _REVISION = re.compile(r"0|[1-9][0-9]{0,18}")
 _LAST = b"0\r\n\r\n"
@@ -51,8 +51,7 @@ _LAST = b"0\r\n\r\n"
 
 @dataclass(frozen=True, slots=True)
 class Form:
-    """The format of one client's messages. `chunked`: each in a chunk of HTTP/1.1. `only`: only changes of
-    that type."""
+    """A client's message format. `chunked` frames messages as HTTP/1.1 chunks. `only` filters by type."""
 
     events: bool
     chunked: bool
@@ -75,11 +74,11 @@ class Form:
         return self._framed(b"".join(messages))
 
     def progress(self, revision: int) -> bytes:
-        """Tells a client that it is up to date and that this node lives."""
+        """Returns the message that tells a client that it is up to date and that this node is alive."""
         return self.message("progress", {"revision": revision})
 
     def message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
-        """`resumable`: a client that has this message has everything up to its revision."""
+        """A message is `resumable` if a client that has it has everything up to its revision."""
         return self._framed(self._message(event, body, resumable=resumable))
 
     def _message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
@@ -103,8 +102,9 @@ class Server(Protocol):
 
 
 class WatchStream(asyncio.Protocol):
-    """The connection of one watch, from its first change on. `check` raises if the caller may no longer
-    read. `who`: whose share of the connections it takes up."""
+    """The connection of one watch, after the initial response. `check` raises if the caller may no longer
+    read. The connection counts toward the slots of `who`.
+    """
 
     __slots__ = (
         "_check",
@@ -137,8 +137,8 @@ class WatchStream(asyncio.Protocol):
         self.form = form
         self._check = check
         self._place = Part(server.places, who, self)
-        self._memory = Part(server.memory, who, self)  # while the client takes nothing
-        self._written_bytes = 0  # of the last message, this watch's share: others may have the same one
+        self._memory = Part(server.memory, who, self)  # charged while the client is not reading
+        self._written_bytes = 0  # this watch's share of the last message, which others may share
         self._paused = False
         self._over = False
         self._transport: asyncio.Transport
@@ -146,7 +146,7 @@ class WatchStream(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         server = self._server
-        self._place.resize(1)  # the one that the request had
+        self._place.resize(1)  # takes over the request's connection slot
         server.followers.add(self)
         self._feed = server.service.watches.follow(self, self.ranges, self.form)
 
@@ -154,18 +154,19 @@ class WatchStream(asyncio.Protocol):
         self._end()
 
     def data_received(self, data: bytes) -> None:
-        """Ignores all data: this answer has no end, so no request can follow."""
+        """Ignores all data. The response never ends, so no request can follow."""
 
     def eof_received(self) -> bool:
-        """The client will send nothing more, but may still read. If it doesn't, the second of these two
-        messages fails. With TLS, both directions have ended."""
+        """The client has half-closed the connection, and may still be reading. If it isn't, the second of two
+        probes fails. With TLS, EOF closes both directions.
+        """
         self._probe()
         asyncio.get_running_loop().call_later(1.0, self._probe)
         return not secured(self._transport)
 
     def pause_writing(self) -> None:
         self._paused = True
-        # One large message must get through, also where there is little memory.
+        # One large message must get through, even when the memory limit is low.
         size = min(self._written_bytes, self._server.memory.most // 2)
         if not self._over and not self._memory.resize(size):
             asyncio.get_running_loop().call_soon(self.abort)
@@ -186,7 +187,7 @@ class WatchStream(asyncio.Protocol):
         except RaftkvError as error:
             self.fail(error)
             return None
-        except Exception:  # the edge: the client will come again, and the other watches must go on
+        except Exception:  # the edge: the client will reconnect, and other watches must continue
             log.exception("watch_failed position=%d", self.position)
             self.abort()
             return None
@@ -202,7 +203,7 @@ class WatchStream(asyncio.Protocol):
         return not whole
 
     def progress(self, revision: int) -> None:
-        """See `Watcher`. The client may have come from a node that was ahead, so it is never set back."""
+        """See `Watcher`. Never reports an older revision to a client that came from a node that was ahead."""
         if self._over or self._paused:
             return
         try:
@@ -225,7 +226,7 @@ class WatchStream(asyncio.Protocol):
         self._transport.abort()
 
     def give_way(self) -> bool:
-        """The client can go on at another node, without missing anything."""
+        """Evicts the watch. The client can resume on another node without missing anything."""
         self.abort()
         return True
 
@@ -282,7 +283,7 @@ class Watching:
         machine = call.service.machine
         check_kept(machine)
         if initial and after is not None and not (machine.history.has(after) and after <= machine.revision):
-            after = None  # too long ago: the current items replace the changes that were missed
+            after = None  # too old, so the current items replace the missed changes
         if after is not None:
             after = check_after(machine, after, linearizable=call.freshness().consistency == "linearizable")
         listed = initial and after is None
@@ -307,7 +308,7 @@ class Watching:
 
 
 def _resume_after(call: Call) -> int | None:
-    """The revision that the client has. Browsers say it in a header when they reconnect."""
+    """Returns the revision to resume after. Browsers send it in a header when they reconnect."""
     after: int | None = call.query.get("after")
     last = call.headers.get("Last-Event-ID")
     if last is None:
@@ -335,7 +336,7 @@ async def _first(
     listed: bool,
     is_long: bool,
 ) -> AsyncIterator[bytes]:
-    """What comes before the changes: the revision where they begin, or all current items."""
+    """Yields what precedes the changes: their starting revision, or all current items."""
     if not listed:
         # Browsers don't deliver an event without data, but remember its id to resume from.
         yield b": changes follow\nid: %d\n\n" % position.revision if form.events else b""

@@ -1,8 +1,8 @@
-"""Admits or rejects each write at once, proposes or forwards it, and follows it to its outcome.
+"""Admits or rejects each write immediately, proposes or forwards it, and tracks it to its outcome.
 
-The number and size of writes in flight are limited. Nothing awaits between the call of `write_soon` and the
-hand-over to consensus, so a caller's writes are proposed in the order of its calls. The leader admits a
-forwarded write by the same rules as one of its own clients.
+The number and size of writes in flight are limited. Nothing awaits between `write_soon` and the handoff to
+consensus, so a caller's writes are proposed in call order. The leader admits forwarded writes by the same
+rules as those of its own clients.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from raftkv.service.capacity import Capacity
 from raftkv.service.consensus import Consensus
 from raftkv.service.idempotency import IdempotencyKeys, keys_of
 
-# Writes that go together share a log entry, which must fit into a message between members.
+# Batched writes share a log entry, which must fit into one message between members.
 TOGETHER_BYTES_MAX = 1 << 20
 # The owner of a write that a node makes on its own authority. The leader checks no token for it.
 NODE_OWNER = "(node)"
@@ -47,8 +47,9 @@ Origin = tuple[int, int]  # of forwarded commands: their session, and the number
 
 
 class Writes:
-    """`in_flight` and `bytes_in_flight` count the writes that wait for their commit, `answer_bytes_in_flight`
-    the items in their answers."""
+    """`in_flight` and `bytes_in_flight` count the writes that are waiting to commit. `answer_bytes_in_flight`
+    counts the items in their responses.
+    """
 
     def __init__(
         self,
@@ -61,7 +62,6 @@ class Writes:
         bytes_in_flight_max: int,
         answer_bytes_max: int,
     ) -> None:
-        """`name`: the node's own."""
         self.in_flight = 0
         self.bytes_in_flight = 0
         self.answer_bytes_in_flight = 0
@@ -80,8 +80,9 @@ class Writes:
         consensus.on_forwarded(self._accept_forwarded)
 
     def check_leads(self, *, keyed: bool = False) -> None:
-        """Checks a write before its body is read. Raises NotLeader or NoLeader, with where to go, or
-        Draining. A `keyed` write passes while draining, because this node may have its outcome."""
+        """Checks a write before its body is read. Raises NotLeader with the leader's URL, NoLeader or
+        Draining. A `keyed` write passes while draining, because this node may have its outcome.
+        """
         leadership = self._consensus.leadership
         if leadership.role != "leader":
             raise not_leading(leadership, self._name, lambda: self._consensus.status().ready_reason)
@@ -103,16 +104,17 @@ class Writes:
         forward: bool = False,
         origin: Origin | None = None,
     ) -> int:
-        """Proposes as many of the first commands as can go together. Returns how many. If the first one's
-        idempotency key is known, that one is answered alone, before this returns. `size_bytes` is the total
-        of all commands. `owner`: the id of the caller's token, if any. With `forward`, a follower sends the
-        first command to the leader if it can, instead of raising NotLeader.
+        """Proposes as many leading commands as fit in one batch, and returns their number.
+
+        If the first command's idempotency key is known, it completes alone, before this returns. `size_bytes`
+        is the total of all commands. `owner` is the id of the caller's token, if any. With `forward`, a
+        follower sends the first command to the leader if it can, instead of raising NotLeader.
 
         `done` is called once and must not raise. It gets the results in order, or one error for all of them:
         CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied).
 
-        Raises what the first one is refused with at once: NotLeader, NoLeader, NotReady, Overloaded, Draining
-        (not applied), InFlight (unknown), NoRoom, BadRequest (not applied).
+        Raises if the first command is rejected immediately: NotLeader, NoLeader, NotReady, Overloaded,
+        Draining, NoRoom, BadRequest (not applied), or InFlight (unknown).
         """
         if forward and self._consensus.forwards_writes:
             self._forward(commands[0], done, timeout_s, size_bytes, owner)
@@ -224,8 +226,9 @@ class Writes:
         owner: str,
         origin: Origin | None,
     ) -> int:
-        """Proposes as many of the first commands as there is capacity for. They count as in flight until they
-        have ended. Raises the first one's refusal."""
+        """Proposes as many leading commands as there is capacity for. They count as in flight until they
+        complete. Raises if the first one is rejected.
+        """
         if size_bytes > TOGETHER_BYTES_MAX and len(commands) > 1:
             sizes = list(accumulate(command.size_bytes for command in commands))
             count = max(1, bisect_right(sizes, TOGETHER_BYTES_MAX))
@@ -263,11 +266,12 @@ class Writes:
             raise too_much_to_answer(most)
 
     def _answers_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
-        """How many of the first commands have answers that fit together, and the bytes of these answers. They
-        are counted before anything is built. Raises BadRequest, Overloaded."""
+        """Returns how many leading commands have responses that fit together, and their size in bytes. The
+        size is computed before anything is built. Raises BadRequest or Overloaded.
+        """
         machine, most, total = self._consensus.machine, self._answer_bytes_max, 0
         for number, command in enumerate(commands):
-            if type(command) is Put and not command.return_previous:  # nearly all are
+            if type(command) is Put and not command.return_previous:  # the common case
                 continue
             size = command.answer_bytes(Incoming(machine))
             if size > most and not number:
@@ -327,7 +331,7 @@ def _marked(commands: Sequence[Command], origin: Origin) -> Sequence[Command]:
 
 
 def not_leading(leadership: Leadership, name: str, why: Callable[[], str]) -> NoLeader | NotLeader:
-    """The refusal of a write by the node `name`, which does not lead. `why` says why nobody does, or ""."""
+    """Returns the error for a write on the non-leader `name`. `why` explains a missing leader, or is ""."""
     leader, url = leadership.leader, leadership.leader_url
     if leader is None or url is None or leader == name:
         reason = why() or "no leader is known to this node"
@@ -358,8 +362,7 @@ class _Group:
 
 
 class _Pending:
-    """Writes that succeed or fail together. They count as in flight until the outcome is known or their time
-    is up."""
+    """Writes that succeed or fail together. They are in flight until they complete or time out."""
 
     __slots__ = ("_answer_bytes", "_count", "_done", "_keys", "_size_bytes", "_writes")
 

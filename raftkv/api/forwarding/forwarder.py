@@ -1,16 +1,15 @@
 """Relays whole HTTP requests to the leader.
 
 Writes are normally forwarded as operations (`raft/forwarding.py`). This is for requests that need the leader
-itself, such as a change of membership, and for all writes while a member may run a release below level 5.
+itself, such as a membership change, and for all writes while a member may run a release below level 5.
 
-- A forwarded write always has an idempotency key, the client's or a new one. So it can be repeated after a
-  lost answer, also at a new leader, and still happens once.
-- The node acts as a client of the leader. `client/retry.py` decides whether it repeats a request, and what it
-  answers in the end.
-- Some requests take no idempotency key, such as a change of membership. They are repeated only if they
-  certainly did not happen. A batch is streamed, so it is sent only once.
-- A forwarded request is marked, and its receiver never forwards it again.
-- The client's token is forwarded too, or a note about its certificate, and the leader checks it again.
+- A relayed write carries an idempotency key, the client's or a generated one. So it can be retried after a
+  lost response, even at a new leader, and is still applied once.
+- The node acts as a client of the leader. `client/retry.py` decides on retries and on the final response.
+- Some requests, such as membership changes, take no idempotency key. They are retried only if they certainly
+  were not applied. A batch is streamed, so it is sent only once.
+- A relayed request is marked, and its receiver never relays it again.
+- The client's token, or a note about its certificate, is relayed too, and the leader checks it again.
 """
 
 from __future__ import annotations
@@ -49,15 +48,15 @@ HEADERS_PASSED = (
     "If-Match",
     "If-None-Match",
 )
-# A longer one goes alone: the leader may find it too long, and closes the connection with all others on it.
+# A longer head gets its own connection: the leader may reject it and close the connection for all requests.
 SHARED_HEAD_BYTES_MAX = 4 << 10
-# With these codes a node says that it no longer leads: another one does, or soon will.
+# Error codes that mean that the node no longer leads: another one does, or soon will.
 LEADERSHIP_MOVES = frozenset({NotLeader.code, NoLeader.code, Draining.code})
 
 # Routes that may wait for other clients.
 WAITING = ("take_lock", "campaign", "lock")
 
-# For the end of a lease that a client has left behind, and between attempts.
+# The timeout and the retry interval for revoking a lease that a client has abandoned.
 END_LEASE_S = 5.0
 END_LEASE_AGAIN_S = 0.2
 
@@ -77,8 +76,9 @@ class MadeKey:
 
 
 class KeyMaker:
-    """Makes keys of the form `<client>/<n>`. The store keeps one window of outcomes for each client id. The
-    ids are random for each process, and there are only as many as the writes in progress need."""
+    """Generates keys of the form `<client>/<n>`. The store keeps one window of outcomes per client id. The
+    ids are random for each process, and there are only as many as the writes in flight need.
+    """
 
     def __init__(self, node: str) -> None:
         safe = "".join(each if each.isalnum() and each.isascii() else "-" for each in node)[:32]
@@ -95,7 +95,7 @@ class KeyMaker:
 
 
 class Forwarder:
-    """Passes requests on to the leader. Call `close` at the end."""
+    """Relays requests to the leader. Call `close` on shutdown."""
 
     def __init__(
         self,
@@ -103,7 +103,7 @@ class Forwarder:
         limits: Limits,
         credentials: Credentials | None = None,
     ) -> None:
-        """`credentials` verify leaders with https URLs. By default the system's CAs do."""
+        """`credentials` verify leaders with https URLs. The default is the system's CAs."""
         self._service = service
         self._limits = limits
         self._credentials = credentials
@@ -116,10 +116,10 @@ class Forwarder:
         await self._connections.close()
 
     async def relay(self, call: Call, *, shared: bool = False) -> Answer | Streamed:
-        """Returns the leader's response, or this node's own if it leads by then. `shared`: the request is a
-        small write of one key, which may share its connection with others.
+        """Returns the leader's response, or this node's own if it leads by then. `shared` marks a small
+        single-key write, which may share its connection with others.
 
-        Raises rejections (not applied), CommitTimeout (unknown), and errors of reading the body.
+        Raises rejections (not applied), CommitTimeout (unknown), and errors from reading the body.
         """
         if call.route.name == "batch":
             return await self._stream(call)
@@ -140,9 +140,10 @@ class Forwarder:
     async def _while_awaited(
         self, call: Call, work: Coroutine[Any, Any, Answer | Streamed]
     ) -> Answer | Streamed:
-        """Stops if the client hangs up, and raises ConnectionResetError. If nobody comes back for the
-        request's lease, ends that at the leader. The leader can't do so by itself: when its connection ends,
-        this node may repeat the request."""
+        """Awaits `work`, but cancels it and raises ConnectionResetError if the client disconnects. If the
+        client can't return to the request's lease, revokes it at the leader. The leader can't do that itself,
+        because this node may retry after a lost connection.
+        """
         loop = asyncio.get_running_loop()
         answer, left = loop.create_task(work), loop.create_task(call.body.abandonment())
         try:
@@ -157,7 +158,7 @@ class Forwarder:
         raise ConnectionResetError("the client is gone")
 
     async def _end_lease(self, call: Call) -> None:
-        """If this fails, the lease ends by itself, but later."""
+        """Revokes the request's lease. If this fails, the lease expires later."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + END_LEASE_S
         while loop.time() < deadline and (url := self._service.leadership.leader_url) is not None:
@@ -171,17 +172,17 @@ class Forwarder:
                 )
                 if (await asked).status == 200:
                     return
-            await asyncio.sleep(END_LEASE_AGAIN_S)  # perhaps the leader has only begun with the request
+            await asyncio.sleep(END_LEASE_AGAIN_S)  # the leader may not have granted the lease yet
 
     def _body_bound(self, call: Call) -> tuple[int, TooLarge]:
-        """The same limit as in the route's own handler."""
+        """Returns the same body limit as the route's handler uses."""
         limits = self._limits
         if call.route.name in ("put_key", "change_key"):
             return limits.value_bytes_max, partial(value_too_large, limits)
         return limits.body_bytes_max, partial(body_too_large, limits)
 
     async def _see_through(self, call: Call, body: bytes, shared: bool, deadline: float) -> Answer | Streamed:
-        """Repeats the request until a final answer or the deadline."""
+        """Retries the request until it gets a final response or the deadline passes."""
         loop = asyncio.get_running_loop()
         write = call.route.effect != "read"
         attempts = Attempts(write=write, keyed=_takes_key(call), random=self._random)
@@ -211,7 +212,7 @@ class Forwarder:
             await asyncio.sleep(step.delay_s)
 
     async def _attempt(self, call: Call, body: bytes, shared: bool, deadline: float) -> Answer | Streamed:
-        """The answer of the leader, which may be this node by now. Raises NotAnswered, RaftkvError."""
+        """Returns the leader's response. This node may lead by now. Raises NotAnswered or RaftkvError."""
         try:
             call.service.check_leads()
             call.timeout_s = deadline - asyncio.get_running_loop().time()
@@ -233,7 +234,7 @@ class Forwarder:
         )
 
     async def _stream(self, call: Call) -> Answer | Streamed:
-        """Sends the body while it arrives, and the answer while the leader makes it."""
+        """Streams the body to the leader, and the response back to the client."""
         try:
             call.service.check_leads()
             return await call.serve()
@@ -260,9 +261,9 @@ class Forwarder:
         *,
         line: str = "",
     ) -> bytes:
-        """`line`: method and path, if they are not the client's."""
+        """Builds the request head. `line` overrides the client's method and path."""
         request.sent_on = True
-        # An answer to HEAD has a length but no body, so ask with GET. The client's connection drops the body.
+        # A response to HEAD has a length but no body, so send GET. The client's connection drops the body.
         method = "GET" if request.method == "HEAD" else request.method
         lines = [
             f"{line or f'{method} {_target(request.target)}'} HTTP/1.1",
@@ -286,7 +287,7 @@ class Forwarder:
 
 
 def _waits(call: Call) -> bool:
-    """For a lock, and so perhaps for long."""
+    """Whether the request may wait for a lock, which can take long."""
     return call.route.name.rpartition("/")[2].lower() in WAITING
 
 
@@ -295,8 +296,9 @@ def _takes_key(call: Call) -> bool:
 
 
 def _target(target: bytes) -> str:
-    """Path and query as the client sent them: they were checked, and must not be normalised. Only raw UTF-8
-    is percent-encoded, which means the same."""
+    """Returns the path and query as the client sent them. They were validated and must not be normalised.
+    Only raw UTF-8 is percent-encoded, which preserves the meaning.
+    """
     path, query = split_target(target)
     whole = path if query is None else path + b"?" + query
     if whole.isascii():

@@ -1,14 +1,14 @@
-"""Connections to the leader, for what is passed on to it. They stay open and carry many requests at once.
+"""A pool of persistent, pipelined connections for relaying requests to the leader.
 
-A request is sent behind those that are still unanswered, and the next answer on a connection belongs to the
-oldest request on it (RFC 9112 §9.3.2). With aiohttp's client, which waits for each answer, a follower passed
-on a tenth of the writes that the leader could take.
+Requests are sent without waiting for earlier responses, and responses arrive in request order (RFC 9112
+§9.3.2). With aiohttp's client, which waits for each response, a follower relayed only a tenth of the writes
+that the leader could handle.
 
-- Plain writes of one key share connections, since the leader answers those together.
-- Anything else has a connection to itself until it is answered: the leader would let those behind it wait.
-- A batch has a connection for itself alone: its answer comes while its body goes.
+- Plain single-key writes share connections, since the leader responds to those together.
+- Any other request has exclusive use of a connection, to avoid head-of-line blocking.
+- A batch gets a dedicated connection, because its response arrives while its body is being sent.
 
-Clients share the places for the latter two (`raftkv/budget.py`). A request that has to give way is repeated.
+Clients share the connection slots for the last two (`raftkv/budget.py`). An evicted request is retried.
 """
 
 from __future__ import annotations
@@ -36,19 +36,19 @@ T = TypeVar("T")
 
 # Connections to the leader, by purpose. Together they stay well below `FILES_RESERVED` in app.py.
 SHARED_MAX = 8  # for plain writes
-SINGLE_MAX = 96  # for other requests; more of them wait for a place
-WAITING_MAX = 96  # for those that wait for a lock, so that no other request has to wait for the lock too
-STREAMS_MAX = 64  # for batches; more of them are refused, since a batch may take hours
-SHARED_REQUESTS = 64  # unanswered on one connection before another is opened; the leader takes as many
+SINGLE_MAX = 96  # for other requests; any more wait for a slot
+WAITING_MAX = 96  # for lock waiters, so that they don't block other requests
+STREAMS_MAX = 64  # for batches; any more are rejected, since a batch may take hours
+SHARED_REQUESTS = 64  # in flight on one connection before another is opened; the leader's limit too
 LOOK_S = 0.05  # between checks of deadlines; a timer for each request would double its cost
-CONNECT_S = 1.0  # to a leader that may be gone; after that this node asks again who leads
-SILENCE_S = 1.0  # for a leader that is silent during a batch, beyond the time in which it answers a line
-VANISHED_MS = 3000  # the connection is lost if the leader's machine acknowledges no bytes for so long
+CONNECT_S = 1.0  # the leader may be gone, so look it up again after this timeout
+SILENCE_S = 1.0  # how long the leader may be silent during a batch, beyond a line's timeout
+VANISHED_MS = 3000  # the connection is dropped if sent bytes stay unacknowledged for this long
 HEAD_BYTES_MAX = 64 << 10
 HEAD_END = b"\r\n\r\n"
 
-# The headers that are read from the leader's answer: its own, which the client gets as well, and those about
-# the connection. This node makes all others.
+# The headers that are parsed from the leader's response: these, which are relayed to the client, and the
+# connection headers. This node generates all others.
 _OWN = (
     "Allow",
     "Content-Type",
@@ -69,11 +69,11 @@ CONTINUE = 100
 
 BROKEN = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)  # what reading a stream raises
 
-Destination = tuple[str, ssl.SSLContext | bool]  # an origin, and how to check its certificate
+Destination = tuple[str, ssl.SSLContext | bool]  # an origin, and how to verify its certificate
 
 
 class NotAnswered(Exception):
-    """No answer came. `sent`: the request left, wholly or in part, so it may have been carried out."""
+    """No response arrived. If `sent`, some or all of the request was sent, so it may have been applied."""
 
     def __init__(self, detail: str, *, sent: bool) -> None:
         super().__init__(detail)
@@ -81,7 +81,7 @@ class NotAnswered(Exception):
 
 
 def parse_head(head: bytes) -> tuple[int, dict[str, str]]:
-    """The status, and the headers of `_FIELDS`. Raises ValueError."""
+    """Returns the status and the headers in `_FIELDS`. Raises ValueError."""
     status = _STATUS.match(head)
     if status is None:
         raise ValueError(f"{head[:80]!r} begins no answer")
@@ -90,13 +90,13 @@ def parse_head(head: bytes) -> tuple[int, dict[str, str]]:
 
 
 def relayed(status: int, fields: dict[str, str], body: bytes = b"") -> Answer:
-    """The answer for the client, with the headers that are passed on."""
+    """Returns the response for the client, without the connection headers."""
     kind = fields.pop("Content-Type", JSON)
     return Answer(status, body, kind, tuple(each for each in fields.items() if each[0] not in _CONNECTIONS))
 
 
 def notice_vanishing(transport: asyncio.BaseTransport) -> None:
-    """Notices when the leader's machine has vanished. Without this, requests would wait for minutes."""
+    """Sets a TCP timeout to detect a dead leader host. Without it, requests would hang for minutes."""
     connection: socket.socket | None = transport.get_extra_info("socket")
     if connection is not None and hasattr(socket, "TCP_USER_TIMEOUT"):
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, VANISHED_MS)
@@ -107,7 +107,7 @@ class LeaderConnection(asyncio.Protocol):
         self.to = to
         self.usable = True
         self.unanswered: deque[tuple[asyncio.Future[Answer], float]] = deque()  # in order, with deadlines
-        self.leaves = True  # end this when another node leads, to repeat its requests there
+        self.leaves = True  # close on a leader change, so that its requests are retried there
         self._loop = loop
         self._transport: asyncio.Transport
         self._unsent: list[bytes] = []
@@ -119,7 +119,7 @@ class LeaderConnection(asyncio.Protocol):
         notice_vanishing(transport)
 
     def ask(self, request: bytes, deadline: float) -> asyncio.Future[Answer]:
-        """The future answer. It fails with NotAnswered."""
+        """Sends a request. Returns a future of the response, which can fail with NotAnswered."""
         future: asyncio.Future[Answer] = self._loop.create_future()
         self.unanswered.append((future, deadline))
         if not self._unsent:
@@ -129,8 +129,9 @@ class LeaderConnection(asyncio.Protocol):
         return future
 
     def _send(self) -> None:
-        """Sends all requests of one turn of the loop in one write. If this process was away since then, it
-        sends nothing: see `pause_detector.py`."""
+        """Sends the requests of one loop iteration in a single write. Sends nothing if this process was
+        paused in the meantime; see `pause_detector.py`.
+        """
         if now_s() - self._unsent_since > AWAY_S:
             self.end("this process was away")
         elif self._unsent:
@@ -138,7 +139,7 @@ class LeaderConnection(asyncio.Protocol):
             self._unsent.clear()
 
     def look(self, now: float, leader_url: str | None) -> None:
-        """Ends requests that wait in vain: a paused leader answers nothing, and is replaced meanwhile."""
+        """Fails requests on a timeout or a leader change. A paused leader never responds, and is replaced."""
         if self.leaves and leader_url is not None and self.to[0] != leader_url:
             self.end("another node leads now")
         for future, deadline in self.unanswered:
@@ -158,7 +159,7 @@ class LeaderConnection(asyncio.Protocol):
             self.end(f"the leader's answer can't be read: {error}")
 
     def _take_answer(self) -> Answer | None:
-        """The next answer, if all of it is there. Raises ValueError."""
+        """Returns the next response, or None if it is incomplete. Raises ValueError."""
         received = self._received
         end = received.find(HEAD_END)
         if end < 0 and len(received) <= HEAD_BYTES_MAX:
@@ -190,8 +191,7 @@ class LeaderConnection(asyncio.Protocol):
 
 
 class Place:
-    """The place of a request that needs a connection to itself. `repeats`: if it has to give way, it is
-    repeated."""
+    """The slot of a request that needs its own connection. Only a request that `repeats` can be evicted."""
 
     is_idle = False
 
@@ -208,10 +208,10 @@ class Place:
 
 
 class LeaderStream:
-    """One request whose body is sent while its answer arrives. If one side is slow, the other one waits.
+    """A request whose body is sent while its response arrives, with backpressure in both directions.
 
-    The body waits for the leader's 100 Continue. A leader that shuts down may close the connection before
-    that, and then it is certain that nothing was done.
+    The body waits for the leader's 100 Continue. A leader that is shutting down may close the connection
+    before that, and then it is certain that nothing was applied.
     """
 
     def __init__(
@@ -224,13 +224,13 @@ class LeaderStream:
         timeout_s: float,
         place: Part,
     ) -> None:
-        """`timeout_s`: for one line."""
+        """`timeout_s` applies to each line."""
         self.to = to
         self._place = place
         self.usable = True
         self._silence_s_max = timeout_s + SILENCE_S
-        self._sent_at = asyncio.get_running_loop().time()  # when the leader had all that it waits for
-        self._asked_at = math.inf  # since when this node waits for more of the answer
+        self._sent_at = asyncio.get_running_loop().time()  # when the leader had all the input that it needs
+        self._asked_at = math.inf  # when the current wait for response data began
         self._reader = reader
         self._writer = writer
         self._pieces = pieces
@@ -248,16 +248,17 @@ class LeaderStream:
                         writer.write(b"%x\r\n%b\r\n" % (len(piece), piece))
                         await writer.drain()
                     except (OSError, RuntimeError):  # uvloop raises RuntimeError on a lost connection
-                        return  # the leader's side broke, not the client's: `answer` says so
+                        return  # the leader's side failed, which `answer` reports
             writer.write(b"0\r\n\r\n")
             self._sent_at = asyncio.get_running_loop().time()
         except BaseException:
-            writer.transport.abort()  # half a body must not pass for a whole one
+            writer.transport.abort()  # a truncated body must not look complete
             raise
 
     async def answer(self) -> Answer | Streamed:
-        """Raises NotAnswered if the leader never asked for the body, CommitTimeout, and what reading the body
-        raises."""
+        """Returns the response. Raises NotAnswered if the leader never requested the body, CommitTimeout, and
+        errors from reading the body.
+        """
         try:
             status, fields = await self._head()
             if status == CONTINUE:
@@ -282,7 +283,7 @@ class LeaderStream:
         return parse_head(await self._next(self._reader.readuntil(HEAD_END)))
 
     async def _chunks(self) -> AsyncIterator[bytes]:
-        """The answer's chunks, after an empty one."""
+        """Yields an empty chunk, then the chunks of the response."""
         reader = self._reader
         try:
             yield b""
@@ -301,8 +302,9 @@ class LeaderStream:
             self._asked_at = math.inf
 
     def _broken(self, error: Exception) -> BaseException:
-        """The error to raise. If the client's side failed first, it is that failure. But a refusal of the
-        body says that nothing was done, which is true only if none of the body was passed on."""
+        """Returns the error to raise. If the client's side failed first, that failure is used. But rejecting
+        the body implies that nothing was applied, which is true only if none of it was relayed.
+        """
         self.end("it is broken")
         if self._sending is None:
             return NotAnswered(f"the leader took none of it: {error}", sent=False)
@@ -315,8 +317,9 @@ class LeaderStream:
         )
 
     def look(self, now: float, leader_url: str | None) -> None:
-        """Ends the stream if another node leads or this leader is silent. A paused leader would let a batch
-        wait for ever, and perhaps no other is elected."""
+        """Closes the stream on a leader change, or if the leader is silent. A paused leader would hang the
+        batch forever, and no other may be elected.
+        """
         if leader_url is not None and self.to[0] != leader_url:
             self.end("another node leads now")
         elif now - max(self._asked_at, self._sent_at) > self._silence_s_max:
@@ -331,7 +334,7 @@ class LeaderStream:
 
 
 def failure_of(task: asyncio.Task[Any]) -> BaseException | None:
-    """The error of a task that has ended. Reading it also keeps asyncio from logging it."""
+    """Returns the error of a finished task. Reading it also keeps asyncio from logging it."""
     return None if task.cancelled() else task.exception()
 
 
@@ -345,12 +348,14 @@ async def _in_time(wanted: Awaitable[T], deadline: float) -> T:
 
 
 class LeaderConnections:
-    """Opens and shares this node's connections to the leader. Call `close` at the end."""
+    """Opens and shares this node's connections to the leader. Call `close` on shutdown."""
 
     def __init__(
         self, tls: Callable[[], ssl.SSLContext | bool], leader_url: Callable[[], str | None]
     ) -> None:
-        """`tls` returns how to check https URLs. It is called each time, since certificates are renewed."""
+        """`tls` returns the context for https URLs. It is called each time, since certificates get
+        renewed.
+        """
         self._tls = tls
         self._leader_url = leader_url
         self._resolver = Resolver()
@@ -359,9 +364,9 @@ class LeaderConnections:
         self._streams: list[LeaderStream] = []
         self._places = Budget(SINGLE_MAX)
         self._waiting_places = Budget(WAITING_MAX)
-        self._freed = asyncio.Event()  # there may be a place again
+        self._freed = asyncio.Event()  # a slot may be free
         self._stream_places = Budget(STREAMS_MAX)
-        self._opening: asyncio.Task[None] | None = None  # of a shared connection
+        self._opening: asyncio.Task[None] | None = None  # opens a shared connection
         self._timer: asyncio.TimerHandle | None = None
 
     async def ask(
@@ -375,11 +380,11 @@ class LeaderConnections:
         fresh: bool,
         waits: bool = False,
     ) -> Answer:
-        """The answer of the node at `url`. Raises NotAnswered.
+        """Returns the response of the node at `url`. Raises NotAnswered.
 
-        `fresh`: on a new connection. An idle one may be closing just now, and then it would be unknown
-        whether the request was carried out. `caller`: whose share of the places it takes up. `waits`: its
-        answer comes when other clients let it.
+        `fresh` requires a new connection: an idle one may be about to close, which would leave the outcome
+        unknown. The request counts toward the slots of `caller`. `waits` means that the response depends on
+        other clients.
         """
         to = self._to(url)
         if shared:
@@ -392,7 +397,7 @@ class LeaderConnections:
             try:
                 return await connection.ask(request, deadline)
             finally:
-                if fresh:  # it is not used again, so it must not stay open
+                if fresh:  # it is never reused
                     connection.end("it was for one request")
         finally:
             place.part.release()
@@ -413,10 +418,10 @@ class LeaderConnections:
         caller: str,
         client: Holder,
     ) -> Answer | Streamed:
-        """As `ask`, for a body that comes in pieces. `head` says that it is chunked; `timeout_s` is for one
-        line of it. `client`: what has to give way if another caller needs the place.
+        """Like `ask`, for a streamed body. `head` must declare it as chunked, and `timeout_s` applies to each
+        line. `client` is evicted if another caller needs the slot.
 
-        Raises NotAnswered if the leader took none of the body, Overloaded, CommitTimeout, and errors of
+        Raises NotAnswered if the leader accepted none of the body, Overloaded, CommitTimeout, and errors from
         reading the body.
         """
         self._streams = [each for each in self._streams if each.usable]
@@ -477,12 +482,12 @@ class LeaderConnections:
             self._opening = None
 
     async def _take(self, to: Destination, fresh: bool) -> LeaderConnection:
-        """A connection that no other request uses."""
+        """Returns a connection that no other request is using."""
         for connection in self._single:
             if not fresh and connection.usable and connection.to == to and not connection.unanswered:
                 return connection
         connection = await self._open(to)
-        connection.leaves = not fresh  # a node that gave up its leadership still answers that itself
+        connection.leaves = not fresh  # a leader that steps down still responds to this request
         self._single.append(connection)
         return connection
 
@@ -495,7 +500,7 @@ class LeaderConnections:
         return connection
 
     async def _dial(self, to: Destination, dial: Callable[..., Awaitable[T]]) -> T:
-        """Connects to the first of the host's addresses that answers. Raises OSError."""
+        """Connects to the first of the host's addresses that accepts. Raises OSError."""
         parts = urlsplit(to[0])
         assert parts.hostname is not None
         secured = {"ssl": to[1], "server_hostname": parts.hostname} if to[1] else {}

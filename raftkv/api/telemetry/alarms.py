@@ -1,7 +1,7 @@
-"""Problems that a node notices by itself and that need a person. PURE.
+"""Alarms: problems that a node detects itself and that need an operator. PURE.
 
-Only lasting problems that nobody else can see are here. The rules in `cluster/monitoring/` find those that a
-series of numbers shows, such as a slow disk.
+These are persistent problems that only the node can see. The rules in `cluster/monitoring/` cover those that
+show in a time series, such as a slow disk.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from raftkv.kv.machine import Machine
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.status import NodeStatus
 
-# Free space that is needed besides the next snapshot: until that is done, the journal may grow by this much,
-# twice --snapshot-log-bytes-max.
+# Free space needed in addition to the next snapshot. Until that is complete, the journal may grow by this
+# much, which is twice --snapshot-log-bytes-max.
 DISK_RESERVE_BYTES = 256 << 20
 QUOTA_SHARE_MAX = 0.85
 
@@ -55,9 +55,10 @@ def alarms(
     audit_failure: str = "",
     machine: Machine | None = None,
 ) -> tuple[Alarm, ...]:
-    """`state_bytes`: the size of keys and values, which a snapshot takes at most. `refusing`: why writes that
-    grow the state would be refused, from `Capacity.refusing`. `audit_failure`: why the audit file can't be
-    written. Each name occurs at most once."""
+    """Returns the active alarms, each name at most once. `state_bytes` is the size of all keys and values,
+    which bounds a snapshot's size. `refusing` comes from `Capacity.refusing`. `audit_failure` says why the
+    audit file can't be written.
+    """
     return (
         *_raised(known, state_bytes),
         *_of_room(state_bytes, refusing or {}, quota_bytes),
@@ -83,7 +84,7 @@ def _of_history(machine: Machine | None) -> Iterator[Alarm]:
 def _of_room(state_bytes: int, refusing: Mapping[str, str], quota_bytes: int) -> Iterator[Alarm]:
     if refusing:
         yield Alarm("no_room", "; ".join(refusing.values()))
-    if quota_bytes * QUOTA_SHARE_MAX < state_bytes < quota_bytes:  # large writes are refused already
+    if quota_bytes * QUOTA_SHARE_MAX < state_bytes < quota_bytes:  # large writes are rejected already
         yield Alarm(
             "quota_near",
             f"keys and values have {state_bytes} of {quota_bytes} bytes (--quota-bytes): writes that would "

@@ -1,12 +1,12 @@
-"""Estimates who causes the load, and with which keys: by caller and by the first part of the key.
+"""Estimates the load by caller and by the first segment of the key.
 
-It looks at one request in about SAMPLED_EVERY, which counts for all since the one before. The others cost one
-addition. The table keeps the largest causes (space-saving algorithm, Metwally et al., 2005): a new cause
-replaces the smallest and continues its count. So large numbers are right within a few percent, and small ones
-change often.
+About one request in `SAMPLED_EVERY` is sampled, and stands for all since the previous sample. The others cost
+one addition. The table keeps the largest causes (space-saving algorithm, Metwally et al., 2005): a new cause
+replaces the smallest and inherits its count. So large counts are accurate to a few percent, and small ones
+churn.
 
-Prometheus keeps each cause that it was ever shown as a series. So a cause that has replaced another one is
-shown only once it has `SHOWN_FROM` requests itself: with a key prefix for each user, thousands come and go.
+Prometheus keeps a series for every cause that it has seen, and with a key prefix per user, thousands come and
+go. So a cause that replaced another is exported only once it has `SHOWN_FROM` requests of its own.
 """
 
 from __future__ import annotations
@@ -26,20 +26,20 @@ class Causes:
     def __init__(self, random: Random | None = None) -> None:
         self._random = random or Random()
         self._requests: dict[tuple[str, str], int] = {}
-        self._continued: dict[tuple[str, str], int] = {}  # the count that a cause took over from another
-        self._since = 0  # requests since the last one that was noted
-        self._due = 1  # the first request is noted, so that a quiet node shows something too
+        self._continued: dict[tuple[str, str], int] = {}  # the count that a cause inherited
+        self._since = 0  # requests since the last sample
+        self._due = 1  # sample the first request, so that a quiet node reports something
 
     def due(self, count: int) -> bool:
-        """Call this with the number of new requests. True: `note` the last of them."""
+        """Counts new requests. If this returns True, call `note` with the last of them."""
         self._since += count
         return self._since >= self._due
 
     def note(self, caller: str, key: bytes) -> None:
-        """`key`: the request's key or prefix; empty if it has neither."""
+        """Records a sample. `key` is the request's key or prefix, or empty if it has neither."""
         self.add(caller, prefix_of(key), self._since)
         self._since = 0
-        self._due = self._random.randrange(1, 2 * SAMPLED_EVERY)  # a fixed step could always meet one client
+        self._due = self._random.randrange(1, 2 * SAMPLED_EVERY)  # a fixed step could always hit one client
 
     def add(self, caller: str, prefix: str, count: int) -> None:
         cause = caller, prefix
@@ -50,7 +50,7 @@ class Causes:
         self._requests[cause] = self._requests.get(cause, 0) + count
 
     def take(self) -> list[tuple[str, str, int]]:
-        """Callers, prefixes and their own requests since the last call, for the table of another process."""
+        """Drains the table for another process. Returns `(caller, prefix, own requests)` tuples."""
         taken = [(*cause, count - self._continued.get(cause, 0)) for cause, count in self._requests.items()]
         self._requests.clear()
         self._continued.clear()
@@ -65,7 +65,8 @@ class Causes:
 
 
 def prefix_of(key: bytes) -> str:
-    """The key up to its first slash: that part names an application. Empty without a slash, since the whole
-    key must stay private."""
+    """Returns the key up to its first slash, which names an application. Returns "" if there is no slash,
+    since whole keys must stay private.
+    """
     first, slash, _ = key[: PREFIX_BYTES_MAX + 1].partition(b"/")
     return (first + slash).decode("utf-8", "backslashreplace") if slash else ""

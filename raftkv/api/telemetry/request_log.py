@@ -1,8 +1,7 @@
-"""Logs single requests that were slow or failed, and sends spans of all requests to an OpenTelemetry
-collector, if there is one.
+"""Logs slow and failed requests, and sends a span for each request if tracing is configured.
 
-The server calls it only for a time above `observe_s` or a status of 5xx, so normal requests cost two
-comparisons. The number of lines a second is limited; the next line says how many were left out.
+The server calls it only for a duration above `observe_s` or a 5xx status, so normal requests cost two
+comparisons. The log is rate limited, and the next line reports how many were dropped.
 """
 
 from __future__ import annotations
@@ -22,13 +21,15 @@ log = logging.getLogger("raftkv.requests")
 
 LINES_A_SECOND = 20
 
-AnySpan = Any  # the type depends on the library that makes them
+AnySpan = Any  # the type depends on the tracing library
 
 
 @dataclass(frozen=True, slots=True)
 class Ended:
-    """A request that has its answer. `body` is only read if it is a problem. A stream is never slow, since it
-    lasts on purpose. A probe never fails: an error is its normal answer when the node is not well."""
+    """A completed request. `body` is read only for errors. A stream never counts as slow, since it is
+    long-lived by design. A probe never counts as failed, since an error is its normal response on an
+    unhealthy node.
+    """
 
     method: str
     route: str
@@ -42,11 +43,12 @@ class Ended:
 
 
 class Spans(Protocol):
-    """Where spans go; `spans.py` implements it. Each is a request's span, and a child of its caller's."""
+    """A sink for spans, implemented by `spans.py`. Each request has one span, a child of its caller's."""
 
     def begin(self, method: str, route: str, parent: TraceContext | None) -> tuple[AnySpan, TraceContext]:
-        """Begins a span before the request is handled, since another node may go on with it. That node's span
-        is a child of the second result."""
+        """Starts a span before the request is handled, since it may be relayed. Also returns the parent
+        context for the other node's span.
+        """
         ...
 
     def end(self, span: AnySpan, request: Ended) -> None: ...
@@ -57,7 +59,7 @@ class Spans(Protocol):
 
 
 class RequestLog:
-    """`slow_s`: requests that take longer are logged; infinite for none. `clock` is monotonic, in seconds."""
+    """Logs requests slower than `slow_s`; infinity disables that. `clock` is monotonic, in seconds."""
 
     def __init__(
         self,
@@ -67,7 +69,7 @@ class RequestLog:
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
         self.spans = spans
-        self.observe_s = slow_s if spans is None else 0.0  # from this time on, requests go to `ended`
+        self.observe_s = slow_s if spans is None else 0.0  # slower requests are passed to `ended`
         self.slow = 0
         self._slow_s = slow_s
         self._clock = clock
@@ -125,7 +127,7 @@ class _Problem(msgspec.Struct):
 
 
 def code_of(body: bytes) -> str:
-    """The code in a problem document."""
+    """Returns the code in a problem document, or "-"."""
     try:
         return msgspec.json.decode(body, type=_Problem).code
     except msgspec.MsgspecError:

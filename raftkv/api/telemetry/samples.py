@@ -1,7 +1,7 @@
-"""The metrics of the data and of the HTTP server.
+"""Metrics of the store and of the HTTP server.
 
-`node/measures.py` has those of consensus and of the disk. Labels are fixed words and members' names, never
-keys. The values are read only when somebody asks for them.
+`node/measures.py` has those of consensus and of the disk. Labels are fixed words and member names, never
+keys. Values are read at scrape time.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ DENIAL_CODES = ("unauthenticated", "forbidden", "rate_limited")
 
 
 class HttpCounts(Protocol):
-    """What the server counts; `http/app.py` has it."""
+    """The HTTP server's counters."""
 
     connections_accepted: int
     requests_in_flight: int
@@ -42,7 +42,7 @@ class HttpCounts(Protocol):
 
 
 def samples(service: KVService, version: str, security: Security, audit: Audit) -> Iterable[Sample]:
-    """The node's metrics for Prometheus."""
+    """Yields the node's Prometheus metrics."""
     known: NodeStatus = service.consensus.status()
     machine = service.machine
     numbers: list[tuple[str, str, float]] = [
@@ -124,7 +124,7 @@ def labels_of_info(known: NodeStatus, version: str) -> dict[str, str]:
 
 
 def what_is_missing(known: NodeStatus, *, lacks_token: bool) -> str | None:
-    """Why the node is not ready, as a word of MISSING; None if it is ready. /readyz says it in a sentence."""
+    """Returns why the node is not ready, as one of `MISSING`, or None. /readyz gives the details."""
     if known.draining:
         return "stopping"
     if not known.cluster_id:
@@ -139,7 +139,7 @@ def what_is_missing(known: NodeStatus, *, lacks_token: bool) -> str | None:
 
 
 def http_samples(counts: HttpCounts) -> Iterable[Sample]:
-    """What the server counts beside the requests themselves."""
+    """Yields the server's metrics, other than the per-request ones."""
     gauges: list[tuple[str, str, float]] = [
         (
             "http_requests_in_flight",
@@ -203,7 +203,7 @@ def _log_archive_samples(known: LogArchiveStatus) -> Iterable[Sample]:
 
 
 def _archive_samples(known: ArchiveStatus) -> Iterable[Sample]:
-    """Metrics of the archive. Nodes that don't publish leave out what only a publisher knows."""
+    """Yields the archive's metrics. Nodes that don't publish omit those that only a publisher knows."""
     numbers = [
         (
             "archive_publishing",
@@ -231,7 +231,7 @@ def _archive_samples(known: ArchiveStatus) -> Iterable[Sample]:
 
 
 def _drill_samples(known: DrillStatus) -> Iterable[Sample]:
-    """Only the member that does the drills knows more than their interval."""
+    """Only the member that runs the drills knows more than their interval."""
     yield Sample("drill_interval_seconds", "Time between two drills.", known.interval_s, {})
     if known.succeeded_at:
         help = "When a drill last restored the backup; Unix time."
@@ -243,7 +243,7 @@ def _drill_samples(known: DrillStatus) -> Iterable[Sample]:
 
 
 def capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterable[Sample]:
-    """Whether there is room for more. `node/measures.py` has the free space on the disk."""
+    """Yields the quota and memory metrics. `node/measures.py` reports free disk space."""
     yield Sample("quota_bytes", "What store_bytes may come to; 0: anything.", float(capacity.quota_bytes), {})
     help = "What the process can have: the tightest limit of its control groups, or the machine's memory."
     yield Sample("memory_limit_bytes", help, float(memory_limit()), {})
@@ -259,7 +259,7 @@ def capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterabl
 
 
 def access_samples(audit: Audit, tokens: int) -> Iterable[Sample]:
-    """Tokens, denied requests, and requests of administrators."""
+    """Yields the counts of tokens, denials and administrative requests."""
     yield Sample("tokens", "Tokens that the cluster has.", float(tokens), {})
     help = "Requests and lines of batches that were turned away, by why."
     for code in DENIAL_CODES:

@@ -1,10 +1,9 @@
-"""Sends requests as OpenTelemetry spans to a collector, over OTLP/HTTP. Needs `pip install 'raftkv[otel]'`.
+"""Exports requests as OpenTelemetry spans over OTLP/HTTP. Requires `pip install 'raftkv[otel]'`.
 
-Each request is one span, a child of the caller's if it sent a `traceparent`. A forwarded request has a span
-here, and a child of it at the leader. Spans are made when a request ends, and a thread of the library sends
-them. If its queue is full, spans are dropped; nothing waits. The library's environment variables work:
-OTEL_TRACES_SAMPLER for a part of the requests, OTEL_EXPORTER_OTLP_HEADERS for the collector's headers,
-OTEL_RESOURCE_ATTRIBUTES for more about this node.
+Each request is one span, a child of the caller's if it sent a `traceparent`. A relayed request has a span
+here and a child span at the leader. Spans are created when a request ends, and the library's thread sends
+them. If its queue is full, spans are dropped; nothing blocks. The library's environment variables apply, such
+as OTEL_TRACES_SAMPLER, OTEL_EXPORTER_OTLP_HEADERS and OTEL_RESOURCE_ATTRIBUTES.
 """
 
 from __future__ import annotations
@@ -28,13 +27,14 @@ from raftkv.api.telemetry.request_log import Ended
 from raftkv.api.telemetry.trace import TraceContext, trace_context
 
 TRACES_PATH = "/v1/traces"
-CLOSE_S = 2.0  # how long a stop waits for the last spans
+CLOSE_S = 2.0  # how long shutdown waits for the last spans
 _SPAN_LOG = logging.getLogger("opentelemetry.trace.span")
 
 
 class OtlpSpans:
-    """`endpoint`: the collector's base URL, or the full URL if it has a path. `situation` returns this node's
-    role and applied index; it is called when a request ends."""
+    """`endpoint` is the collector's base URL, or the full URL if it has a path. `situation` returns this
+    node's role and applied index, and is called when a request ends.
+    """
 
     def __init__(
         self, endpoint: str, *, node: str, version: str, situation: Callable[[], tuple[str, int]]
@@ -55,8 +55,7 @@ class OtlpSpans:
         self._tracer = self._provider.get_tracer("raftkv", version)
 
     def begin(self, method: str, route: str, parent: TraceContext | None) -> tuple[Span, TraceContext]:
-        """Begins a span before the request is handled, since another node may go on with it. That node's span
-        is a child of the second result."""
+        """See `Spans.begin`."""
         span = self._tracer.start_span(f"{method} {route}", context=_context(parent), kind=SpanKind.SERVER)
         known = span.get_span_context()
         return span, TraceContext(
@@ -109,7 +108,7 @@ class OtlpSpans:
 
 
 def _context(parent: TraceContext | None) -> Context:
-    """Never the thread's own context: the only parent of a span is its caller's."""
+    """Returns the caller's context. The thread's ambient context must never become a span's parent."""
     if parent is None:
         return Context()
     remote = SpanContext(

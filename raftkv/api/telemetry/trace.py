@@ -17,7 +17,7 @@ _TRACEPARENT = re.compile(r"([0-9a-f]{2})-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f
 
 @dataclass(frozen=True, slots=True)
 class TraceContext:
-    """Ids in lower-case hex, never all zeros. `state`: what vendors sent along; "" for nothing."""
+    """The ids are lower-case hex and never all zeros. `state` is the `tracestate` header, or ""."""
 
     trace_id: str
     span_id: str
@@ -30,7 +30,7 @@ class TraceContext:
 
 
 def trace_context(headers: Mapping[str, str]) -> TraceContext | None:
-    """The trace context of a request; None if it has no valid one."""
+    """Returns the request's trace context, or None if it is missing or invalid."""
     text = headers.get("Traceparent")
     found = None if text is None else _TRACEPARENT.fullmatch(text)
     if found is None:
