@@ -9,7 +9,7 @@
     http2_connection.py  one HTTP/2 connection, and the limits on what it may cost
     http2_requests.py    an ordinary HTTP request on an HTTP/2 stream
 
-HTTP/2 is mostly the carrier of gRPC. Clients begin with its preface (prior knowledge), or negotiate `h2` in
+HTTP/2 is mostly used for gRPC. Clients begin with its preface (prior knowledge), or negotiate `h2` in
 the TLS handshake. There is no `Upgrade: h2c`, which RFC 9113 has dropped. gRPC servers for Python take 0.4 ms
 of CPU for a call, on the event loop that also sends Raft's heartbeats, so raftkv has its own.
 """

@@ -48,14 +48,14 @@ log = logging.getLogger("raftkv.http")
 
 OPS_CONNECTIONS_MAX = 16  # for probes and metrics, beyond --connections-max
 LOOK_S = 1.0  # between checks of all connections; 10,000 of them take 2 ms
-IDLE_LOOK_S = 0.01  # between checks whether all requests are answered, when the server closes
+IDLE_LOOK_S = 0.01  # between checks for in-flight requests during shutdown
 TOKEN_REFRESH_S = 1.0  # to ask the leader about a token that this node doesn't know
 
 
 class ApiServer:
-    """Listeners and their connections. `route`: what a follower does with writes by default.
+    """The listeners and their connections. `route` is what a follower does with writes by default.
 
-    Call `open`. Stop it with `drain`, then `close`.
+    Start the server with `open`. Stop it with `drain`, then `close`.
     """
 
     pipeline_class: type[Pipeline] = Pipeline
@@ -78,10 +78,10 @@ class ApiServer:
         origins: Collection[str] = (),
         audit: Audit | None = None,
     ) -> None:
-        """`tasks_only`: every request runs in a task, even for a single key; slower, with the same answers.
-        `security`: what is turned on. Its API credentials also serve calls to other nodes. `issuers`: who
-        vouches for clients. `notes`: those of members about certificates. `away_s`: see `pause_detector.py`.
-        `hosts`: names by which clients call this node. `origins`: other sites whose pages may use it."""
+        """`tasks_only` runs every request in a task, which is slower but gives the same responses. The API
+        credentials in `security` are also used to call other nodes. `issuers` verifies client identities, and
+        `notes` holds the members' notes about certificates. For `away_s`, see `pause_detector.py`. `hosts`
+        are this node's names, and `origins` are other sites whose pages may use it."""
         self.service = service
         self.limits = limits
         self.metrics = metrics or Metrics()
@@ -92,9 +92,9 @@ class ApiServer:
         self.listeners = Listeners(limits)
         self.closing = False
         self.workers: Callable[[], int] = lambda: 0  # worker processes that serve this node's clients now
-        self.in_flight_elsewhere: Callable[[], Awaitable[int]] = _none  # requests that those have
+        self.in_flight_elsewhere: Callable[[], Awaitable[int]] = _none  # requests in worker processes
 
-        # What the connections share.
+        # State shared by all connections.
         self.connections: set[AnyConnection] = set()
         self.followers: set[WatchStream] = set()
         self.places = Budget(limits.connections_max)
@@ -102,13 +102,13 @@ class ApiServer:
         self.memory = Budget(limits.buffered_body_bytes_max)
         self.presence = Presence(away_s, self._returned)
         self.response_heads = ResponseHeads(service)
-        self.asked: str | None = None  # the last caller of a short request, until the scheduler has seen it
+        self.asked: str | None = None  # the client of the last fast-path request, for the scheduler
         self.connections_accepted = self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
-        # A prefix of this process and a number. This runs in C, since each request needs one.
+        # A per-process prefix and a counter. This form runs in C, since every request needs an ID.
         self.new_request_id: Callable[[], str] = map(
             f"{secrets.token_hex(6)}-%x".__mod__, itertools.count(1)
         ).__next__
-        self._last_at_once = 0  # the connection of the last response that waited for nothing
+        self._last_at_once = 0  # the connection of the last immediate response
         self._flushes: dict[AnyConnection, None] = {}
         self._tasks: set[asyncio.Task[None]] = set()
         self._look_handle: asyncio.TimerHandle | None = None
@@ -165,10 +165,10 @@ class ApiServer:
 
     @property
     def forwarded(self) -> Mapping[str, int]:
-        """Requests that were sent on to a leader, by method."""
+        """The number of requests forwarded to a leader, by method."""
         return self.pipeline.forwarder.sent
 
-    # --- life --------------------------------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------------
 
     async def open(
         self,
@@ -178,10 +178,10 @@ class ApiServer:
         ops: tuple[str, int] | None = None,
         listen: Callable[[ApiServer, str, int], Awaitable[int]] | None = None,
     ) -> None:
-        """Listens at once, with TLS if there are credentials for the API. `ops` opens one more plain listener
-        for the probes and the metrics. `listen`: has others listen for clients, and returns the port.
+        """Starts listening, with TLS if the API has credentials. `ops` opens an extra plaintext listener for
+        probes and metrics. If given, `listen` has worker processes listen instead, and returns the port.
 
-        Raises ConfigError if an address can't be listened on.
+        Raises ConfigError if an address can't be bound.
         """
         with address_named("--api", host, port):
             if listen is None:
@@ -194,22 +194,22 @@ class ApiServer:
         self.check_timeouts()
 
     def connect(self, *, ops: bool = False) -> Connection:
-        """The protocol for a connection that was just accepted."""
+        """Returns the protocol for a newly accepted connection."""
         self.connections_accepted += 1
         return Connection(self, ops=ops)
 
     def speak_http2(self, *, ops: bool) -> Http2Connection:
-        """The protocol for a connection whose client has asked for HTTP/2."""
+        """Returns the protocol for a connection that has switched to HTTP/2."""
         return Http2Connection(self, ops=ops)
 
     def retire(self) -> None:
-        """Reports that the node is not ready. It still answers everything, and closes each connection
-        afterwards, so that clients move to other nodes."""
+        """Reports that the node is not ready. It still serves requests, but closes each connection after its
+        response, so that clients move to other nodes."""
         self.service.retire()
         self.closing = True
 
     async def drain(self, timeout_s: float = 5.0) -> None:
-        """Refuses new writes, and waits until all requests are answered."""
+        """Rejects new writes, and waits for in-flight requests to complete."""
         self.retire()
         self.service.drain()
         with suppress(TimeoutError):
@@ -219,7 +219,7 @@ class ApiServer:
 
     async def close(self, timeout_s: float = 1.0) -> None:
         """Closes the listeners, then the connections: idle ones at once, others after at most `timeout_s`.
-        Watches end as soon as their clients have everything."""
+        Watches end as soon as their clients have caught up."""
         self._stop_listening()
         for connection in list(self.connections):
             connection.close_if_idle()
@@ -274,7 +274,7 @@ class ApiServer:
             raise NotReady("the cluster has no token yet; its leader creates one from --bootstrap-token-file")
 
     def check_timeouts(self) -> None:
-        """Ends what is overdue on every connection, and does so again each second until the server closes."""
+        """Enforces timeouts on every connection, and repeats once a second until the server closes."""
         if self._look_handle is not None:
             self._look_handle.cancel()
         now = time.monotonic()
@@ -284,7 +284,7 @@ class ApiServer:
             connection.check_timeouts(now)
 
     def _returned(self, away_s: float) -> None:
-        """This process was paused for `away_s` seconds: drops all earlier requests and their connections."""
+        """Drops all requests and connections after this process was paused for `away_s` seconds."""
         log.warning("was_away seconds=%.1f connections=%d", away_s, self.connections_open)
         for task in self._tasks:
             task.cancel()
@@ -294,14 +294,15 @@ class ApiServer:
     # --- called by the connections -----------------------------------------------------------------
 
     def flush_soon(self, connection: AnyConnection) -> None:
-        """Flushes after everything that is ready to run now, so that many answers become one write."""
+        """Flushes after the callbacks that are ready now, so that many responses share one write."""
         if not self._flushes:
             asyncio.get_running_loop().call_soon(self._flush)
         self._flushes[connection] = None
 
     def flush_immediate_response(self, connection: AnyConnection) -> None:
-        """Flushes what waited for nothing, such as a stale read. If several clients ask, all requests that
-        have come are read first: so each takes a quarter less time. One client alone is answered at once."""
+        """Flushes a response that needed no waiting, such as a stale read. With several active clients, all
+        pending requests are read first, which saves a quarter of the time per request. A lone client gets its
+        response at once."""
         before, self._last_at_once = self._last_at_once, id(connection)
         if before == id(connection):
             connection.flush()

@@ -25,8 +25,8 @@ from raftkv.wire.request_head import (
 
 log = logging.getLogger("raftkv.http")
 
-# How long an evicted connection may take to close. With TLS both ends have to, and a client that doesn't
-# would keep its socket from the next one for a minute.
+# How long an evicted connection may take to close. TLS needs both ends to close, and a client that doesn't
+# would otherwise hold its socket for a minute.
 EVICTION_S: Final = 0.1
 LINGER_S: Final = 5.0  # to read the rest of a rejected body, since a reset could destroy the response
 
@@ -48,7 +48,7 @@ class Server(BodyServer, Protocol):
     response_heads: ResponseHeads
     connections: set[AnyConnection]
     places: Budget
-    ops_places: Budget  # for probes and metrics: otherwise a flood of clients would have the node restarted
+    ops_places: Budget  # for probes and metrics, so that a client flood can't get the node restarted
     requests_in_flight: int
     asked: str | None
     bytes_received: int
@@ -71,7 +71,7 @@ async def chunks_of(
     """Yields the chunks of a streamed response, and measures it at the end.
 
     It is too late for a problem document by then, so any error becomes ConnectionResetError. The response
-    must then be cut off without an end, so that the client can't take a part of it for the whole.
+    must then be cut off without an end, so that the client can't mistake it for a complete one.
     """
     try:
         async with aclosing(cast(AsyncGenerator[bytes, None], response.chunks)) as chunks:

@@ -3,8 +3,8 @@
 `http1_states.py` has its states, and `http1_socket.py` its backpressure. A request that has to wait is kept
 as bytes, and parsed afterwards as if it had just arrived. Nothing more is read meanwhile, which bounds them.
 
-Complete requests for one key overlap if all of them are reads or all are writes (RFC 9112 §9.3.2). So writes
-reach the log in their order, and a read sees the writes before it. Any other request runs alone.
+Complete single-key requests run concurrently if all of them are reads or all are writes (RFC 9112 §9.3.2). So
+writes reach the log in their order, and a read sees the writes before it. Any other request runs alone.
 
 A connection that begins with HTTP/2's preface, or that has negotiated HTTP/2 in the TLS handshake, is handed
 over to `http2_connection.py` at once.
@@ -57,12 +57,12 @@ from raftkv.wire.responses import Answer, fields_of
 UNANSWERED_MAX: Final = 64
 # The largest request that is served without a task. For larger ones the cost of a task hardly matters.
 PLAIN_BYTES_MAX: Final = 48 << 10
-# How long the rest of such a request may take. Then a task reads it, with a deadline of its own.
+# How long the rest of such a request may take to arrive. Then a task reads it, with a deadline of its own.
 UNFINISHED_S = 1.0
 # How long the server does not read from a throttled client, whatever Retry-After says. Short,
 # because others may share the connection.
 THROTTLE_S = 0.1
-# Memory that a connection is not charged for: enough for the head of a usual request.
+# Memory that a connection is not charged for: enough for the head of a typical request.
 FREE_BYTES: Final = 4 << 10
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
@@ -88,7 +88,7 @@ class Connection(ClientSocket):
     )
 
     def __init__(self, server: Server, *, ops: bool = False) -> None:
-        """`ops`: the client has connected to the listener for probes and metrics."""
+        """`ops` is set for connections to the probe and metrics listener."""
         super().__init__(server)
         limits = server.limits
         self.state = READY
@@ -104,7 +104,7 @@ class Connection(ClientSocket):
         self._begun = False  # a request has arrived
         self._flushing = False
         self._wanted_bytes = 0  # how long `_held` must be before it is parsed again
-        self._client_ended = False  # it will send nothing more
+        self._client_ended = False  # the client has half-closed the connection
         self._body: Body | None = None  # of the request that a task serves
         self._task: asyncio.Task[None] | None = None
 
@@ -119,7 +119,7 @@ class Connection(ClientSocket):
         server = self.server
         server.connections.add(self)
         self.certificate = certificate_of(transport)
-        # A client of TLS 1.2 can resume a session two hours later, and then nobody has checked the date.
+        # A TLS 1.2 client can resume a session two hours later, which skips the expiry check.
         expired = self.certificate is not None and self.certificate.expires_s <= time()
         if expired or server.presence.missed(waited_s(transport)):
             self.drop()
@@ -158,8 +158,8 @@ class Connection(ClientSocket):
         self._wake_stream()
 
     def eof_received(self) -> bool:
-        """The client will send nothing more. Returns True to keep the other direction open for pending
-        responses. With TLS that is impossible: asyncio ends both directions at once."""
+        """Handles EOF. Returns True to keep the write side open for pending responses. That is impossible
+        with TLS, where asyncio closes both directions at once."""
         self._client_ended = True
         if self.state is TASK and self._body is not None:
             self._body.cut()
@@ -178,7 +178,7 @@ class Connection(ClientSocket):
             self._close()
 
     def _close(self) -> None:
-        """Data on its way is still delivered, as long as the client takes some of it."""
+        """Closes gracefully: buffered data is still delivered as long as the client keeps reading."""
         if not self._transport.is_closing():  # after a second `close`, a TLS transport ignores `abort`
             self._transport.close()
         self._end()
@@ -188,7 +188,7 @@ class Connection(ClientSocket):
 
     @property
     def is_idle(self) -> bool:
-        """It waits for a request, for the rest of one, or until its client takes more of an answer."""
+        """Whether the connection is waiting for a request, for the rest of one, or for the client to read."""
         if self._stalled is not None:
             return monotonic() - self._stalled[0] > PATIENCE_S
         if not self.unanswered:
@@ -196,7 +196,7 @@ class Connection(ClientSocket):
         return self._body is not None and monotonic() - self._body.waits_since > PATIENCE_S
 
     def give_way(self) -> bool:
-        """Makes room for another caller. It rejects an unfinished request, and cuts other responses off."""
+        """Evicts the connection. An incomplete request is rejected, and pending responses are aborted."""
         if self._stalled is None and self._body is not None and self._body.refuse(self.no_room()):
             pass  # its task responds, and closes the connection
         elif self.state is READY and not self.unanswered and self._stalled is None:
@@ -210,7 +210,7 @@ class Connection(ClientSocket):
         return True
 
     def drop(self) -> None:
-        """Resets the connection. Its requests may be too old to be carried out: see `pause_detector.py`."""
+        """Resets the connection. Its requests may be too old to execute: see `pause_detector.py`."""
         self._end()
         if self._task is not None:
             self._task.cancel()
@@ -218,7 +218,7 @@ class Connection(ClientSocket):
         reset(self._transport)
 
     def check_timeouts(self, now: float) -> None:
-        """Called once a second. Closes the connection if something is overdue."""
+        """Called once a second. Closes the connection if it has timed out."""
         if self._check_stall(now):
             return
         if self.state is READY and self._held:
@@ -232,7 +232,7 @@ class Connection(ClientSocket):
                 self.abort()
 
     def _is_idle_too_long(self, now: float) -> bool:
-        """Compares times, since the check each second may come late."""
+        """Compares timestamps, since the periodic check may run late."""
         if now - self._active_at <= self._idle_seconds_max or self.unanswered or self._held:
             return False
         return not self._is_still_receiving(now)
@@ -259,7 +259,7 @@ class Connection(ClientSocket):
             self._keep(data)
 
     def _keep(self, data: bytes) -> None:
-        """Gives the body its bytes, and holds all others."""
+        """Feeds the current body, and buffers any bytes that follow it."""
         body = self._body
         if body is not None:
             data = body.feed(data)
@@ -272,7 +272,7 @@ class Connection(ClientSocket):
             self._skip()
 
     def _take(self, data: bytes) -> None:
-        """Takes the requests that may run together, and keeps the rest."""
+        """Starts the requests that may run concurrently, and buffers the rest."""
         at, end = 0, len(data)
         self.state = TAKING
         while at < end and self.state is TAKING:
@@ -301,8 +301,8 @@ class Connection(ClientSocket):
                 self.flush()
 
     def _take_one(self, data: bytes, at: int) -> int:
-        """Takes the request at `at` and returns its length. 0: it is incomplete, has to wait, or is not a
-        request."""
+        """Starts the request at `at` and returns its length, or 0 if it is incomplete, must wait, or is
+        malformed."""
         line = REQUEST_LINE.match(data, at)
         if line is None:
             return self._take_unfinished(data, at)
@@ -376,7 +376,7 @@ class Connection(ClientSocket):
         last = self.unanswered[-1]
         if key is None or last.rest is None or last.endpoint.effect != endpoint.effect:
             return False
-        return not (last.relayed and self._pipeline.service.accepts_writes)  # or it would overtake that one
+        return not (last.relayed and self._pipeline.service.accepts_writes)  # preserves the order
 
     def _start_task(self, line: re.Match[bytes], head: Head, data: bytes, at: int, body_at: int) -> int:
         """Starts a task that serves the request, with the part of the body that has arrived."""
@@ -394,7 +394,7 @@ class Connection(ClientSocket):
         return len(data) - len(rest) - at
 
     def _take_unfinished(self, data: bytes, at: int) -> int:
-        """Handles bytes that don't begin with a whole head: empty lines, part of a head, or anything else."""
+        """Handles input that is not a complete head: empty lines, a partial head, or garbage."""
         part = data[at:].lstrip(b"\r\n")
         if len(part) < len(data) - at:
             return len(data) - at - len(part)
@@ -418,7 +418,7 @@ class Connection(ClientSocket):
         return 0
 
     def _is_overdue(self, at: int, seconds: float) -> bool:
-        """Whether the rest of a request won't come, or its first byte came too long ago."""
+        """Returns whether an incomplete request has hit EOF, or began more than `seconds` ago."""
         waited = not at and self._held and monotonic() - self._held_since > seconds
         return self._client_ended or bool(waited)
 
@@ -445,7 +445,7 @@ class Connection(ClientSocket):
     # --- requests that had to wait -----------------------------------------------------------------
 
     def throttle(self) -> None:
-        """Reads nothing for a moment from a client that sends too many requests."""
+        """Briefly stops reading from a client that sends too many requests."""
         if self.state in (READY, TAKING, WAITING):
             self._enter(THROTTLED)
             self._transport.pause_reading()
@@ -457,7 +457,7 @@ class Connection(ClientSocket):
             self._go_on()
 
     def _go_on(self) -> None:
-        """Tries the held requests again, unless they are from before an absence."""
+        """Retries the buffered requests, unless they predate a process pause."""
         now = monotonic()
         self.server.presence.stay()
         if self.state is not WAITING or self._stalled is not None:
@@ -471,7 +471,7 @@ class Connection(ClientSocket):
             self._transport.resume_reading()
 
     def _skip(self) -> None:
-        """Once the rest of an unwanted body has passed, goes on with the next request."""
+        """Continues with the next request once the unread body has been discarded."""
         body = self._body
         assert body is not None
         if not body.ended:
@@ -537,11 +537,11 @@ class Connection(ClientSocket):
             self._loop.call_soon(self._go_on)
 
     def _ends(self) -> bool:
-        """No request will follow those that were taken."""
+        """Returns whether no more requests will follow those already started."""
         return self.server.closing or (self._client_ended and not self._held)
 
     def _run_deferred(self, call: Call) -> Answer | None:
-        """Runs the step that has waited for this call to be next. Returns the response if that makes one."""
+        """Runs the step that was deferred until this call is first in line. Returns the response, if any."""
         step, call.deferred = call.deferred, None
         if step is not None:
             self._flushing = True
@@ -562,7 +562,7 @@ class Connection(ClientSocket):
         if body.ended:
             self._body = None
             self._enter(WAITING)
-            if body.failed:  # perhaps after the head of a long answer, too late to say so
+            if body.failed:  # a streamed response may have sent its head without `Connection: close`
                 self._close()
         else:
             body.skip()
@@ -571,7 +571,7 @@ class Connection(ClientSocket):
 
     def _finish(self) -> None:
         """Called after the last response."""
-        self._client_ended = True  # bytes that still come are not a request
+        self._client_ended = True  # later bytes are not parsed as requests
         if self.state is TASK:
             self._end_task()
         if self.state is not SKIPPING:
@@ -634,7 +634,7 @@ class Connection(ClientSocket):
 
     def resume_writing(self) -> None:
         if self.state is CLOSED:
-            return  # `check_timeouts` watches until the client has taken everything
+            return  # `check_timeouts` monitors the rest of the shutdown
         super().resume_writing()
         self.flush()
 
@@ -664,8 +664,7 @@ class Connection(ClientSocket):
 
 
 def _framed(chunk: bytes) -> tuple[bytes, ...]:
-    """Of a chunked body. A long one is not copied: while its client reads nothing, the memory would have it
-    twice."""
+    """Frames one chunk. A large chunk is not copied, since a stalled client would pin both copies."""
     if len(chunk) < JOINED_BYTES_MAX:
         return (b"%x\r\n%b\r\n" % (len(chunk), chunk),)
     return b"%x\r\n" % len(chunk), chunk, b"\r\n"

@@ -1,7 +1,8 @@
 """The socket below an HTTP/1.1 connection: backpressure, and its share of the server's limits.
 
-A connection takes up a slot, and memory for unfinished requests and for responses that the client has not
-read. Both come from budgets that all callers share (`raftkv/budget.py`), so it may be evicted for another.
+A connection uses a connection slot, and memory for incomplete requests and for responses that the client has
+not read. Both come from budgets that all clients share (`raftkv/budget.py`), so it may be evicted for
+another.
 """
 
 from __future__ import annotations
@@ -53,9 +54,9 @@ class ClientSocket(asyncio.Protocol):
         self._place: Part | None = None
         self._memory: Part | None = None
         self._held = b""  # received bytes that have not been parsed yet
-        self._unread = 0  # bytes of responses in this process that the client doesn't read
-        self._kept = 0  # bytes that the rest of a streamed response is made from
-        self._stalled: tuple[float, object] | None = None  # since when, and with how much unsent
+        self._unread = 0  # buffered response bytes that the client has not read
+        self._kept = 0  # bytes held to produce the rest of a streamed response
+        self._stalled: tuple[float, object] | None = None  # when the stall began, and its `unsent_mark`
         self._drained: asyncio.Future[None] | None = None  # a streamed response waits for the client
         self._taken = 0  # with TLS: how much the client had received at the last check
         self._sent_much = 0  # with TLS: the length of a long response that the client may not have yet
@@ -75,11 +76,11 @@ class ClientSocket(asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
-    # --- its share of the limits -------------------------------------------------------------------
+    # --- resource accounting -----------------------------------------------------------------------
 
     def identified(self, call: Call) -> None:
-        """Charges the connection to the call's token from now on, unless it is a node's that relays the
-        requests of many callers."""
+        """Charges the connection to the request's token from now on, unless it comes from a node that
+        forwards for many clients."""
         self.caller = call.caller
         if "Raftkv-Forwarded-By" not in call.headers and call.caller.id != self.who:
             self.who = call.caller.id

@@ -1,14 +1,14 @@
 """One client's HTTP/2 connection: reads its frames, and hands each request to its stream.
 
-**What a client may cost.** It shares the event loop with Raft's heartbeats.
+**Limits on a client.** Every connection shares the event loop with Raft's heartbeats.
 
-- One turn of the loop takes `FRAMES_A_TURN` frames at most. The rest waits, and the client with it.
+- One loop iteration handles at most `FRAMES_A_TURN` frames. Backpressure holds back the rest.
 - Control frames, such as PING, SETTINGS and RST_STREAM, spend credit, and the connection ends when none is
   left. A client gets `CONTROL_FRAMES_PER_SECOND`, and more for each response and each DATA frame that it is
   sent: grpc-go estimates bandwidth with a PING after every message, and resets streams that it is done with.
 - A reset stream counts as open until its task has ended.
 - While the client reads no responses, nothing is read from it.
-- What has begun must end in time: a header block, a frame, a body, a response.
+- Header blocks, frames, bodies and responses must each complete within a timeout.
 """
 
 from __future__ import annotations
@@ -58,18 +58,18 @@ from raftkv.wire.pause_detector import reset as reset_transport
 
 log = logging.getLogger("raftkv.http")
 
-FRAMES_A_TURN: Final = 128  # 64 small requests, as many as HTTP/1.1 takes at once
-HEADER_BYTES_A_FRAME: Final = 128  # that take as long as one more frame
+FRAMES_A_TURN: Final = 128  # 64 small requests, the same as HTTP/1.1's pipelining limit
+HEADER_BYTES_A_FRAME: Final = 128  # this many header bytes cost as much as one frame
 CONTROL_FRAMES_PER_SECOND: Final = 1000
 CREDIT_PER_RESPONSE: Final = 3  # a PING, a RST_STREAM, and a browser's PRIORITY
-CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are still on their way
+CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are still in flight
 # Resetting an older stream is free: that is a deadline or a cancelled watch, not a rapid reset attack.
 RAPID_RESET_S: Final = 0.1
 PING_DELAY_S: Final = 0.01
 STREAMS_MAX: Final = 1000  # open at once; Kubernetes has a watch for each kind of object
-CLIENT_ROOM_BYTES: Final = 8 * ROOM_BYTES  # of all bodies that nobody has read yet
-FIRST_WINDOW: Final = 65_535  # until either side says otherwise
-ENDED_MAX: Final = 256  # streams that are remembered, for frames that come late
+CLIENT_ROOM_BYTES: Final = 8 * ROOM_BYTES  # the receive window of the connection
+FIRST_WINDOW: Final = 65_535  # the protocol's default window
+ENDED_MAX: Final = 256  # closed streams to remember, for frames that arrive late
 
 
 class Server(connection.Server, Protocol):
@@ -82,9 +82,9 @@ class Http2Connection(asyncio.Protocol):
     def __init__(self, server: Server, *, ops: bool = False) -> None:
         limits = server.limits
         self.server = server
-        self.window = self.first_window = FIRST_WINDOW  # how much the client takes
-        self.paused = False  # the client's connection takes nothing
-        self.active_at = monotonic()  # when the last bytes came or left
+        self.window = self.first_window = FIRST_WINDOW  # send windows, in bytes
+        self.paused = False  # the transport's write buffer is full
+        self.active_at = monotonic()  # when bytes were last received or sent
         self._ops = ops
         self.memory = server.memory
         self.who = ""  # the client's address
@@ -98,26 +98,26 @@ class Http2Connection(asyncio.Protocol):
         self._ended: deque[int] = deque(maxlen=ENDED_MAX)  # streams that both sides have ended
         self._cut: deque[int] = deque(maxlen=ENDED_MAX)  # streams that this side has reset
         self._tasks = 0
-        self._waiting: dict[Stream, None] = {}  # they have something to send, and the client takes nothing
+        self._waiting: dict[Stream, None] = {}  # streams that are blocked on the connection
         self._block_bytes_max = limits.request_line_bytes_max + limits.header_bytes_max
         self._blocks = HeaderBlocks(2 * self._block_bytes_max)
         self._block: list[bytes] = []  # the parts of an unfinished header block
-        self._block_of: tuple[int, bool] | None = None  # its stream, and whether that ends with it
+        self._block_of: tuple[int, bool] | None = None  # its stream ID and END_STREAM flag
         self._block_since = 0.0
-        self._begun = False  # the client's preface has come
-        self._held = b""  # bytes that are not taken yet
+        self._begun = False  # the client's preface has arrived
+        self._held = b""  # received bytes that have not been parsed yet
         self._held_since = self.active_at
-        self._behind = False  # there may be whole frames in them
-        self._room = CLIENT_ROOM_BYTES  # how much may come of all bodies
+        self._behind = False  # `_held` may contain complete frames
+        self._room = CLIENT_ROOM_BYTES  # the remaining receive window
         self._owed = 0
         self.control_credit = CONTROL_FRAMES_PER_SECOND
         self._out: list[bytes | memoryview] = []
         self._ping_acks = b""
         self._ping_timer_runs = False
-        self._taking = False  # its responses are written together afterwards
-        self._leaving = False  # the client was told to open no more streams
+        self._taking = False  # frames are being parsed; responses are flushed afterwards
+        self._leaving = False  # GOAWAY has been sent
         self._closed = False
-        self._stalled: tuple[float, object] | None = None  # since when, with how much unsent
+        self._stalled: tuple[float, object] | None = None  # when the stall began, and its `unsent_mark`
 
     # --- opening and closing -----------------------------------------------------------------------
 
@@ -152,7 +152,7 @@ class Http2Connection(asyncio.Protocol):
         self._waiting.clear()
 
     def leave(self) -> None:
-        """Tells the client to open no more streams here. Those that are open go on."""
+        """Sends GOAWAY. Open streams continue."""
         if not self._leaving:
             self._leaving = True
             self.send(frames.goaway(self._newest, NO_ERROR, ""))
@@ -173,7 +173,7 @@ class Http2Connection(asyncio.Protocol):
         return self._is_idle
 
     def give_way(self) -> bool:
-        """Makes room for another caller."""
+        """Evicts the connection in favor of another client."""
         if self._is_idle and self._stalled is None:
             self.close_if_idle()
             asyncio.get_running_loop().call_later(connection.EVICTION_S, self._transport.abort)
@@ -189,7 +189,7 @@ class Http2Connection(asyncio.Protocol):
         self._stalled = monotonic(), None
 
     def _fail(self, error: Broken) -> None:
-        """The client broke the protocol, so nothing that it sends can be understood any more."""
+        """Sends GOAWAY for a connection error, and closes the connection."""
         self.send(frames.goaway(self._newest, error.code, str(error)))
         self._close()
 
@@ -197,8 +197,7 @@ class Http2Connection(asyncio.Protocol):
         self._transport.abort()
 
     def drop(self) -> None:
-        """Resets the connection, because its requests are too old to be carried out: see
-        `pause_detector.py`."""
+        """Resets the connection. Its requests may be too old to execute: see `pause_detector.py`."""
         for stream in self._streams.values():
             if stream.task is not None:
                 stream.task.cancel()
@@ -206,7 +205,7 @@ class Http2Connection(asyncio.Protocol):
         reset_transport(self._transport)
 
     def check_timeouts(self, now: float) -> None:
-        """Called once a second. Ends what is overdue."""
+        """Called once a second. Enforces the timeouts of the connection and its streams."""
         limits = self.server.limits
         self.control_credit = min(max(self.control_credit, CONTROL_FRAMES_PER_SECOND), CREDIT_MAX)
         silent_s = now - self.active_at
@@ -227,21 +226,21 @@ class Http2Connection(asyncio.Protocol):
             elif silent_s > limits.idle_seconds_max:
                 self.leave()  # the next check closes it: the client may just have sent a request
         elif silent_s > limits.idle_seconds_max:
-            self.send(frames.frame(frames.PING, 0, 0, bytes(8)))  # the client may be gone without a word
+            self.send(frames.frame(frames.PING, 0, 0, bytes(8)))  # detects a client that has vanished
         if self.server.closing:
             self.leave()  # now, since some streams never end
         for stream in list(self._streams.values()):
             if not stream.ended:
                 stream.check_timeouts(now, limits)
             elif now - stream.moved_at > connection.LINGER_S:
-                self.reset(stream.number, NO_ERROR)  # its response is complete, and nobody needs the rest
+                self.reset(stream.number, NO_ERROR)  # the response is complete, so the body is not needed
 
     def _is_overdue(self, now: float) -> bool:
-        """Whether something that has begun does not end."""
+        """Returns whether an incomplete header block or frame has timed out."""
         limits = self.server.limits
         if self._block_of is not None and now - self._block_since > limits.header_seconds_max:
             return True
-        # The frame may be a part of a body, which may come slowly.
+        # The frame may belong to a body, which is allowed to arrive slowly.
         frame_s = limits.header_seconds_max + PAYLOAD_BYTES_MAX / limits.body_bytes_per_second_min
         return bool(self._held) and not self._behind and now - self._held_since > frame_s
 
@@ -266,7 +265,7 @@ class Http2Connection(asyncio.Protocol):
             self._begin(data)
 
     def _begin(self, data: bytes) -> None:
-        """Takes the client's preface."""
+        """Consumes the client's preface."""
         if data.startswith(PREFACE):
             self._begun, self._held = True, b""
             self._take(data[len(PREFACE) :])
@@ -276,7 +275,7 @@ class Http2Connection(asyncio.Protocol):
             self._fail(Broken(PROTOCOL_ERROR, "the connection does not begin as HTTP/2 does"))
 
     def _take(self, data: bytes) -> None:
-        """Takes the frames in these bytes, and keeps the rest."""
+        """Handles the complete frames in `data`, and buffers the rest."""
         at, end, left = 0, len(data), FRAMES_A_TURN
         self._taking = True
         try:
@@ -309,7 +308,7 @@ class Http2Connection(asyncio.Protocol):
         self.flush()
 
     def _go_on(self) -> None:
-        """Takes what had to wait, unless it is from before an absence."""
+        """Handles the buffered frames, unless they predate a process pause."""
         self.server.presence.stay()
         if self._behind and not self.paused and not self._closed:
             self._transport.resume_reading()
@@ -317,7 +316,7 @@ class Http2Connection(asyncio.Protocol):
             self._take(held)
 
     def _take_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
-        """Raises Broken for what ends the connection."""
+        """Raises Broken on a connection error. A stream error only resets its stream."""
         if self._block_of is not None and (kind != frames.CONTINUATION or number != self._block_of[0]):
             raise Broken(PROTOCOL_ERROR, "a header block is interrupted")
         try:
@@ -401,14 +400,14 @@ class Http2Connection(asyncio.Protocol):
             raise Broken(ENHANCE_YOUR_CALM, f"a header block has more than {self._block_bytes_max} bytes")
 
     def _on_block(self, number: int, block: bytes, *, ends: bool) -> None:
-        """A request begins, or trailers end it."""
+        """Handles a complete header block: a new request, or the trailers of an open one."""
         if number <= self._newest or not number & 1:
             self._on_trailers(number, block, ends=ends)
             return
         self._newest = number
         request = self._blocks.request(block, number)
         if self._leaving:
-            self._cut.append(number)  # GOAWAY has said that nothing will be done
+            self._cut.append(number)  # GOAWAY told the client that this stream is not processed
             return
         if len(self._streams) >= STREAMS_MAX or self._tasks >= STREAMS_MAX:
             raise Broken(REFUSED_STREAM, f"{STREAMS_MAX} streams are open already", number)
@@ -457,7 +456,7 @@ class Http2Connection(asyncio.Protocol):
             stream.push()
 
     def _on_control_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
-        """Frames that carry no part of a request."""
+        """Handles frames that carry no part of a request."""
         self._spend_credit()
         size = len(payload)
         if kind == frames.PING:
@@ -494,7 +493,7 @@ class Http2Connection(asyncio.Protocol):
             raise Broken(PROTOCOL_ERROR, "a client can't push")
 
     def _acknowledge_ping(self, payload: bytes) -> None:
-        """The acknowledgement leaves with the next response, or after `PING_DELAY_S`. grpc-go pings after
+        """The acknowledgement is sent with the next response, or after `PING_DELAY_S`. grpc-go pings after
         every response, so sending each at once would double the writes here and the reads at the client."""
         self._ping_acks += frames.frame(frames.PING, frames.ACK, 0, payload)
         if not self._ping_timer_runs:
@@ -527,12 +526,12 @@ class Http2Connection(asyncio.Protocol):
         if changes_windows:
             self._set_first_window(first_window)
         self.send(frames.frame(frames.SETTINGS, frames.ACK, 0))
-        if changes_windows:  # and only now what they let go (RFC 9113 §6.5.3)
+        if changes_windows:  # data that the new windows allow follows the ACK (RFC 9113 §6.5.3)
             for stream in list(self._streams.values()):
                 stream.push()
 
     def _set_first_window(self, value: int) -> None:
-        """It also changes the windows of open streams, perhaps to less than nothing (RFC 9113 §6.9.2)."""
+        """Also adjusts the windows of open streams, which may become negative (RFC 9113 §6.9.2)."""
         if value > WINDOW_MAX:
             raise Broken(FLOW_CONTROL_ERROR, "the first window is too large")
         more, self.first_window = value - self.first_window, value
@@ -572,7 +571,7 @@ class Http2Connection(asyncio.Protocol):
             self._start(stream, work)
 
     def _start(self, stream: Stream, work: Coroutine[Any, Any, None]) -> None:
-        """Each task counts as a connection, as it would with HTTP/1.1."""
+        """Each task uses a connection slot, as it would with HTTP/1.1."""
         place = stream.place = self._places.take(self.who, stream)
         if place is None:
             work.close()
@@ -598,7 +597,7 @@ class Http2Connection(asyncio.Protocol):
                 await serve(stream)
         except StreamEnded:
             return
-        except Exception:  # the edge: whatever it is, the client is told
+        except Exception:  # top-level handler: the client must always get a status
             log.exception("internal_error path=%s", stream.path)
         stream.end(GRPC_INTERNAL)  # unless the handler has ended it
 
@@ -633,7 +632,7 @@ class Http2Connection(asyncio.Protocol):
         self._waiting[stream] = None
 
     def _push_waiting(self) -> None:
-        """Those that could send something now queue up again behind the others."""
+        """Resumes blocked streams round-robin: one that blocks again goes to the back of the queue."""
         for stream in list(self._waiting):
             if self.window <= 0 or self.paused:
                 return
@@ -666,15 +665,15 @@ class Http2Connection(asyncio.Protocol):
             if not (self._streams or self._taking or stream.lost or self.server.closing):
                 self.flush()  # no other response could join it
         else:
-            stream.moved_at = monotonic()  # the rest of its body may still come
+            stream.moved_at = monotonic()  # the rest of its body may still arrive
 
     def _forget(self, number: int) -> None:
-        """Both sides have ended the stream."""
+        """Removes a stream that both sides have ended."""
         self._streams.pop(number, None)
         self._ended.append(number)
 
     def reset(self, number: int, code: int) -> None:
-        """This side ends the stream. The client may still send on it, until it knows."""
+        """Sends RST_STREAM. The client may keep sending on the stream until it receives that."""
         self.send(frames.reset(number, code))
         self._streams.pop(number, None)
         if number not in self._ended:
@@ -688,7 +687,7 @@ class Http2Connection(asyncio.Protocol):
     def resume_writing(self) -> None:
         self.paused = False
         if self._closed:
-            return  # `check_timeouts` watches until the client has taken everything
+            return  # `check_timeouts` monitors the rest of the shutdown
         self._stalled = None
         self._transport.resume_reading()
         self._push_waiting()

@@ -1,7 +1,7 @@
-"""An ordinary request on a stream. It becomes the same `Call` as over HTTP/1.1, with the same response.
+"""A non-gRPC request on an HTTP/2 stream. It becomes the same `Call` as over HTTP/1.1.
 
-Its headers are written down as HTTP/1.1 has them, and read by the same parser. So each rule about them stands
-in one place only.
+Its headers are rewritten in HTTP/1.1 syntax and read by the same parser, so each header rule has a single
+implementation.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftkv.wire.responses import Answer, fields_of
 
 
 class RequestStream(Stream):
-    """It is also the connection that its call knows of."""
+    """A stream that also acts as the connection of its `Call`."""
 
     __slots__ = ("_body", "_call", "_left", "_untaken", "caller", "certificate", "server")
 
@@ -38,12 +38,12 @@ class RequestStream(Stream):
         self.certificate = link.certificate
         self._call: Call | None = None
         self._body: Body | None = None
-        self._left: int | None = None  # of the body, if the client has said how long it is
-        self._untaken = 0  # bytes that the body has and its reader has not
+        self._left: int | None = None  # body bytes left, if Content-Length was given
+        self._untaken = 0  # bytes received that the reader has not consumed
 
     def start(self, *, ops: bool, ends: bool) -> Coroutine[Any, Any, None] | None:
-        """Returns the work that serves the request, unless it was rejected at once. `ends`: it has no body.
-        Raises Broken."""
+        """Returns the coroutine that serves the request, or None if it was rejected at once. `ends` means
+        that it has no body. Raises Broken."""
         try:
             line, head = _read_head(self.request, self.server, ends=ends)
         except RaftkvError as error:
@@ -173,7 +173,7 @@ class RequestStream(Stream):
         self.link.send(header_frames(self.number, encoded(((":status", "100"),)), ends=False))
 
     def go_on_reading(self) -> None:
-        """The reader has taken all that came."""
+        """Reopens the receive window once the reader has consumed everything."""
         untaken, self._untaken = self._untaken, 0
         self.link.taken(self, untaken)
 
@@ -198,14 +198,14 @@ class RequestStream(Stream):
         return no_room(self.server)
 
     def throttle(self) -> None:
-        """Streams don't wait for each other."""
+        """Does nothing, since streams are independent."""
 
     def is_next(self, call: Call) -> bool:
         return True
 
 
 class StreamTransport(asyncio.Transport):
-    """A stream, for a protocol that only writes."""
+    """Presents a stream as a write-only transport."""
 
     def __init__(self, stream: RequestStream, protocol: asyncio.Protocol) -> None:
         super().__init__()
@@ -261,6 +261,6 @@ def _read_head(request: Request, server: Server, *, ends: bool) -> tuple[re.Matc
 
 @lru_cache(maxsize=1024)
 def _encoded_lines(lines: str) -> bytes:
-    """Header lines of HTTP/1.1, as a part of a block."""
+    """Encodes HTTP/1.1 header lines as part of a header block."""
     pairs = (line.partition(": ") for line in lines.split("\r\n") if line)
     return encoded_once((name.lower(), value) for name, _, value in pairs)

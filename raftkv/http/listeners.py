@@ -1,4 +1,4 @@
-"""The listening sockets, and the limit of open files that bounds their connections."""
+"""The listening sockets, and the open file limit that bounds their connections."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from raftkv.net.tls.port import SecurePort, listening_socket
 
 log = logging.getLogger("raftkv.http")
 
-BACKLOG = 4096  # connections that the kernel holds while the loop is busy; it cuts this to somaxconn
+BACKLOG = 4096  # connections that the kernel holds while the loop is busy; capped at somaxconn
 FILES_RESERVED = 320  # for the journal, snapshots, peers, connections to a leader, probes and the TLS spare
 TLS_CONNECTIONS_SPARE = 64  # beyond --connections-max, so that a new connection can evict an idle one
 OPEN_FILES_MAX = 1 << 20  # if there is no hard limit
@@ -36,7 +36,8 @@ class Listeners:
         self._open: list[asyncio.Server | SecurePort] = []
 
     async def listen(self, host: str, port: int, connect: Connect, credentials: Credentials | None) -> int:
-        """Opens a listener, with TLS if there are credentials, and returns its port. Port 0 is any."""
+        """Opens a listener, with TLS if there are credentials, and returns its port. Port 0 picks a free
+        one."""
         if credentials is not None:
             return await self.listen_on(listening_socket(host, port, BACKLOG), connect, credentials)
         server = await asyncio.get_running_loop().create_server(
@@ -50,7 +51,7 @@ class Listeners:
     async def listen_on(
         self, listening: socket.socket, connect: Connect, credentials: Credentials | None
     ) -> int:
-        """As `listen`, on a socket that is already listening."""
+        """Like `listen`, on a socket that is already listening."""
         limit_unsent(listening)
         port, limits = int(listening.getsockname()[1]), self._limits
         if credentials is None:
@@ -79,7 +80,7 @@ class Listeners:
 
 
 def limit_unsent(listening: socket.socket) -> None:
-    """For all connections that come to this socket."""
+    """Limits the kernel's unsent data for all connections accepted on this socket."""
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
         listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, UNSENT_BYTES_MAX)
 
@@ -94,8 +95,8 @@ def raise_open_files_limit() -> int:
 
 
 def connections_within(limits: Limits, open_files: int) -> Limits:
-    """Lowers the cap on connections to what so many open files leave room for. Beyond it, accepting would
-    fail, and so would the journal."""
+    """Lowers the connection limit to fit within `open_files`. Running out of file descriptors would break
+    both `accept` and the journal."""
     cap = max(open_files - FILES_RESERVED, open_files // 2)
     if limits.connections_max <= cap:
         return limits

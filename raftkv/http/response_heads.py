@@ -20,7 +20,7 @@ class ResponseHeads:
         self._common = ""
 
     def common(self, now: float) -> str:
-        """Returns the lines that change only with the leadership or the second. `now` is monotonic."""
+        """Returns the lines that change only with the leadership or once a second. `now` is monotonic."""
         leadership = self._service.consensus.leadership
         if leadership is not self._leadership or now >= self._valid_until:
             second, past = divmod(time.time(), 1.0)
@@ -28,15 +28,15 @@ class ResponseHeads:
             leader = f"Raftkv-Leader: {leadership.leader_url}\r\n" if leadership.leader_url else ""
             self._common = (
                 f"Date: {formatdate(second, usegmt=True)}\r\n"
-                "Cache-Control: no-cache\r\n"  # or a proxy may serve a read from an earlier response
+                "Cache-Control: no-cache\r\n"  # otherwise a proxy may serve a stale read
                 f"Raftkv-Served-By: {self._service.name}\r\n"
                 f"{leader}Raftkv-Term: {leadership.term}\r\n"
             )
         return self._common
 
     def own(self, call: Call, response: Answer) -> str:
-        """Returns the lines that are this call's alone. A revision among the response's headers replaces the
-        store's: it is that of a list, or that of a leader which is ahead of this node."""
+        """Returns the per-request lines. A revision in the response's headers overrides the store's: it
+        belongs to a list, or comes from a leader that is ahead of this node."""
         if response.headers and any(name == REVISION for name, _ in response.headers):
             return f"Request-Id: {call.request_id}\r\n"
         revision = self._service.consensus.machine.revision if call.revision is None else call.revision

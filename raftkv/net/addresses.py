@@ -1,6 +1,6 @@
-"""How a member's name and addresses are written: in settings, and in requests that change the members. PURE.
+"""Parses member names and addresses, for settings and membership requests. PURE.
 
-Each raises ValueError, which says what is wrong; who asked says where it stood.
+Each parser raises ValueError with the reason. The caller adds which setting or field was wrong.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from urllib.parse import urlsplit
 
 Address = tuple[str, int]
 
-# A host name has at most 253. Members tell each other the addresses of all in one short message.
+# A host name has at most 253 bytes. Members exchange all addresses in one short message.
 ADDRESS_BYTES_MAX = 300
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
@@ -23,7 +23,7 @@ def parse_name(text: str) -> str:
 
 
 def parse_address(text: str) -> Address:
-    """HOST:PORT, [IPv6]:PORT, or :PORT for every IPv4 address of the machine."""
+    """Parses HOST:PORT, [IPv6]:PORT, or :PORT for every IPv4 address of the machine."""
     _check_text(text)
     host, colon, port = text.rpartition(":")
     if not colon or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
@@ -38,13 +38,13 @@ def parse_address(text: str) -> Address:
 
 
 def both_families(host: str) -> str | None:
-    """For a loop's `create_server`. `::` means every address, as it does to Linux; to a loop it is all of
-    IPv6, and None is every address."""
+    """Returns the host to pass to `loop.create_server`. Linux treats `::` as every address, but asyncio
+    treats it as IPv6 only and needs None for both families."""
     return None if host == "::" else host
 
 
 def parse_peer(text: str) -> str:
-    """The address of a raft port as the other members dial it."""
+    """Validates a Raft address that other members will dial."""
     if text.startswith(":"):
         raise ValueError("the raft address needs a host that the other members can dial")
     parse_address(text)
@@ -52,7 +52,7 @@ def parse_peer(text: str) -> str:
 
 
 def parse_client_url(text: str) -> str:
-    """http(s)://HOST[:PORT], without a path: what clients are sent to. A slash at the end is dropped."""
+    """Validates an advertised URL: http(s)://HOST[:PORT] without a path. A trailing slash is dropped."""
     _check_text(text)
     parts = urlsplit(text)
     if parts.scheme not in ("http", "https") or not parts.hostname or not _is_host(parts.hostname):
@@ -72,7 +72,7 @@ def _check_text(text: str) -> None:
 
 
 def _is_host(name: str) -> bool:
-    """Whether a resolver takes it."""
+    """Returns whether a resolver would accept the name."""
     try:
         name.encode("idna")
     except UnicodeError:

@@ -1,16 +1,15 @@
-"""Finds the addresses of hosts. A name that resolves slowly delays only those who ask for it.
+"""Resolves host names. A slow name delays only the callers that need it.
 
-The system's lookup can't be cancelled, and takes up to a minute if a name server is away. Event loops run
+The system's lookup can't be cancelled, and takes up to a minute if a name server is down. Event loops run
 lookups on a few shared threads. A dead member is dialed every second, so its lookups would soon block all of
 them. Therefore:
 
-- Each host has at most one lookup in progress, on its own thread. Everybody who asks for the host waits for
-  that one.
-- Nobody waits longer than `wait_seconds_max`. Then the last known addresses are used, if there are any.
+- Each host has at most one lookup in progress, on its own thread. All callers for that host share it.
+- No caller waits longer than `wait_seconds_max`. Then the last known addresses are used, if there are any.
 - If a lookup says that the host doesn't exist, its old addresses are not used: they may belong to another
   host now.
 
-The hosts are those of members and endpoints. They are few, so none is ever forgotten.
+Only members and endpoints are resolved. They are few, so the cache is never evicted.
 """
 
 from __future__ import annotations
@@ -25,9 +24,9 @@ from typing import TypedDict
 
 
 class Address(TypedDict):
-    """One address of a host, in the shape that aiohttp wants from a resolver."""
+    """One address of a host, in the shape that aiohttp expects from a resolver."""
 
-    hostname: str  # as asked for
+    hostname: str  # as requested
     host: str  # numeric
     port: int
     family: int
@@ -36,7 +35,7 @@ class Address(TypedDict):
 
 
 def lookup(host: str) -> list[Address]:
-    """Best first. Blocks. Raises OSError."""
+    """Returns the host's addresses, best first. Blocks. Raises OSError."""
     found = []
     for family, _, _, _, address in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM):
         scope = f"%{address[3]}" if len(address) == 4 and address[3] else ""  # of link-local IPv6 addresses
@@ -46,12 +45,12 @@ def lookup(host: str) -> list[Address]:
 
 
 class Resolver:
-    """For one loop. aiohttp takes it as its resolver too."""
+    """A resolver for one event loop. It also implements aiohttp's resolver interface."""
 
     def __init__(
         self, lookup: Callable[[str], list[Address]] = lookup, *, wait_seconds_max: float = 0.5
     ) -> None:
-        """By default the system's lookup, and a hundred times as long as a healthy name server takes."""
+        """The default wait is a hundred times as long as a healthy name server takes."""
         self._lookup = lookup
         self._wait_seconds_max = wait_seconds_max
         self._under_way: dict[str, asyncio.Future[list[Address]]] = {}
@@ -63,11 +62,11 @@ class Resolver:
         return [{**each, "port": port} for each in found if family in (socket.AF_UNSPEC, each["family"])]
 
     async def close(self) -> None:
-        """Nothing to wait for: lookups under way end by themselves."""
+        """Does nothing, since pending lookups finish on their own."""
 
     async def _addresses(self, host: str) -> list[Address]:
         answer = self._under_way.get(host) or self._ask(host)
-        await asyncio.wait((answer,), timeout=self._wait_seconds_max)  # which cancels nothing
+        await asyncio.wait((answer,), timeout=self._wait_seconds_max)  # does not cancel the lookup
         if answer.done() and not _may_change(answer.exception()):
             return answer.result()
         if host in self._last:
@@ -75,7 +74,7 @@ class Resolver:
         raise socket.gaierror(socket.EAI_AGAIN, f"no name server knew the address of {host} in time")
 
     def _ask(self, host: str) -> asyncio.Future[list[Address]]:
-        """On a daemon thread, so that a process can end while a lookup is under way."""
+        """Starts a lookup in a daemon thread, so that it can't keep the process from exiting."""
         loop = asyncio.get_running_loop()
         answer = self._under_way[host] = loop.create_future()
 
@@ -95,14 +94,14 @@ class Resolver:
         answer = self._under_way.pop(host)
         if isinstance(outcome, OSError):
             answer.set_exception(outcome)
-            answer.exception()  # or the loop complains where nobody waits any more
+            answer.exception()  # avoids "exception was never retrieved" if no caller is left
         else:
             answer.set_result(outcome)
             self._last[host] = outcome
 
 
 def _is_numeric(host: str) -> bool:
-    """Such a host is looked up without asking anybody."""
+    """Returns whether `host` is an IP address, which needs no name server."""
     try:
         ipaddress.ip_address(host)
     except ValueError:
@@ -111,5 +110,5 @@ def _is_numeric(host: str) -> bool:
 
 
 def _may_change(error: BaseException | None) -> bool:
-    """Whether the name server failed, rather than the name."""
+    """Returns whether the failure is temporary, as opposed to an unknown name."""
     return isinstance(error, socket.gaierror) and error.errno == socket.EAI_AGAIN

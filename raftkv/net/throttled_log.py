@@ -1,4 +1,4 @@
-"""Warnings about refused connections, limited so that strangers can't fill the disk."""
+"""Rate-limited warnings about rejected connections, so that remote peers can't fill the disk."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from collections.abc import Callable
 
 
 class ThrottledLog:
-    """One warning a second for each source. The next one says how many were left out."""
+    """Logs at most one warning a second per source, with the number suppressed since the last one."""
 
-    SOURCES_MAX = 64  # in one second; what comes from more of them is only counted
+    SOURCES_MAX = 64  # per second; warnings from further sources are only counted
     PAUSE_SECONDS = 1.0
 
     def __init__(self, logger: logging.Logger, clock: Callable[[], float] = time.monotonic) -> None:

@@ -1,8 +1,8 @@
-"""The body of a request, read by one handler while it arrives.
+"""A request body, which one handler reads as it arrives.
 
-The reader names a limit, and no more is kept in memory. If nobody reads a body yet, its client has to wait
-after `AHEAD_BYTES_MAX`. A body that arrives too slowly ends the connection. The memory comes from a budget
-that all callers share (`raftkv/budget.py`).
+The reader sets a size limit, and no more than that is buffered. Until the handler starts reading,
+backpressure stops the client after `AHEAD_BYTES_MAX`. A body that arrives too slowly closes the connection.
+Buffers are charged to a memory budget that all clients share (`raftkv/budget.py`).
 """
 
 from __future__ import annotations
@@ -22,9 +22,9 @@ from raftkv.wire.problems import RequestTimeout
 from raftkv.wire.request_head import HEADER
 
 AHEAD_BYTES_MAX = 128 << 10
-LINE_BYTES_MAX = 4096  # of the line with a chunk's size, or of a trailer
-FREE_BYTES = 4096  # of a body that are not counted
-# How long a connection waits for its client before it counts as idle. Idle ones give way first.
+LINE_BYTES_MAX = 4096  # for a chunk-size line or a trailer
+FREE_BYTES = 4096  # a body up to this size is not charged to the budget
+# How long a connection waits for its client before it counts as idle. Idle ones are evicted first.
 PATIENCE_S = 2.0
 
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?")
@@ -33,22 +33,22 @@ TooLarge = Callable[[int | None], RaftkvError]
 
 
 class Chunks:
-    """The chunked coding (RFC 9112 §7.1).
+    """Decodes the chunked transfer coding (RFC 9112 §7.1).
 
-    5\r\nvalue\r\n      size in hexadecimal, and so many bytes
-    0\r\n               the last one has none
-    Name: value\r\n     trailers, which nobody reads
+    5\r\nvalue\r\n      the size in hexadecimal, then the data
+    0\r\n               the last chunk is empty
+    Name: value\r\n     trailers, which are ignored
     \r\n
     """
 
     def __init__(self) -> None:
         self.ended = False
-        self._left = 0  # bytes that are still to come of this chunk and its line end
-        self._last = False  # the last chunk came: trailers follow
-        self._kept = b""  # a line that is not complete
+        self._left = 0  # bytes left in this chunk, including its CRLF
+        self._last = False  # the last chunk has arrived, and trailers follow
+        self._kept = b""  # an incomplete line
 
     def take(self, data: bytes) -> tuple[list[bytes], bytes]:
-        """The pieces of the body, and the bytes after its end. Raises BadRequest."""
+        """Returns the decoded pieces, and the bytes after its end. Raises BadRequest."""
         data, self._kept = self._kept + data, b""
         pieces: list[bytes] = []
         at = 0
@@ -99,11 +99,11 @@ class BodyServer(Protocol):
     """What a body needs of `app.ApiServer`."""
 
     limits: Limits
-    memory: Budget  # of unfinished requests and unread answers
+    memory: Budget  # for incomplete requests and unread responses
 
 
 def no_room(server: BodyServer) -> Overloaded:
-    """What a client is told that has to give way, or for which there is no memory."""
+    """Returns the error for a client that is evicted, or for which there is no memory."""
     memory, limits = server.memory, server.limits
     return Overloaded(
         f"unfinished requests and unread answers take up {memory.taken} of {memory.most} bytes "
@@ -133,8 +133,8 @@ class Carrier(Protocol):
 
 
 class Body:
-    """`length`: None if the body comes in chunks. `read` keeps the bytes, so that the request can be
-    forwarded afterwards. `waits_since`: when the reader began to wait for the client."""
+    """`length` is None for a chunked body. `read` keeps the bytes, so that the request can be forwarded
+    afterwards. `waits_since` is when the reader began to wait for the client."""
 
     def __init__(self, length: int | None, carrier: Carrier, *, awaits_continue: bool = False) -> None:
         self.length = length
@@ -150,7 +150,7 @@ class Body:
         self._ahead_bytes = 0
         self._taken = 0  # bytes that the reader has taken
         self._skipped = False
-        self.failed = False  # then it is unknown where the next request begins
+        self.failed = False  # if so, the start of the next request is unknown
         self._failure: Exception | None = None
         self._client_ended = False
         self._waiter: asyncio.Future[None] | None = None
@@ -158,7 +158,7 @@ class Body:
 
     @classmethod
     def whole(cls, data: bytes, carrier: Carrier) -> Body:
-        """A body that was already read."""
+        """Wraps a body that has already been read."""
         body = cls(0, carrier)
         body._read = data
         return body
@@ -166,7 +166,7 @@ class Body:
     # --- the connection's side ---------------------------------------------------------------------
 
     def feed(self, data: bytes) -> bytes:
-        """Takes the bytes that belong to the body, and returns the rest."""
+        """Consumes the bytes that belong to the body, and returns the rest."""
         if self.ended:
             return data
         if self._chunks is None:
@@ -185,7 +185,7 @@ class Body:
         return rest
 
     def feed_frame(self, data: bytes, *, ends: bool) -> None:
-        """Takes a part of a body whose bytes and end HTTP/2 tells apart."""
+        """Consumes the payload of an HTTP/2 DATA frame."""
         self.ended = self.ended or ends
         self._add([data])
 
@@ -198,16 +198,16 @@ class Body:
 
     @property
     def is_awaited(self) -> bool:
-        """The client still waits for 100 Continue before it sends the body."""
+        """Whether the client is still waiting for 100 Continue before it sends the body."""
         return self.awaits_continue and not self.ended
 
     @property
     def is_full(self) -> bool:
-        """The reader must take some bytes before more may come."""
+        """Whether the reader must consume some bytes before more are accepted."""
         return self._ahead_bytes > AHEAD_BYTES_MAX
 
     def cut(self) -> None:
-        """The client will send nothing more, also if the body is not complete yet."""
+        """Handles EOF from the client, which fails an incomplete body."""
         self._client_ended = True
         whole = "the chunk that ends it" if self.length is None else f"all of its {self.length} bytes"
         came = self._taken + self._ahead_bytes
@@ -220,27 +220,27 @@ class Body:
         self._wake()
 
     def skip(self) -> None:
-        """Nobody will read the rest."""
+        """Discards the rest of the body."""
         self._skipped = True
         self._ahead.clear()
         self._ahead_bytes = 0
 
     def release(self) -> None:
-        """The request is over, so its bytes no longer count. They go at once: other objects may refer to this
-        one until the garbage collector runs."""
+        """Returns the body's memory to the budget when the request ends. The bytes are dropped at once,
+        because other objects may refer to this one until the garbage collector runs."""
         if self._part is not None:
             self._part.release()
         self._part = self._failure = self._read = None
 
-    # --- its share of the memory -------------------------------------------------------------------
+    # --- memory accounting -------------------------------------------------------------------------
 
     def keep(self, size: int) -> None:
-        """The reader of `pieces` has so many bytes in memory for this request."""
+        """Records that the reader of `pieces` holds `size` bytes for this request."""
         self._kept = size
         self._weigh()
 
     def _weigh(self) -> None:
-        """Counts its bytes in memory. If there is no room for them, it is refused."""
+        """Charges the buffered bytes to the budget, and rejects the body if they don't fit."""
         size = self._ahead_bytes + self._kept
         if self._part is None:
             if size <= FREE_BYTES:
@@ -254,11 +254,11 @@ class Body:
         return self._carrier.is_idle
 
     def give_way(self) -> bool:
-        """False: all of it was read, and the request is being carried out."""
+        """Evicts the request. Returns False if the body was fully read and the request is executing."""
         return self.refuse(self._carrier.no_room()) or (self.is_idle and self._carrier.give_way())
 
     def refuse(self, error: RaftkvError) -> bool:
-        """The reader gets the error in place of the rest. False: it has everything already."""
+        """Fails the reader with `error`. Returns False if the reader already has the whole body."""
         if self._read is not None or self._skipped or self._failure is not None:
             return False
         if self.ended and not self._ahead:
@@ -277,30 +277,30 @@ class Body:
     # --- the reader's side -------------------------------------------------------------------------
 
     def abandoned(self) -> bool:
-        """The client no longer waits for the answer, as far as this node can tell. Over HTTP/1.1, a client
-        that hangs up looks like one that only has nothing more to send. If it counted as waiting, it would
-        even get the lock that it had queued for."""
+        """Returns whether the client seems to have stopped waiting for the response. Over HTTP/1.1, a
+        disconnect looks like a half-close, so both count. Otherwise a client that is gone could be granted
+        the lock that it had queued for."""
         return self._client_ended or self._carrier.gone
 
     async def abandonment(self) -> None:
-        """Returns once the client no longer waits for the answer. Call this after `read`."""
+        """Returns once the client no longer waits for the response. Call this after `read`."""
         while not self.abandoned():
             self._waiter = asyncio.get_running_loop().create_future()
             await self._waiter
 
     def check_length(self, limit: int, too_large: TooLarge) -> None:
-        """Refuses a body at once if its Content-Length is too large."""
+        """Rejects the body at once if its Content-Length is too large."""
         if self.length is not None and self.length > limit:
             raise too_large(self.length)
 
     def ask(self) -> None:
-        """Sends 100 Continue if the client waits for it. Call this before the answer begins."""
+        """Sends 100 Continue if the client waits for it. Call this before the response begins."""
         if self.is_awaited:
             self.awaits_continue = False
             self._carrier.ask_for_body()
 
     async def read(self, limit: int, too_large: TooLarge) -> bytes:
-        """The whole body. Raises the error that `too_large` makes, RequestTimeout, BadRequest, Overloaded."""
+        """Returns the whole body. Raises `too_large(...)`, RequestTimeout, BadRequest or Overloaded."""
         if self._read is None:
             self.check_length(limit, too_large)
             parts: list[bytes] = []
@@ -315,8 +315,8 @@ class Body:
         return self._read
 
     async def pieces(self) -> AsyncIterator[bytes]:
-        """The body in pieces, as it comes. Raises RequestTimeout if it comes too slowly, BadRequest, and
-        ConnectionResetError if the client is gone."""
+        """Yields the body as it arrives. Raises RequestTimeout if it arrives too slowly, BadRequest if it is
+        malformed, and ConnectionResetError if the client has disconnected."""
         loop, limits = asyncio.get_running_loop(), self._carrier.server.limits
         deadline = loop.time() + limits.header_seconds_max
         self.ask()

@@ -3,7 +3,7 @@
 A browser sends the requests of any page to any address, even to a port that only its own machine can reach.
 Two rules keep such a page out:
 
-- `foreign_origin`: a page of another origin may not change anything. The browser names the origin.
+- `foreign_origin`: a page from another origin may not change anything. The browser names the origin.
 - `wrong_host`: an attacker can point the name of their own site at this node (DNS rebinding). The browser
   then sees one origin, but the Host header still has the attacker's name. So a request that a browser could
   have sent must use a name that an attacker cannot own, or one given with `--allow-host`.
@@ -24,13 +24,13 @@ from typing import Final
 from raftkv.wire.parsing import HEADERS
 from raftkv.wire.problems import ForeignOrigin, WrongHost
 
-# Top-level names that public DNS never has (RFC 6761, RFC 6762, and `internal`). `svc` is what names of
-# Kubernetes services end with, unless they are complete: then it is `local`.
+# Top-level domains that never appear in public DNS (RFC 6761, RFC 6762, and `internal`). Kubernetes service
+# names end in `svc`, or in `local` when fully qualified.
 _PRIVATE = frozenset({"internal", "local", "localhost", "svc", "test"})
 _HOST = re.compile(r"(\[[^\]]*\]|[^:]*)(?::[0-9]*)?")
 
 
-# What a page of an allowed origin may send. Its browser asks again after ten minutes.
+# The preflight response for an allowed origin. Browsers cache it for ten minutes.
 PREFLIGHT: Final = (
     "Access-Control-Allow-Methods: GET, HEAD, PUT, POST, DELETE\r\n"
     f"Access-Control-Allow-Headers: {', '.join(HEADERS.values())}\r\n"
@@ -55,8 +55,8 @@ def may_be_from_browser(headers: Mapping[bytes, bytes]) -> bool:
 
 
 class Sites:
-    """`names`: hosts by which clients call this node. `origins`: of other sites whose pages may use it.
-    `any_host`: names are not checked."""
+    """The accepted hosts and origins. `names` are this node's host names, `origins` are other sites whose
+    pages may use it, and `any_host` disables the host check."""
 
     def __init__(
         self, names: Collection[str] = (), origins: Collection[str] = (), *, any_host: bool = False
@@ -66,7 +66,8 @@ class Sites:
         self._any_host = any_host
 
     def answers_to(self, host: str) -> bool:
-        """`host`: a Host header. Browsers read a name that ends with a number as an address."""
+        """Returns whether a Host header is accepted. Browsers treat a name that ends in a number as an IP
+        address."""
         name = _name_in(host)
         last = name.rpartition(".")[2]
         own = last == name or last.isdigit() or last in _PRIVATE or name in self._names

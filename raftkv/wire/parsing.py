@@ -1,10 +1,10 @@
-"""Request targets, headers, conditions and JSON: from bytes to values. PURE.
+"""Parses request targets, headers and conditions. PURE.
 
 It works on the raw bytes of the request target. URL libraries fold `//`, resolve `..` and decode `%2F` at the
 wrong moment, and each of these would turn two keys into one. Sources: RFC 3986 §2.1 (percent-encoding), RFC
 9110 §8.8.3 and §13 (entity tags, conditions), and the WHATWG form encoding for queries, where `+` is a space.
 
-Anything invalid raises `BadRequest` with the part, the value and what is allowed.
+Anything invalid raises `BadRequest` with the field, its value and the valid values.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ TooMuch = TypeVar("TooMuch", bound=LimitExceeded)
 
 FORM = "application/x-www-form-urlencoded"
 
-SHOWN_MAX = 80  # characters of a refused value that an error repeats
+SHOWN_MAX = 80  # characters of a rejected value that an error message quotes
 
 
 # --- the request target ----------------------------------------------------------------------------------
@@ -39,7 +39,7 @@ _ABSOLUTE_FORM = re.compile(rb"https?://[^/?]*", re.IGNORECASE)
 
 
 def split_target(target: bytes) -> tuple[bytes, bytes | None]:
-    """`(path, query)`, still encoded; `query` is None without a question mark. Takes absolute URLs too."""
+    """Returns `(path, query)`, still encoded. `query` is None if there is no `?`. Accepts absolute URLs."""
     if not target.startswith(b"/"):
         match = _ABSOLUTE_FORM.match(target)
         if match is None:
@@ -55,7 +55,7 @@ def split_target(target: bytes) -> tuple[bytes, bytes | None]:
 
 
 def decoded(raw: bytes, what: str, *, form: bool = False) -> bytes:
-    """Percent-decoded, and checked to be UTF-8. `form`: a plus sign is a space."""
+    """Percent-decodes `raw` and checks that it is UTF-8. With `form`, a plus sign is a space."""
     if form and b"+" in raw:
         raw = raw.replace(b"+", b" ")
     if b"%" in raw:
@@ -99,21 +99,21 @@ def value_too_large(limits: Limits, size: int | None, what: str = "body") -> Val
 
 
 def body_too_large(limits: Limits, size: int | None) -> BodyTooLarge:
-    """The error for a JSON body."""
+    """Returns the error for an oversized JSON body."""
     return over_limit(BodyTooLarge, "body: it has", size, limits, "body_bytes_max")
 
 
 def over_limit(
     kind: type[TooMuch], what: str, size: int | None, limits: Limits, name: str, unit: str = "bytes"
 ) -> TooMuch:
-    """The error for something above the limit `name`. `size` is None if the end was not seen."""
+    """Returns the error for exceeding the limit `name`. `size` is None if the full size is unknown."""
     most, flag = getattr(limits, name), limits.flag(name)
     has = f"more than {most}" if size is None else size
     return kind(f"{what} {has} {unit}; at most {most} are allowed ({flag})", limit=most, size=size, flag=flag)
 
 
 def shown(value: bytes | str) -> str:
-    """A refused value as an error repeats it: quoted, printable, short."""
+    """Quotes, escapes and truncates a rejected value for an error message."""
     text = value if isinstance(value, str) else value.decode("utf-8", "backslashreplace")
     cut = text if len(text) <= SHOWN_MAX else text[:SHOWN_MAX] + "…"
     return ascii(cut) if not cut.isprintable() or "'" in cut else f"'{cut}'"
@@ -121,7 +121,7 @@ def shown(value: bytes | str) -> str:
 
 # --- query parameters ------------------------------------------------------------------------------------
 
-# What `model.key_fields` calls keys that are not UTF-8.
+# The field names that `model.key_fields` uses for keys that are not UTF-8.
 IN_BASE64 = {f"{name}_base64": name for name in ("key", "prefix", "start", "end")}
 
 _INTEGER = re.compile(r"-?[0-9]{1,19}")
@@ -130,12 +130,12 @@ _BOOLEANS = {"true": True, "1": True, "false": False, "0": False}
 
 
 def query_names(query: bytes | None) -> list[bytes]:
-    """The names of the parameters, still encoded: enough to tell which operation is meant."""
+    """Returns the parameter names, still encoded, which is enough to select the operation."""
     return [pair.partition(b"=")[0] for pair in query.split(b"&") if pair] if query else []
 
 
 def parse_query(query: bytes | None, allowed: Mapping[str, Parameter], limits: Limits) -> dict[str, Any]:
-    """The typed values of the parameters in the query. Refuses unknown and repeated ones."""
+    """Returns the typed values of the query parameters. Rejects unknown and repeated ones."""
     values: dict[str, Any] = {}
     if not query:
         return values
@@ -197,7 +197,7 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
 
 
 def timeout_of(query: bytes | None, limits: Limits) -> float:
-    """How long the request may take, in seconds. Works before anything else in the request is checked."""
+    """Returns the request's timeout in seconds. Safe to call before the request is validated."""
     for pair in query.split(b"&") if query else ():
         name, _, text = pair.partition(b"=")
         if name == b"timeout":
@@ -213,7 +213,7 @@ def _parse_seconds(text: str, most: int) -> float | None:
 
 
 def _seconds_of(text: str) -> float:
-    """-1 for any other text."""
+    """Returns -1 if `text` is not a duration."""
     match = _SECONDS.fullmatch(text)
     return -1.0 if match is None else float(match[1]) / (1000 if match[2] == "ms" else 1)
 
@@ -249,12 +249,12 @@ _LEASE = re.compile(r"[0-9A-Fa-f]{1,16}")
 
 
 def _written(time: str | float) -> str:
-    """A time in JSON. Numbers are seconds: computed ones have up to 17 digits, or an exponent."""
+    """Formats a duration from JSON. Numbers are seconds, and may have up to 17 digits or an exponent."""
     return f"{time:f}" if isinstance(time, float) else str(time)
 
 
 def ttl_ms_of(ttl: str | float, what: str) -> int:
-    """A time to live: a number of seconds, or one with its unit."""
+    """Parses a TTL, given in seconds or with a unit, into milliseconds."""
     match = _TTL.fullmatch(_written(ttl))
     ttl_ms = round(float(match[1]) * _TTL_UNITS[match[2]]) if match else 0
     if not TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
@@ -266,7 +266,7 @@ def ttl_ms_of(ttl: str | float, what: str) -> int:
 
 
 def wait_s_of(wait: str | float, what: str, limits: Limits) -> float:
-    """How long to wait at most; 0 for not at all."""
+    """Parses the longest time to wait into seconds. Zero means not to wait."""
     most = limits.timeout_seconds_max
     seconds = _seconds_of(_written(wait))
     if not 0 <= seconds <= most:
@@ -276,7 +276,7 @@ def wait_s_of(wait: str | float, what: str, limits: Limits) -> float:
 
 
 def lease_of(text: str, what: str) -> int:
-    """A lease's id, which is written in hexadecimal digits, as etcd's clients do it."""
+    """Parses a lease ID, which is hexadecimal as in etcd's clients."""
     lease = int(text, 16) if _LEASE.fullmatch(text) else 0
     if not lease:
         raise BadRequest(
@@ -310,13 +310,13 @@ HEADERS = {
         "Tracestate",
     )
 }
-# Traceparent is not a list. But joined, a repeated one is merely invalid, and the request is not refused.
+# Traceparent is not a list, but joining repeats makes it merely invalid, so the request is not rejected.
 LIST_HEADERS = {"Accept", "Accept-Encoding", "Traceparent", "Tracestate"}
 TRACE_HEADERS = {"Traceparent", "Tracestate"}
 
 
 def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
-    """The headers that the service reads, under their canonical names."""
+    """Returns the headers that the service reads, under their canonical names."""
     found: dict[str, str] = {}
     for raw_name, raw_value in raw:
         name = HEADERS.get(raw_name.lower())
@@ -343,13 +343,13 @@ _CONTENT_TYPE = re.compile(r"[A-Za-z0-9!#$&^_.+-]{1,127}/[A-Za-z0-9!#$&^_.+-]{1,
 
 
 def usable_request_id(headers: Mapping[str, str]) -> str | None:
-    """The client's own request id, if it sent one that is allowed."""
+    """Returns the client's request ID, or None if it is missing or invalid."""
     value = headers.get("Request-Id")
     return value if value is not None and _REQUEST_ID.fullmatch(value) else None
 
 
 def request_id_of(headers: Mapping[str, str]) -> str | None:
-    """The client's own request id, if it sent one. Raises BadRequest for one that is not allowed."""
+    """Returns the client's request ID, if any. Raises BadRequest if it is invalid."""
     value = headers.get("Request-Id")
     if value is None or _REQUEST_ID.fullmatch(value):
         return value
@@ -374,7 +374,7 @@ def check_idempotency_key(value: str, what: str) -> bytes:
 
 
 def stored_content_type(value: str | None, what: str, limits: Limits) -> str:
-    """The content type to store: as sent, or the default if there is none or it is curl's form type."""
+    """Returns the content type to store. A missing type, or curl's form type, becomes the default."""
     if value is None or value.partition(";")[0].strip().lower() == FORM:
         return DEFAULT_CONTENT_TYPE
     if len(value) > limits.content_type_bytes_max or not _CONTENT_TYPE.fullmatch(value):
@@ -386,7 +386,7 @@ def stored_content_type(value: str | None, what: str, limits: Limits) -> str:
 
 
 def media_type(value: str | None) -> str | None:
-    """The type without parameters, in lower case; None if there is none or it is curl's form type."""
+    """Returns the lower-case type without parameters, or None if it is missing or curl's form type."""
     kind = None if value is None else value.partition(";")[0].strip().lower()
     return None if kind == FORM else kind
 
@@ -403,7 +403,7 @@ def check_expect(headers: Mapping[str, str]) -> None:
 
 
 def route_of(headers: Mapping[str, str], default: str) -> str:
-    """`forward`, `redirect` or `local`. A request that was passed on once is never passed on again."""
+    """Returns `forward`, `redirect` or `local`. A forwarded request is never forwarded again."""
     value = headers.get("Raftkv-Route", default)
     if value not in ("forward", "redirect", "local"):
         raise BadRequest(
@@ -422,7 +422,7 @@ ENTITY_TAGS_MAX = 64
 
 @dataclass(frozen=True, slots=True)
 class WriteConditions:
-    """`condition` goes into the command. `revisions` holds more than one where If-Match names several: the
+    """`condition` goes into the command. `revisions` is set if If-Match lists several revisions: the
     key's mod_revision must be one of them."""
 
     condition: Condition | None
@@ -433,7 +433,7 @@ NO_CONDITIONS = WriteConditions(None)
 
 
 def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> WriteConditions:
-    """If-Match, If-None-Match and `if_revision`. All that are given must hold."""
+    """Parses If-Match, If-None-Match and `if_revision`. All given conditions must hold."""
     if_match, if_none_match = headers.get("If-Match"), headers.get("If-None-Match")
     revision: int | None = query.get("if_revision")
     if if_match is None and if_none_match is None and revision is None:
@@ -469,7 +469,7 @@ def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> Wr
 
 
 def _revisions_of(if_match: str) -> tuple[int, ...]:
-    """The revisions that If-Match names. Refuses weak tags, which never match (RFC 9110 §13.1.1), and tags
+    """Returns the revisions in If-Match. Rejects weak tags, which never match (RFC 9110 §13.1.1), and tags
     that are not revisions."""
     revisions: list[int] = []
     for weak, tag in entity_tags("If-Match", if_match):
@@ -484,7 +484,7 @@ def _revisions_of(if_match: str) -> tuple[int, ...]:
 
 
 def entity_tags(name: str, value: str) -> Sequence[tuple[bool, str]]:
-    """`(weak, tag)` of each entity tag in a list."""
+    """Returns `(weak, tag)` for each entity tag in a list."""
     if not _ENTITY_TAGS.fullmatch(value):
         raise BadRequest(
             f"header {name}: {shown(value)} is no list of entity tags; "
@@ -498,15 +498,15 @@ def entity_tags(name: str, value: str) -> Sequence[tuple[bool, str]]:
 
 @dataclass(frozen=True, slots=True)
 class ReadConditions:
-    """None: there is no such condition, or any revision meets it. `none_match_any`: If-None-Match is *."""
+    """`match` is None if If-Match is absent or `*`. `none_match_any` is set if If-None-Match is `*`."""
 
     match: tuple[int, ...] | None = None
     none_match: tuple[str, ...] = ()
     none_match_any: bool = False
 
     def is_not_modified(self, mod_revision: int) -> bool:
-        """Whether a read of a key at that revision is answered 304 (weak comparison). Raises ConditionFailed
-        if If-Match does not hold."""
+        """Returns whether a read of a key at this revision gets a 304 (weak comparison). Raises
+        ConditionFailed if If-Match does not hold."""
         if self.match is not None and mod_revision not in self.match:
             raise ConditionFailed(
                 f"the key's mod_revision is {mod_revision}, which If-Match does not name",
@@ -519,7 +519,7 @@ NO_READ_CONDITIONS = ReadConditions()
 
 
 def read_conditions(headers: Mapping[str, str]) -> ReadConditions:
-    """If-Match and If-None-Match of a read. In If-None-Match, a tag that is not a revision never matches."""
+    """Parses the conditions of a read. In If-None-Match, a tag that is not a revision never matches."""
     if_match, if_none_match = headers.get("If-Match"), headers.get("If-None-Match")
     if if_match is None and if_none_match is None:
         return NO_READ_CONDITIONS

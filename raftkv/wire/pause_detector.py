@@ -1,15 +1,15 @@
-"""Notices that this process did not run for a while: stopped by SIGSTOP, frozen with its container, asleep
-with its machine, or starved.
+"""Detects that this process was paused: by SIGSTOP, a frozen container, a suspended machine, or CPU
+starvation.
 
-Requests that clients sent meanwhile wait in the kernel, and look new afterwards. But their clients have long
-asked another node. If the outcome under an idempotency key has expired, the same write would happen twice. So
-the server resets every connection from before, also those that were not accepted yet. A reset is not an
-answer: the client doesn't know whether its write happened.
+Requests sent during a pause wait in the kernel and look new afterwards, although their clients have long
+since retried on another node. If the outcome stored under an idempotency key has expired, the write would be
+applied twice. So the server resets every connection opened before the pause ended, including those not yet
+accepted. A reset is not a response: the client doesn't know whether its write happened.
 
-After a pause, either a timer or a socket's event runs first. Both ask here.
+After a pause, either a timer or a socket event may run first, so both check here.
 
-Connections between members stay. Old messages do no harm there, because each one has its term, and
-confirmations of reads have a number. Only `max_staleness_ms` may be wrong for some milliseconds, until newer
+Peer connections stay open. Old messages are harmless there, because each carries its term and read
+confirmations are numbered. Only `max_staleness_ms` may be wrong, for the few milliseconds until newer
 messages are read.
 """
 
@@ -24,18 +24,18 @@ from time import monotonic
 
 from raftkv.clock import now_s
 
-# Well below the 120 s for which outcomes are kept, and well above what a busy machine lets a process wait.
+# Well below the 120 s for which outcomes are kept, and well above scheduling delays on a busy machine.
 AWAY_S = 20.0
 
-KERNEL_STEP_S = 0.01  # the kernel counts by its ticks: a new connection may seem to have waited for one
+KERNEL_STEP_S = 0.01  # the kernel counts in ticks, so a new connection may appear one tick old
 
 _TCP_LAST_DATA_SENT = struct.Struct("=44xI")  # struct tcp_info in linux/tcp.h: tcpi_last_data_sent, in ms
 _NO_LINGER = struct.pack("ii", 1, 0)
 
 
 class Presence:
-    """Counts the periods between absences of this process. `clock` goes on during an absence. `on_return`
-    gets the length of the last absence in seconds."""
+    """Numbers the periods between pauses of this process. `clock` must keep running during a pause.
+    `on_return` is called with the length of each pause in seconds."""
 
     def __init__(
         self, away_s: float, on_return: Callable[[float], None], clock: Callable[[], float] = now_s
@@ -48,7 +48,7 @@ class Presence:
         self._returned_at = -math.inf
 
     def stay(self) -> int:
-        """The number of the current period. Call this whenever something happens."""
+        """Returns the number of the current period. Call this on every event."""
         now = self._clock()
         away_s, self.seen_at = now - self.seen_at, now
         if away_s > self.away_s:
@@ -58,15 +58,15 @@ class Presence:
         return self._stay
 
     def missed(self, waited_s: float) -> bool:
-        """Whether a connection that has waited for so long is from before the last absence, or too old. The
-        kernel doesn't count the time for which the machine slept."""
+        """Returns whether a connection that has waited `waited_s` predates the end of the last pause, or is
+        too old. The kernel does not count time during which the machine was suspended."""
         return waited_s > min(self.away_s, self._clock() - self._returned_at + KERNEL_STEP_S)
 
 
 def waited_s(transport: asyncio.BaseTransport) -> float:
-    """How long a new connection has waited to be accepted. 0 if the kernel doesn't tell."""
+    """Returns how long a new connection waited to be accepted, or 0 if the kernel doesn't report it."""
     lent_at: float | None = transport.get_extra_info("lent_at")
-    if lent_at is not None:  # `workers/lent.py`: another process has accepted it, and waited for this one
+    if lent_at is not None:  # a worker process accepted it and lent it to this one (`workers/lent.py`)
         return monotonic() - lent_at
     if not hasattr(socket, "TCP_INFO"):  # as on macOS
         return 0.0
@@ -80,7 +80,7 @@ def waited_s(transport: asyncio.BaseTransport) -> float:
 
 
 def reset(transport: asyncio.WriteTransport) -> None:
-    """Resets the connection at once, so that the client can't mistake this for the end of an answer."""
+    """Resets the connection at once, so that the client can't mistake this for the end of a response."""
     connection = transport.get_extra_info("socket")
     if connection is not None and not transport.is_closing():
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, _NO_LINGER)

@@ -1,6 +1,6 @@
 """The only table from errors to HTTP statuses, and the problem documents (RFC 9457) made from it. PURE.
 
-Every refusal that reaches a client is a `RaftkvError`: one from `raftkv/errors.py`, or one below that only
+Every error that reaches a client is a `RaftkvError`: one from `raftkv/errors.py`, or one below that only
 HTTP needs. `refusal` turns results of commands, such as a false condition, into errors. No handler chooses a
 status for an error.
 """
@@ -96,15 +96,14 @@ class MethodNotAllowed(RaftkvError):
 
 
 class RequestTimeout(RaftkvError):
-    """The request came too slowly. It never reached the store."""
+    """The request arrived too slowly. It never reached the store."""
 
     code = "request_timeout"
     retryable = True
 
 
 class RequestLineTooLarge(LimitExceeded):
-    """Has the code of a key that is too large: only a key, in the path or the query, makes a request line
-    long."""
+    """Shares the code of an oversized key, since only a key can make a request line this long."""
 
     code = "key_too_large"
 
@@ -124,7 +123,7 @@ class ForeignOrigin(RaftkvError):
 
 
 class WrongHost(RaftkvError):
-    """The request is for a name that is not this node's."""
+    """The Host header is not one of this node's names."""
 
     code = "wrong_host"
 
@@ -156,7 +155,7 @@ class IdempotencyKeyMismatch(RaftkvError):
 
 
 class IdempotencyKeyExpired(RaftkvError):
-    """The outcome under this key is forgotten. The request may have been carried out long ago."""
+    """The outcome under this key has expired. The request may have been executed long ago."""
 
     code = "idempotency_expired"
     outcome = "unknown"
@@ -164,7 +163,7 @@ class IdempotencyKeyExpired(RaftkvError):
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """How one type of error is answered. `retry_after_seconds` becomes Retry-After."""
+    """The response to one type of error. `retry_after_seconds` becomes Retry-After."""
 
     status: int
     title: str
@@ -237,7 +236,7 @@ TABLE: dict[type[RaftkvError], Status] = {
 
 
 def status_of(error: RaftkvError) -> Status:
-    """The row of the error's type, or of the nearest type that it derives from."""
+    """Returns the row for the error's type, or for its nearest base class."""
     for kind in type(error).__mro__:
         row = TABLE.get(kind)
         if row is not None:
@@ -246,9 +245,9 @@ def status_of(error: RaftkvError) -> Status:
 
 
 def refusal(result: Result) -> RaftkvError | None:
-    """The error for a result; None if the command did what it was asked to.
+    """Returns the error for a result, or None if the command succeeded.
 
-    These errors are settled, except for a mismatch: that is about another request under the same idempotency
+    These errors are settled, except for a mismatch, which concerns another request with the same idempotency
     key.
     """
     error = _refusal(result)
@@ -356,7 +355,7 @@ class Problem(msgspec.Struct, omit_defaults=True):
 
 
 def problem(error: RaftkvError, *, request_id: str, leader_url: str | None, write: bool) -> Problem:
-    """`write`: the request could have changed something, so the problem states its outcome."""
+    """Builds a problem document. If `write` is set, it always states the request's outcome."""
     row = status_of(error)
     made = Problem(
         type=f"/docs#{error.code}",
@@ -384,7 +383,7 @@ def problem(error: RaftkvError, *, request_id: str, leader_url: str | None, writ
 
 
 def problem_headers(error: RaftkvError) -> tuple[tuple[str, str], ...]:
-    """The headers that this error adds to those of every answer."""
+    """Returns the extra response headers for this error."""
     headers: list[tuple[str, str]] = []
     row = status_of(error)
     if isinstance(error, RateLimited):
@@ -402,7 +401,7 @@ def problem_headers(error: RaftkvError) -> tuple[tuple[str, str], ...]:
 
 
 def reason(status: int) -> str:
-    """The reason phrase in a status line."""
+    """Returns the reason phrase for a status line."""
     try:
         return HTTPStatus(status).phrase
     except ValueError:

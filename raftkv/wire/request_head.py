@@ -1,4 +1,4 @@
-"""The head of a request: its first line, and its headers with what they mean. PURE.
+"""Parses the head of a request: its request line and headers. PURE.
 
     GET /v1/kv/a?prev HTTP/1.1\r\n      method, target, version
     Host: n1\r\n                        headers: a name, a colon, a value
@@ -6,10 +6,10 @@
 
 This follows RFC 9112 strictly. If a proxy and a node read the same bytes differently, one client can send
 requests in the name of another. So a bare line feed, a folded line, a space before a colon, a second Host or
-a second length is an error, and it ends the connection.
+a second length is an error that closes the connection.
 
 A parser in C is not faster here. httptools takes 0.55 µs, and then the headers still have to be read. The
-regular expression takes 0.3 µs, and the headers are known by their bytes from the request before.
+regular expression takes 0.3 µs, and the parsed headers are usually cached from an earlier request.
 """
 
 from __future__ import annotations
@@ -59,18 +59,18 @@ HEADER = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+:[\t\x20-\x7e\x80-\xff]*")
 _HEADERS = re.compile(rb"(?:%b\r\n)*" % HEADER.pattern)
 _LENGTH = re.compile(rb"[0-9]{1,19}")
 
-# How the head of an answer ends, depending on what the request says about its connection.
+# The end of a response head, which depends on the request's Connection header.
 GOES_ON = "\r\n"
 CLOSES = "Connection: close\r\n\r\n"
 KEPT_ALIVE = "Connection: keep-alive\r\n\r\n"  # HTTP/1.0 clients need this header
 
 
 class Head:
-    """The headers of a request. `length` is the body's; None if it comes in chunks. `refusal`: the error if
-    the headers are well-formed but can't be accepted; then ignore the other fields.
+    """The parsed headers of a request. `length` is None for a chunked body. `refusal` is set if the headers
+    are well-formed but unacceptable, and the other fields must then be ignored.
 
-    `plain`: a request for one key may be answered without a task. The fields for reads and writes of one key
-    are None if the headers are not valid for them.
+    `plain` means that a single-key request may be served without a task. The fields for single-key reads and
+    writes are None if the headers are invalid for them.
     """
 
     __slots__ = (
@@ -125,7 +125,7 @@ class Head:
         )
 
     def under_key(self, key: str) -> Head:
-        """A copy with an idempotency key that the client did not send."""
+        """Returns a copy with an idempotency key that the client did not send."""
         made = copy(self)
         made.headers = {**self.headers, "Idempotency-Key": key}
         return made
@@ -139,8 +139,8 @@ def or_none(parse: Callable[[], T]) -> T | None:
 
 
 class Heads:
-    """A cache of heads by their bytes, since a client repeats the same one. Heads with headers that name a
-    single request are not kept."""
+    """Caches parsed heads by their bytes, since clients repeat them. Heads with per-request headers are not
+    cached."""
 
     HEADS_MAX = 1024
     HEAD_BYTES_MAX = 512
@@ -153,8 +153,8 @@ class Heads:
         self.find = self._known.get
 
     def read(self, lines: bytes) -> Head:
-        """`lines`: from the minor version at the end of the first line on, to the last line end. Raises what
-        `read_headers` does."""
+        """Parses and caches a head. `lines` runs from the minor version in the request line to the last CRLF.
+        Raises the same errors as `read_headers`."""
         head = read_headers(lines[3:], self._limits, old_version=lines.startswith(b"0"))
         if head.from_browser and not self._sites.knows(head.host, head.headers):
             head.plain = False
@@ -166,7 +166,7 @@ class Heads:
 
 
 def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
-    """The header lines, each with its line end. Raises BadRequest, HeadersTooLarge, NotImplementedHere."""
+    """Parses CRLF-terminated header lines. Raises BadRequest, HeadersTooLarge or NotImplementedHere."""
     if not _HEADERS.fullmatch(lines):
         raise _malformed_header(lines)
     hosts: list[bytes] = []
@@ -200,7 +200,7 @@ def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
     try:
         headers = collect_headers(pairs)
         if old_version:
-            headers.pop("Expect", None)  # an HTTP/1.0 client knows no 100 Continue (RFC 9110 §10.1.1)
+            headers.pop("Expect", None)  # HTTP/1.0 has no 100 Continue (RFC 9110 §10.1.1)
         request_id_of(headers)
         check_expect(headers)
         route_of(headers, "local")
@@ -222,7 +222,7 @@ def _malformed_header(lines: bytes) -> BadRequest:
 
 
 def _length_of(about_body: list[tuple[bytes, bytes]]) -> int | None:
-    """The length of the body; None if it comes in chunks."""
+    """Returns the length of the body, or None if it is chunked."""
     lengths = [value for name, value in about_body if name == b"content-length"]
     codings = [value for name, value in about_body if name == b"transfer-encoding"]
     if lengths and codings:
@@ -249,7 +249,7 @@ def _ending(options: list[bytes], *, old_version: bool) -> str:
     return KEPT_ALIVE if old_version else GOES_ON
 
 
-# For calls whose bytes never became a request.
+# Placeholders for requests that could not be parsed.
 NO_LINE = cast(re.Match[bytes], REQUEST_LINE.match(b"NONE  HTTP/1.1\r\n"))
 NO_HEAD = Head({}, 0, CLOSES, None, Limits())
 
@@ -258,7 +258,7 @@ NO_HEAD = Head({}, 0, CLOSES, None, Limits())
 
 
 def check_unfinished(data: bytes, limits: Limits) -> None:
-    """Returns if these bytes may still become a head. Otherwise raises what is wrong with them."""
+    """Raises an error unless these bytes can still become a valid head."""
     end = data.find(b"\n")
     line = data if end < 0 else data[: end + 1]
     if len(line) > limits.request_line_bytes_max + len(b"\r\n"):

@@ -1,4 +1,4 @@
-"""What clients get: items and results as JSON, and the headers of answers. PURE."""
+"""Renders items and results as JSON, and builds response headers. PURE."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ encode_json = msgspec.json.Encoder().encode
 
 
 def key_lists(keys: Iterable[bytes], name: str) -> dict[str, list[str]]:
-    """Several keys. Those that are not UTF-8 are in a second list, if there are any."""
+    """Renders a list of keys. Any that are not UTF-8 go into a second list."""
     made: dict[str, list[str]] = {name: []}
     for key in keys:
         for kind, text in key_fields(key, name).items():
@@ -33,7 +33,7 @@ def key_lists(keys: Iterable[bytes], name: str) -> dict[str, list[str]]:
 
 
 def envelope(item: Item, *, keys_only: bool = False) -> dict[str, Any]:
-    """An item in JSON: with `value` if that is UTF-8, else with `base64`; with neither if `keys_only`."""
+    """Renders an item, with `value` if it is UTF-8 and `base64` otherwise. `keys_only` omits both."""
     made: dict[str, Any] = {**key_fields(item.key)}
     if not keys_only:
         try:
@@ -50,8 +50,8 @@ def envelope(item: Item, *, keys_only: bool = False) -> dict[str, Any]:
 
 
 def result_body(result: Result, *, prev: bool = False, keys_only: bool = False) -> dict[str, Any] | None:
-    """The answer of a single call with this result; None for a `get` of an absent key. `prev` and
-    `keys_only`: as the request said."""
+    """Returns the response body for one operation, or None for a `get` of an absent key. `prev` and
+    `keys_only` come from the request."""
     match result:
         case Written(revision=revision, previous=previous):
             made: dict[str, Any] = {"revision": revision}
@@ -91,12 +91,12 @@ def transaction_body(done: TransactionDone, command: Transaction) -> dict[str, A
     return {"succeeded": done.succeeded, "revision": done.revision, "responses": responses}
 
 
-# --- whole answers ---------------------------------------------------------------------------------------
+# --- complete responses ------------------------------------------------------------------------------------
 
 
 class Answer(msgspec.Struct, frozen=True, gc=False):
-    """A complete answer. `headers` are added to those of every answer. `close`: the connection ends after it.
-    `fields`: its own header lines, prepared for answers that are very frequent."""
+    """A complete response. `headers` are added to the common ones, and `close` closes the connection
+    afterwards. `fields` holds preformatted header lines for the most frequent responses."""
 
     status: int
     body: bytes = b""
@@ -114,8 +114,9 @@ STATUS_LINES = {status: f"HTTP/1.1 {status} {reason(status)}\r\n" for status in 
 
 
 def item_answer(item: Item) -> Answer:
-    """A value as its bytes. It is sandboxed: a client chose it and its type, so a browser must not run it as
-    a page of this node. The type is checked again: older releases stored types with line ends."""
+    """Returns a raw value. It is sandboxed because a client chose its content and type, so a browser must not
+    run it as a page of this node. The type is validated again, since older releases stored types with line
+    breaks."""
     kind = item.content_type
     headers = (
         ("ETag", f'"{item.mod_revision}"'),
@@ -127,7 +128,7 @@ def item_answer(item: Item) -> Answer:
 
 
 def value_answer(revision: int, value: bytes) -> Answer:
-    """As `item_answer`, for a value of the default type, at a third of the cost."""
+    """Like `item_answer`, for a value of the default type, at a third of the cost."""
     fields = (
         f"Content-Type: {DEFAULT_CONTENT_TYPE}\r\nContent-Length: {len(value)}\r\n"
         f'ETag: "{revision}"\r\nX-Content-Type-Options: nosniff\r\n'
@@ -136,15 +137,15 @@ def value_answer(revision: int, value: bytes) -> Answer:
 
 
 def written_answer(status: int, revision: int) -> Answer:
-    """The answer to a put."""
+    """Returns the response to a put."""
     body = b'{"revision":%d}' % revision
     fields = f'Content-Type: {JSON}\r\nContent-Length: {len(body)}\r\nETag: "{revision}"\r\n'
     return Answer(status, body, fields=fields)
 
 
 def fields_of(answer: Answer, *, chunked: bool | None = None) -> str:
-    """The answer's own header lines. `chunked`: None for a body with a length; otherwise the body comes in
-    chunks (True) or ends with the connection (False). No value may hold a line end."""
+    """Returns the response's own header lines. `chunked` is None for a body of known length, True for a
+    chunked body, and False for one that ends with the connection. Values must not contain line breaks."""
     if answer.fields:
         return answer.fields
     fields = ""
@@ -153,7 +154,7 @@ def fields_of(answer: Answer, *, chunked: bool | None = None) -> str:
         if chunked is None:
             fields += f"Content-Length: {len(answer.body)}\r\n"
         else:
-            fields += "X-Accel-Buffering: no\r\n"  # or nginx holds events back until its buffer is full
+            fields += "X-Accel-Buffering: no\r\n"  # otherwise nginx delays events until its buffer fills
     for name, value in answer.headers:
         fields += f"{name}: {value}\r\n"
     return fields + "Transfer-Encoding: chunked\r\n" if chunked else fields

@@ -1,7 +1,7 @@
-"""The node's end of a link: carries out what a worker asks for.
+"""The node's end of a link, which executes a worker's requests.
 
-Requests of one turn of the worker's loop arrive as one message. Those with the same timeout and the same
-caller go to the service together, as the lines of a batch do. Their answers leave in one message as well.
+The requests of one iteration of the worker's loop arrive as one message. Those with the same timeout and
+caller go to the service together, like the lines of a batch. Their responses are also sent as one message.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ from raftkv.workers.frames import (
     frame,
 )
 
-RECORD_BYTES_MAX = 4 << 10  # of a record that is not the next one that its client waits for
+RECORD_BYTES_MAX = 4 << 10  # for a record that is queued behind other pipelined responses
 FOUND_BYTES_MAX = 1 << 20  # of records in one message
-TELL_S = 0.02  # between looks at what the worker has to know: nobody says when it changes
-COUNT_S = 1.0  # for a worker to say what it has counted
+TELL_S = 0.02  # between polls for state to send to the worker; changes are not signaled
+COUNT_S = 1.0  # for a worker to report its metrics
 
 _decode = msgspec.msgpack.Decoder(FromWorker).decode
 _same_terms = itemgetter(1, 2, 4)
@@ -65,35 +65,35 @@ _same_freshness = itemgetter(1, 4, 5)
 
 
 class Link:
-    """Belongs to the server's connections, so that an absence of this process ends it as well: what has
-    waited in it since then must not be carried out."""
+    """The link to one worker. It is registered as a connection of the server, so that a process pause drops
+    it too: requests that waited in it during the pause must not be executed."""
 
     def __init__(self, server: ApiServer, transport: asyncio.Transport) -> None:
         self._server = server
         self._service = server.service
         self._transport = transport
         self._stay = server.presence.stay()
-        self._leadership: Leadership | None = None  # as the worker knows it
-        self._tokens: tuple[object, int] = (None, 0)  # the same of the tokens: the table and its version
+        self._leadership: Leadership | None = None  # as last sent to the worker
+        self._tokens: tuple[object, int] = (None, 0)  # the token table and version last sent
         self._tokens_number = 0
         self._counts: dict[int, asyncio.Future[Counted]] = {}
         self._closing = self._lost = False
         self._telling: asyncio.TimerHandle
         self._paused = self._retired = False
-        self._out: list[Message] = []  # to send before the answers
+        self._out: list[Message] = []  # to send before the responses
         self._written: list[tuple[int, list[int]]] = []
         self._results: list[tuple[int, str, bytes, bool]] = []
         self._failed: list[tuple[int, int, Failure]] = []
         self._reached: list[Read] = []  # reads for which the state is fresh enough
-        self._long: dict[str, deque[tuple[float, int, bytes]]] = {}  # those of long records: see `_send_long`
-        self._has_room = asyncio.Event()  # the worker has taken what was sent
+        self._long: dict[str, deque[tuple[float, int, bytes]]] = {}  # large reads: see `_send_long`
+        self._has_room = asyncio.Event()  # the worker has read what was sent
         self._has_room.set()
         self._flush_is_due = False
         self._following = Following(self._service.watches, server.followers, self._tell_next)
         server.connections.add(self)
         self._tell_again()
 
-    # --- what the worker asks -----------------------------------------------------------------------
+    # --- requests from the worker -------------------------------------------------------------------
 
     def take(self, payload: bytes) -> None:
         if self._server.presence.stay() != self._stay:
@@ -129,7 +129,7 @@ class Link:
                 self._carry_out([], [read])
 
     def _is_still_permitted(self, guard: Guard, request: Write | Read, operation: Command | Get) -> bool:
-        """The worker let it in before it learned of newer tokens. Refuses it if these forbid it."""
+        """Reauthorizes a request that the worker admitted with outdated tokens, and fails it if denied."""
         try:
             operation.permit(guard.by_id(request[2]))
         except RaftkvError as error:
@@ -138,7 +138,7 @@ class Link:
         return True
 
     def _carry_out(self, writes: Sequence[Write], reads: Sequence[Read]) -> None:
-        """The numbers of the writes have no gaps."""
+        """The writes must have consecutive numbers."""
         for (timeout_s, caller, forward), some in groupby(writes, _same_terms):
             group = list(some)
             commands = [each[3] for each in group]
@@ -193,7 +193,7 @@ class Link:
             done(error)
 
     def _found(self) -> list[tuple[int, bytes | None]]:
-        """Looks up as many as fit into one message, at the moment whose revision that message tells."""
+        """Looks up as many keys as fit in one message, at the revision that the message reports."""
         lookup = self._service.machine.lookup
         found: list[tuple[int, bytes | None]] = []
         size = taken = 0
@@ -214,7 +214,7 @@ class Link:
         return found
 
     def _left(self, found: list[tuple[int, bytes | None]]) -> list[tuple[int, int]]:
-        """See `Answered`."""
+        """Returns the remaining lease times for `Answered.left`."""
         leases = [(number, lease(record)) for number, record in found if record]
         left = [(number, self._service.lease_left_ms(each)) for number, each in leases if each]
         return [(number, left_ms) for number, left_ms in left if left_ms is not None]
@@ -225,22 +225,22 @@ class Link:
         self._long.setdefault(caller, deque()).append(read)
 
     async def _send_long(self) -> None:
-        """Sends long records, one after the other. Each takes a turn, as if the node answered the client
-        itself, and then waits until the worker has taken the one before. So nobody's short answers are behind
-        the thousand long ones that another client has asked for."""
+        """Sends large records one at a time. Each takes a scheduler turn, as if the node served the client
+        itself, and waits until the worker has read the previous one. This keeps small responses from queueing
+        behind another client's many large ones."""
         while self._long:
             caller = next(iter(self._long))
             until, number, key = self._long[caller][0]
             if monotonic() < until:
                 await self._has_room.wait()
-                await asyncio.sleep(0)  # first, the node reads what the worker has asked meanwhile
+                await asyncio.sleep(0)  # lets the node read the worker's new requests first
                 await self._server.pipeline.turns.take(caller)
             if self._lost:
                 return
             reads = self._long.pop(caller)
             reads.popleft()
             if reads:
-                self._long[caller] = reads  # behind the others
+                self._long[caller] = reads  # moves the caller to the back of the queue
             if monotonic() < until:
                 found = [(number, self._service.machine.lookup(key))]
                 self.send(Answered(self._service.machine.revision, [], [], [], found, self._left(found)))
@@ -254,8 +254,8 @@ class Link:
     # --- watches -----------------------------------------------------------------------------------
 
     def _tell_next(self, answer: Next) -> None:
-        """Long ones go one by one, so that short answers to others are not behind many of them."""
-        self.tell()  # the worker checks with its tokens who may still read
+        """Sends large messages one at a time, so that they don't delay small responses."""
+        self.tell()  # the worker needs current tokens to authorize its watches
         self.send(answer)
         if len(answer.message) > PIECE_BYTES:
             self._following.paused = True
@@ -265,15 +265,14 @@ class Link:
         if not self._paused:
             self._following.resume()
 
-    # --- what the worker has to know ----------------------------------------------------------------
+    # --- state updates for the worker ---------------------------------------------------------------
 
     def _tell_again(self) -> None:
         self.tell()
         self._telling = asyncio.get_running_loop().call_later(TELL_S, self._tell_again)
 
     def tell(self) -> None:
-        """Tells the worker who leads, which tokens there are, and that the node will stop, if that is
-        news."""
+        """Sends any change of leadership or tokens, and announces the node's shutdown."""
         if self._server.closing and not self._retired:
             self._retired = True
             self.send(Retire())
@@ -306,13 +305,13 @@ class Link:
             timeout_s = float(self._server.limits.timeout_seconds)
             caller = await guard.identify(authorization, timeout_s=timeout_s, address=address)
         except RaftkvError:
-            return  # the node has told the client why
+            return  # the node has already sent the client the error
         self.tell()
         expires_s = caller.expires_s if caller.origin is not None else None
         self.send(Known(authorization, caller.id, expires_s))
 
     async def count(self) -> Counted | None:
-        """What the worker has counted. None if it doesn't answer in time."""
+        """Fetches the worker's metrics. Returns None if it doesn't respond in time."""
         number = len(self._counts) and max(self._counts) + 1
         waiting: asyncio.Future[Counted] = asyncio.get_running_loop().create_future()
         self._counts[number] = waiting
@@ -353,7 +352,7 @@ class Link:
             self._flush_soon()
 
     def pause(self) -> None:
-        """The worker is slower than this node, which takes no more from it until it has caught up."""
+        """Applies backpressure: stops reading from the worker until it has caught up."""
         self._paused = self._following.paused = True
         self._has_room.clear()
         self._transport.pause_reading()
@@ -362,20 +361,20 @@ class Link:
         self._paused = False
         self._has_room.set()
         self._transport.resume_reading()
-        # First, the node reads what the worker has asked meanwhile.
+        # Let the node read the worker's new requests first.
         asyncio.get_running_loop().call_soon(self._tell_watches_again)
         self._flush_soon()
 
     # --- as one of the server's connections --------------------------------------------------------
 
     def check_timeouts(self, now: float) -> None:
-        """Nothing here depends on a client."""
+        """Does nothing, since a link has no client timeouts."""
 
     def flush(self) -> None:
-        """It flushes by itself."""
+        """Does nothing, since a link schedules its own flushes."""
 
     def close_if_idle(self) -> None:
-        """The worker closes it, once its clients have their answers."""
+        """Asks the worker to close the link once its clients have their responses."""
         if not self._closing:
             self._closing = True
             self.send(Close())
@@ -387,7 +386,7 @@ class Link:
         self._transport.abort()
 
     def lost(self) -> None:
-        """Writes of this worker go on. Nobody learns of their outcome here."""
+        """Cleans up after a disconnect. The worker's writes continue, but their outcomes are discarded."""
         self._lost = True
         self._has_room.set()
         self._telling.cancel()

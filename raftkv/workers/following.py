@@ -1,9 +1,9 @@
-"""What the watches of a worker get next, at the node's end.
+"""Produces events for a worker's watches, at the node's end.
 
-A worker asks once for all of its watches that have the same ranges and form, and everything up to the same
-revision. A `WorkerWatcher` stands for them here: a watcher of the node like any other (`service/watches.py`),
-which ends with its first message. The worker asks again as soon as its clients have that. So the node holds
-nothing for clients that read slowly.
+A worker sends one request for all of its watches that have the same ranges, form and position. A
+`WorkerWatcher` represents them here. It is an ordinary watcher (`service/watches.py`) that ends after its
+first message, and the worker sends a new request once its clients have that. So the node buffers nothing for
+slow clients.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class Following:
     def __init__(self, watches: Watches, followers: object, send: Callable[[Next], None]) -> None:
         self.watches = watches
         self.send = send
-        self.paused = False  # the worker is too slow to take more
+        self.paused = False  # the worker is not keeping up
         self.watchers: set[WorkerWatcher] = set()
         self.held: list[WorkerWatcher] = []  # their turn came while it was paused
 
@@ -69,7 +69,7 @@ class WorkerWatcher:
         except RaftkvError as error:
             self.fail(error)
             return None
-        except Exception:  # the edge, as for a watch that this process serves
+        except Exception:  # top-level handler, as for a watch that this process serves
             log.exception("watch_failed position=%d", self.position)
             self.fail(InternalError("something went wrong on this node; its log has it"))
             return None
@@ -86,7 +86,7 @@ class WorkerWatcher:
             self._end(Next(self._number, revision, self._form.progress(revision)))
 
     def abort(self) -> None:
-        """Without an answer: the worker is gone."""
+        """Unregisters the watcher without responding to the worker."""
         following = self._following
         following.watchers.remove(self)
         following.watches.leave(self.feed, self)

@@ -1,8 +1,8 @@
-"""What a node and its workers send each other over a Unix socket. PURE.
+"""The protocol between a node and its workers, over a Unix socket. PURE.
 
     frame = length u32 | kind u8 | `length` bytes        little endian
 
-Each connection begins with a frame of kind LINK or OPEN, from the worker, and is for one purpose.
+Each connection begins with a frame of kind LINK or OPEN, from the worker, which sets its purpose.
 
 A link carries batches. A worker has one:
 
@@ -11,16 +11,16 @@ A link carries batches. A worker has one:
 
 The others carry clients' connections that the worker lends to the node, one after the other:
 
-    worker to node       OPEN       `Client`: whose bytes follow
+    worker to node       OPEN       `Client`: the client whose bytes follow
                          DATA       bytes of the client
                          EOF        the client will send nothing more
                          BACK       the worker has the connection again
     node to worker       DATA       bytes for the client
-                         IDLE       u64: this many bytes of the client are answered, and nothing is left to do
+                         IDLE       u64: all requests in this many client bytes have their responses
                          END        the node has closed the connection
-                         HOLD       `Watch`: the worker goes on with the connection, whose answer has no end
+                         HOLD       `Watch`: the worker takes over the connection and its endless response
 
-IDLE is an offer. If the worker has sent more bytes than that, it ignores the offer, and the node goes on.
+IDLE is an offer. If the worker has sent more bytes than that, it ignores the offer, and the node continues.
 After END and HOLD, the node ignores everything up to the next OPEN.
 """
 
@@ -50,7 +50,7 @@ IDLE: Final = 7
 END: Final = 8
 HOLD: Final = 9
 
-PIECE_BYTES: Final = 64 << 10  # of a client's bytes in one frame, so that neither side collects long ones
+PIECE_BYTES: Final = 64 << 10  # client bytes per frame, so that neither side buffers large frames
 _HEAD: Final = struct.Struct("<IB")
 COUNT: Final = struct.Struct("<Q")
 
@@ -60,21 +60,21 @@ def frame(kind: int, payload: bytes = b"") -> bytes:
 
 
 def data_frames(data: bytes) -> bytes:
-    """Bytes of a client, or for it."""
+    """Wraps bytes from or to a client in DATA frames."""
     if len(data) <= PIECE_BYTES:
         return frame(DATA, data)
     return b"".join(frame(DATA, data[at : at + PIECE_BYTES]) for at in range(0, len(data), PIECE_BYTES))
 
 
 class Frames:
-    """Finds the frames in a stream of bytes."""
+    """Splits a byte stream into frames."""
 
     def __init__(self) -> None:
         self._held = bytearray()
-        self._wanted = _HEAD.size  # how many bytes have to be there for the next frame
+        self._wanted = _HEAD.size  # bytes needed to complete the next frame
 
     def take(self, data: bytes) -> list[tuple[int, bytes]]:
-        """The kind and payload of each frame that is complete by now."""
+        """Returns the kind and payload of each frame that is now complete."""
         held = self._held
         if held:
             held += data
@@ -100,12 +100,12 @@ class Frames:
 
 
 class Message(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A message of a link. Its tag is its first element."""
+    """A message on a link. Its tag is its first element."""
 
 
 class Client(Message, frozen=True, gc=False):
-    """`address`: as the client's socket has it. `lent_at`: by the machine's monotonic clock. `names` and
-    `expires_s`: of its verified certificate, if it has shown one."""
+    """A lent client. `address` is its peer address, and `lent_at` is on the machine's monotonic clock.
+    `names` and `expires_s` come from its verified certificate, if it presented one."""
 
     address: tuple[str, int]
     lent_at: float
@@ -114,8 +114,8 @@ class Client(Message, frozen=True, gc=False):
 
 
 class Watch(Message, frozen=True, gc=False):
-    """What a `WatchStream` is made of. `who`: whose share of the connections it takes up. `caller`: the id of
-    its token, with its `grants` and the end of its time."""
+    """The state of a `WatchStream`. `who` is charged for its connection slot. `caller` is the ID of its
+    token, which has these `grants` and expires at `expires_s`."""
 
     ranges: tuple[Range, ...]
     form: Form
@@ -136,9 +136,9 @@ Wanted = tuple[int, tuple[Range, ...], Form, int]
 
 
 class Asked(Message, frozen=True, gc=False, tag="a"):
-    """Requests that came in one turn of a worker's loop. Writes are in their order, and their numbers have no
-    gaps. `tokens`: the number of the newest `Tokens` that the worker had when it let them in. `who`: the last
-    one who asked, as `Connection.who`."""
+    """The requests of one iteration of a worker's loop. Writes are in order and numbered consecutively.
+    `tokens` is the number of the newest `Tokens` when they were admitted. `who` is the `Connection.who` of
+    the last request."""
 
     tokens: int
     who: str
@@ -147,21 +147,20 @@ class Asked(Message, frozen=True, gc=False, tag="a"):
 
 
 class Follow(Message, frozen=True, gc=False, tag="f"):
-    """What do watches get next that have everything up to this position? Each is answered with `Next`, once
-    there is something."""
+    """Requests the events after each position. The node responds with `Next` once there are some."""
 
     wanted: list[Wanted]
 
 
 class Who(Message, frozen=True, gc=False, tag="w"):
-    """Whose token is this? Answered with `Known`, if anyone's."""
+    """Asks who owns a token. The node responds with `Known` if the token is valid."""
 
     authorization: str
     address: str
 
 
 class Denied(Message, frozen=True, gc=False, tag="d"):
-    """The worker has refused a request, which the node has to record. Fields as `Audit.denied` takes them."""
+    """Reports a denied request for the node's audit log. The fields are the arguments of `Audit.denied`."""
 
     who: str
     what: str
@@ -170,8 +169,9 @@ class Denied(Message, frozen=True, gc=False, tag="d"):
 
 
 class Counted(Message, frozen=True, gc=False, tag="c"):
-    """Answers `Count`. `requests`: route, method, status codes with their counts, time buckets, and seconds.
-    `samples`: name, help, value, labels, and whether it is a counter. `causes`: from `Causes.take`."""
+    """The response to `Count`. `requests`: route, method, status codes with their counts, time buckets, and
+    seconds. `samples`: name, help, value, labels, and whether it is a counter. `causes`: from
+    `Causes.take`."""
 
     number: int
     requests: list[tuple[str, str, dict[int, int], list[int], float]]
@@ -183,13 +183,16 @@ FromWorker = Asked | Follow | Who | Denied | Counted
 
 
 class Answered(Message, frozen=True, gc=False, tag="A"):
-    """Answers to `Asked`. `revision` is the store's, and that of all that was found.
+    """Responses to `Asked`. `revision` is the store's revision, at which all of `found` was read.
 
-    `written`: the number of the first of several writes, and the revision of each, below 0 if its key is new.
-    Where that is 0, `results` has another result, with its kind and whether it was replayed.
-    `failed`: the number of the first of several requests, how many they are, and their error.
-    `found`: a read's number and the key's record; an empty one was left out for its size. `left`: such a
-    number, and how many ms the key's lease has left, if it has one and this node can tell."""
+    `written` has the number of the first of several writes and the revision of each, negated if the key is
+    new. Where a revision is 0, `results` has the result, its kind and whether it was replayed.
+
+    `failed` has the number of the first of several requests, their count and their error.
+
+    `found` has each read's number and record, which is empty if it was omitted for its size. `left` has a
+    read's number and the milliseconds left on the key's lease, if it has one and the node knows.
+    """
 
     revision: int
     written: list[tuple[int, list[int]]]
@@ -200,8 +203,8 @@ class Answered(Message, frozen=True, gc=False, tag="A"):
 
 
 class Next(Message, frozen=True, gc=False, tag="N"):
-    """Watches that have got `message` have everything up to `position`. `last`: it is the end. `error`: there
-    is no message, and the watches end with this."""
+    """The response to `Follow`. `message` brings the watches up to `position`, and `last` ends them. If
+    `error` is set, there is no message and the watches end with that error."""
 
     number: int
     position: int
@@ -229,7 +232,7 @@ class Tokens(Message, frozen=True, gc=False, tag="T"):
 
 
 class Known(Message, frozen=True, gc=False, tag="K"):
-    """The token in this header is that caller's. `expires_s`: None for never."""
+    """The response to `Who`: the token belongs to `caller`. `expires_s` is None if it never expires."""
 
     authorization: str
     caller: str
@@ -243,18 +246,18 @@ class Count(Message, frozen=True, gc=False, tag="C"):
 
 
 class Retire(Message, frozen=True, gc=False, tag="R"):
-    """The node will stop: close each connection after its next answer."""
+    """Announces the node's shutdown. The worker closes each connection after its next response."""
 
 
 class Close(Message, frozen=True, gc=False, tag="X"):
-    """Close everything."""
+    """Tells the worker to close all connections."""
 
 
 ToWorker = Answered | Next | Leads | Tokens | Known | Count | Retire | Close
 
 
 class Failure(Message, frozen=True, gc=False):
-    """An error on its way to another process."""
+    """An error, serialized for another process."""
 
     kind: str
     message: str
@@ -287,7 +290,7 @@ def result_of(kind: str, data: bytes) -> Result:
 
 
 def _kinds(base: type[Any]) -> dict[str, type[Any]]:
-    """All that derive from it, by name."""
+    """Returns `base` and all of its subclasses, by name."""
     found = {base.__name__: base}
     derived: list[type[Any]] = base.__subclasses__()
     for each in derived:

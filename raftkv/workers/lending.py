@@ -1,7 +1,7 @@
 """Clients' connections that a worker has lent to the node, at the worker's end.
 
-The worker copies bytes in both directions, and understands none of them. A Unix connection to the node serves
-one client at a time, and is used again for the next.
+The worker copies bytes in both directions without parsing them. A Unix connection to the node serves
+one client at a time, and is reused for the next.
 """
 
 from __future__ import annotations
@@ -34,30 +34,29 @@ from raftkv.workers.frames import (
 
 P = TypeVar("P", bound=asyncio.Protocol)
 
-IDLE_MAX: Final = 64  # connections to the node that wait for a client
+IDLE_MAX: Final = 64  # pooled idle connections to the node
 FULL_S: Final = 0.01  # until the next attempt to connect
 _decode_watch = msgspec.msgpack.Decoder(Watch).decode
 
 
 class Borrower(Protocol):
-    """Whose connection it is: the worker's own `Connection`."""
+    """The owner of a lent connection: the worker's own `Connection`."""
 
     def received(self, size: int) -> bool:
-        """So many bytes have come. False: this process was away, and has reset the connection. See
-        `pause_detector.py`."""
+        """Reports `size` received bytes. Returns False if the connection was reset after a process pause (see
+        `pause_detector.py`)."""
         ...
 
     def returned(self, sent: int) -> None:
-        """Every request is answered, with so many bytes. The connection is the worker's again."""
+        """Called when the worker gets the connection back, after `sent` bytes of responses."""
         ...
 
     def ended(self) -> None:
-        """The node has closed the connection. Its last answer may still be on its way to the client."""
+        """Called when the node closes the connection. The last response may still be in flight."""
         ...
 
     def hold(self, watch: Watch, *, paused: bool) -> None:
-        """The node has begun a watch, and the worker goes on with it. `paused`: the client has yet to take
-        more of what was written."""
+        """Takes over a watch that the node has started. `paused` means that the write buffer is full."""
         ...
 
     def connection_lost(self, error: Exception | None) -> None: ...
@@ -103,13 +102,13 @@ class NodeStream(asyncio.Protocol):
             self.client.transport.resume_reading()
 
     def release(self) -> None:
-        """Its client needs it no more."""
+        """Detaches the client, and returns the stream to the pool."""
         self.client = None
         self._streams.take_back(self)
 
 
 class LentClient(asyncio.Protocol):
-    """The protocol of a client's connection as long as the node has it."""
+    """The protocol of a client's connection while it is lent to the node."""
 
     def __init__(
         self, owner: Borrower, transport: asyncio.Transport, client: Client, stream: NodeStream
@@ -117,8 +116,8 @@ class LentClient(asyncio.Protocol):
         self.transport = transport
         self._owner = owner
         self._stream = stream
-        self._taken = 0  # bytes of the client
-        self._sent = 0  # bytes of answers
+        self._taken = 0  # bytes received from the client
+        self._sent = 0  # bytes of responses
         self._offered = -1
         self._paused = self._client_ended = False
         stream.client = self
@@ -136,7 +135,7 @@ class LentClient(asyncio.Protocol):
         self._stream.transport.write(data_frames(data))
 
     def eof_received(self) -> bool:
-        """With TLS, both directions have ended."""
+        """Forwards a half-close. With TLS, EOF closes both directions."""
         self._client_ended = True
         if secured(self.transport):
             return False
@@ -147,7 +146,7 @@ class LentClient(asyncio.Protocol):
         stream = self._stream
         if stream.client is self:
             stream.client = None
-            stream.transport.abort()  # its answer may still be on its way
+            stream.transport.abort()  # a response may still be in flight
         self._owner.connection_lost(error)
 
     def pause_writing(self) -> None:
@@ -186,12 +185,12 @@ class LentClient(asyncio.Protocol):
         self._owner.hold(watch, paused=self._paused)
 
     def cut(self) -> None:
-        """The node has ended the connection in the middle of an answer."""
+        """Resets the client's connection after the node has aborted in the middle of a response."""
         reset(self.transport)
 
 
 class NodeStreams:
-    """This worker's connections to the node for lent clients. `address`: where the node listens."""
+    """The pool of connections to the node at `address`, for lent clients."""
 
     def __init__(self, address: bytes) -> None:
         self.idle: set[NodeStream] = set()
@@ -200,8 +199,8 @@ class NodeStreams:
     def lend(
         self, owner: Borrower, transport: asyncio.Transport, client: Client, data: bytes, *, ended: bool
     ) -> bool:
-        """Gives the connection to the node, and these bytes that came on it. `ended`: no more will come.
-        False: `open` a stream first."""
+        """Lends the connection to the node, with the `data` already received. `ended` means that the client
+        has sent EOF. Returns False if the caller must `open` a stream first."""
         if not self.idle:
             return False
         lent = LentClient(owner, transport, client, self.idle.pop())
@@ -230,13 +229,13 @@ class NodeStreams:
 
 
 async def connected(address: bytes, make: Callable[[], P]) -> P:
-    """A connection to the node. Raises OSError."""
+    """Connects to the node. Raises OSError."""
     connection = socket.socket(socket.AF_UNIX)
     connection.setblocking(False)
     while True:
         try:
             connection.connect(address)
-        except BlockingIOError:  # too many wait for the node to accept them
+        except BlockingIOError:  # the node's accept backlog is full
             await asyncio.sleep(FULL_S)
         except BaseException:
             connection.close()

@@ -1,7 +1,7 @@
 """Clients' connections that a worker has lent to the node, at the node's end.
 
-`LentTransport` stands in for the client's socket. So the node's own `Connection` answers on it: HTTP/1.1,
-HTTP/2 and streams. Watches begin here, and the worker goes on with them.
+`LentTransport` stands in for the client's socket, so the node's own `Connection` serves it: HTTP/1.1, HTTP/2
+and streamed responses. Watches begin here, and the worker then takes them over.
 """
 
 from __future__ import annotations
@@ -17,16 +17,16 @@ from raftkv.workers.frames import COUNT, END, HOLD, IDLE, Client, Watch, data_fr
 
 
 class LentTransport(asyncio.Transport):
-    """`stream`: the Unix connection that carries the client's bytes. Calls `on_end` once the node has closed
-    the client's connection, and the worker has everything that was written."""
+    """A client's transport, carried by the Unix connection `stream`. After `close`, the protocol's
+    `connection_lost` is called once everything has been written to the worker."""
 
     def __init__(self, client: Client, stream: asyncio.Transport, server: Server) -> None:
         super().__init__()
         self._client = client
         self._stream = stream
         self._server = server
-        self._taken = 0  # bytes of the client
-        self._offered = 0  # the same at the last offer
+        self._taken = 0  # bytes received from the client
+        self._offered = 0  # `_taken` at the last offer
         self._closing = False
         self.ended = False
         self._protocol: asyncio.Protocol = LentConnection(server)
@@ -46,7 +46,7 @@ class LentTransport(asyncio.Transport):
             self.close()
 
     def lose(self, error: Exception | None = None) -> None:
-        """The client is gone, or the worker goes on with it."""
+        """Detaches the protocol, because the client has disconnected or the worker has taken it back."""
         if not self.ended:
             self._closing = self.ended = True
             self._protocol.connection_lost(error)
@@ -63,7 +63,7 @@ class LentTransport(asyncio.Transport):
     # --- what the protocol does --------------------------------------------------------------------
 
     def offer(self) -> None:
-        """All requests are answered."""
+        """Offers the connection back to the worker. Call this when no request is pending."""
         if self._offered != self._taken and not self._closing:
             self._offered = self._taken
             self._stream.write(frame(IDLE, COUNT.pack(self._taken)))
@@ -73,7 +73,7 @@ class LentTransport(asyncio.Transport):
             self._stream.write(data_frames(data))
 
     def close(self, last: bytes = frame(END)) -> None:
-        """Everything that was written still reaches the worker. `last`: the frame after it."""
+        """Closes after delivering all written data to the worker, followed by the frame `last`."""
         if self._closing:
             return
         self._closing = True
@@ -89,7 +89,7 @@ class LentTransport(asyncio.Transport):
             self.lose()
 
     def abort(self) -> None:
-        """Without END, so that the client can't take a part of an answer for the whole."""
+        """Closes without END, so that the client can't mistake a partial response for a complete one."""
         self._closing = True
         self._stream.abort()
 
@@ -125,7 +125,7 @@ class LentTransport(asyncio.Transport):
 
 
 class LentConnection(Connection):
-    """Offers to give the client's connection back whenever all of its requests are answered."""
+    """Offers to give the client's connection back whenever no request is pending."""
 
     __slots__ = ()
 

@@ -1,7 +1,7 @@
-"""All workers that are connected to the node, and what they have counted.
+"""The connected workers and their metrics.
 
-Every request is counted by the process that answers it. The node asks its workers whenever somebody reads the
-metrics. If a worker dies, the counters keep what it said last.
+Each request is counted by the process that responds to it. The node polls its workers at scrape time. If a
+worker dies, the counters keep its last report.
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ from raftkv.workers.frames import Counted
 
 class Links:
     def __init__(self) -> None:
-        self.processes: dict[Link, int] = {}  # the id of each worker's
-        self.heard: dict[Link, float] = {}  # when each worker answered last, by the monotonic clock
-        self._counted: dict[Link, Counted] = {}  # what each said last
-        self._requests: dict[tuple[str, str], RequestTimes] = {}  # of those that are gone
+        self.processes: dict[Link, int] = {}  # each worker's process ID
+        self.heard: dict[Link, float] = {}  # the monotonic time of each worker's last report
+        self._counted: dict[Link, Counted] = {}  # each worker's last report
+        self._requests: dict[tuple[str, str], RequestTimes] = {}  # totals of workers that exited
         self._counters: dict[tuple[str, ...], Sample] = {}  # the same, by name and labels
 
     @property
@@ -47,8 +47,8 @@ class Links:
                 self._counters[key] = replace(sample, value=value)
 
     async def gather(self, causes: Causes) -> None:
-        """Asks them all. What `requests` and `samples` return is from the last time. `causes` gets what they
-        say of causes: each worker forgets small ones, so a sum of their counters could go back."""
+        """Polls all workers, which updates `requests` and `samples`. Their cause counts are added to
+        `causes`: each worker forgets small ones, so a sum of their counters could decrease."""
         links = list(self._counted)
         for link, counted in zip(links, await asyncio.gather(*(link.count() for link in links)), strict=True):
             for cause in counted.causes if counted is not None else ():
@@ -58,7 +58,7 @@ class Links:
                 self.heard[link] = monotonic()
 
     async def requests_in_flight(self, causes: Causes) -> int:
-        """How many the workers have now. `causes`: as for `gather`."""
+        """Returns the number of requests in flight in all workers. `causes` is passed to `gather`."""
         await self.gather(causes)
         return int(sum(each.value for each in self.samples() if each.name == "http_requests_in_flight"))
 
@@ -72,7 +72,7 @@ class Links:
 
 
 def counted(number: int, requests: Requests, samples: Iterable[Sample], causes: Causes) -> Counted:
-    """A worker's answer."""
+    """Builds a worker's metrics report."""
     return Counted(
         number,
         [

@@ -1,7 +1,7 @@
-"""The node, as a worker sees it: the other end of its link.
+"""The worker's end of the link to the node.
 
-`NodeService` has the interface of the service layer, and sends on what it is asked. All requests that begin
-in one turn of the loop leave in one write.
+`NodeService` has the interface of the service layer, and forwards each request to the node. The requests of
+one loop iteration are sent in one write.
 """
 
 from __future__ import annotations
@@ -56,14 +56,13 @@ Found = Callable[[Record | RaftkvError | None], None]
 
 
 class Node(asyncio.Protocol):
-    """The link. `on_next`, `on_known`, `on_count`, `on_retire`, `on_close` and `on_lost` are called when the
-    node says so, and when it is gone."""
+    """The link. Each `on_*` callback handles one of the node's messages; `on_lost` handles a disconnect."""
 
     def __init__(self, stay: Callable[[], int], who: Callable[[], str]) -> None:
-        """`stay`: see `wire/pause_detector.py`. `who`: the last one who asked for something."""
+        """For `stay`, see `wire/pause_detector.py`. `who` returns the client of the last request."""
         self.machine = Machine()  # with the node's revision and tokens, and without data
         self.leadership = Leadership("follower", 0, None, None)
-        self.ready = asyncio.Event()  # it has told who leads, and which tokens there are
+        self.ready = asyncio.Event()  # set once the leadership and tokens have arrived
         self.on_next: Callable[[Next], None] = lambda answer: None
         self.on_known: Callable[[Known], None] = lambda known: None
         self.on_count: Callable[[int], Counted] = lambda number: Counted(number, [], [], [])
@@ -72,9 +71,9 @@ class Node(asyncio.Protocol):
         self.on_lost: Callable[[], None] = lambda: None
         self._stay = stay
         self._who = who
-        self._asked_in = 0  # the stay in which what waits to be sent was asked
+        self._asked_in = 0  # the `stay` in which the unsent requests were queued
         self.tokens = 0  # the number of the newest `Tokens`
-        self.left_ms: int | None = None  # of the lease of the key that was just found
+        self.left_ms: int | None = None  # time left on the lease of the key just read
         self._writes_asked = 0
         self._reads_asked = 0
         self._writes: list[Write] = []
@@ -85,7 +84,7 @@ class Node(asyncio.Protocol):
 
     @property
     def forwards_writes(self) -> bool:
-        """As far as this process knows. If the node can't forward a write after all, it says NotLeader."""
+        """May be out of date. If the node can't forward a write after all, it responds with NotLeader."""
         return self.leadership.level >= WITH_FORWARDING
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -99,7 +98,7 @@ class Node(asyncio.Protocol):
         self.on_lost = lambda: None
         self._transport.close()
 
-    # --- asking ------------------------------------------------------------------------------------
+    # --- requests ----------------------------------------------------------------------------------
 
     def write(self, command: Command, done: Done, *, timeout_s: float, caller: str, forward: bool) -> None:
         """`done` is called once."""
@@ -112,7 +111,7 @@ class Node(asyncio.Protocol):
         self, key: bytes, freshness: Freshness, found: Found, *, timeout_s: float, caller: str, whole: bool
     ) -> None:
         """`found` is called once, with the key's record, None if there is none, or an error. The record is
-        empty if it is a long one and `whole` is False."""
+        empty if it is large and `whole` is False."""
         self._flush_soon()
         number = self._reads_asked = self._reads_asked - 1
         self._waiting[number] = found
@@ -128,13 +127,13 @@ class Node(asyncio.Protocol):
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
-        """Sends nothing if this process was away since: its clients have asked others."""
+        """Sends the queued requests, unless the process was paused: their clients have retried elsewhere."""
         writes, reads = self._writes, self._reads
         self._writes, self._reads = [], []
         if self._asked_in == self._stay():
             self.send(Asked(self.tokens, self._who(), writes, reads))
 
-    # --- what the node says ------------------------------------------------------------------------
+    # --- messages from the node --------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         for _, payload in self._frames.take(data):
@@ -190,13 +189,13 @@ class Node(asyncio.Protocol):
 
 
 class NodeService(KVService):
-    """What a worker's server asks. It has no parts of its own: the node has them all."""
+    """The service that a worker's server calls. It is only a proxy for the node's."""
 
     def __init__(self, node: Node, name: str) -> None:
         self.name = name
         self.retiring = False
         self.node = node
-        self.consensus = cast(Consensus, node)  # as far as a worker needs it: the machine, and who leads
+        self.consensus = cast(Consensus, node)  # a worker needs only the machine and the leadership
         self.check_leads = self._check_leads
         self.write_soon = self._write_soon
         self.held = HeldWatches(node.send, lambda turn: asyncio.get_running_loop().call_soon(turn))
@@ -204,7 +203,7 @@ class NodeService(KVService):
         node.on_next = self.held.answered
 
     def _check_leads(self, *, keyed: bool = False) -> None:
-        """As `Writes.check_leads`. The node decides again, for the case that it knows better by now."""
+        """Like `Writes.check_leads`. The node checks again, since it may have newer information."""
         if not self.leads:
             raise not_leading(self.leadership, self.name, lambda: "")
 
@@ -219,14 +218,14 @@ class NodeService(KVService):
         forward: bool = False,
         origin: Origin | None = None,
     ) -> int:
-        """As `Writes.write_soon`. A worker has one command at a time."""
+        """Like `Writes.write_soon`, but a worker passes one command at a time."""
         if forward and not self.node.forwards_writes:
             self._check_leads()  # so that this process relays the request
         self.node.write(commands[0], done, timeout_s=timeout_s, caller=owner, forward=forward)
         return 1
 
     def lease_left_ms(self, lease: int) -> int | None:
-        """Of the key that is being answered."""
+        """Returns the time left on the lease of the key whose response is being built."""
         return self.node.left_ms
 
     def retire(self) -> None:

@@ -1,8 +1,8 @@
-"""The Unix socket at which a node's workers reach it.
+"""The Unix socket on which a node listens for its workers.
 
-It has a name in the abstract namespace, so nothing is left in a directory. The kernel says which process is
-at the other end, and only the node's own workers get an answer. That is why the node believes them whose
-bytes they bring, and who a caller is.
+Its name is in the abstract namespace, so no file is left behind. The kernel reports the peer's process ID,
+and only the node's own workers are accepted. That is why the node trusts what they say about a client's
+address and identity.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _decode_client = msgspec.msgpack.Decoder(Client).decode
 
 
 class WorkerStream(asyncio.Protocol):
-    """One connection of a worker: its link, or one that carries clients' connections."""
+    """One connection from a worker: its link, or one that carries clients' connections."""
 
     def __init__(self, server: ApiServer, links: Links, is_worker: Callable[[int], bool]) -> None:
         self._server = server
@@ -94,7 +94,7 @@ class WorkerStream(asyncio.Protocol):
 
 
 def process_of(connection: socket.socket) -> int:
-    """The id of the process at the other end."""
+    """Returns the peer's process ID."""
     if sys.platform != "linux":
         raise NotImplementedError("`--workers` is refused here")
     found = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
@@ -102,15 +102,15 @@ def process_of(connection: socket.socket) -> int:
 
 
 async def open_worker_port(server: ApiServer, links: Links, is_worker: Callable[[int], bool]) -> bytes:
-    """Listens until the server closes. Returns the address. `links` always has the workers that are
-    connected, and the server's metrics have what they count."""
+    """Listens until the server closes, and returns the address. Connected workers are kept in `links`, and
+    their metrics are added to the server's."""
     server.workers = lambda: links.count
     server.in_flight_elsewhere = partial(links.requests_in_flight, server.pipeline.causes)
     server.metrics.gather = partial(links.gather, server.pipeline.causes)
     server.metrics.requests_elsewhere = links.requests
     server.metrics.source(links.samples)
     listening = socket.socket(socket.AF_UNIX)
-    listening.bind(b"")  # Linux draws a name (unix(7), autobind)
+    listening.bind(b"")  # Linux picks a name (unix(7), autobind)
     address: bytes = listening.getsockname()
     listener = await asyncio.get_running_loop().create_unix_server(
         lambda: WorkerStream(server, links, is_worker), sock=listening, backlog=BACKLOG

@@ -1,11 +1,11 @@
-"""Starts a node's workers, each in a process of its own, and starts them again if they die or hang.
+"""Starts a node's worker processes, and restarts them if they die or hang.
 
 The node opens a listening socket for each of them and keeps it open. They share one port (SO_REUSEPORT), and
-the kernel spreads connections over them. If a worker dies, new connections to its socket wait for the next
-one.
+the kernel spreads connections over them. If a worker dies, new connections to its socket wait for its
+replacement.
 
-A worker runs the code that is installed when it starts. If that is another release by then, the two wouldn't
-understand each other. So the node goes on with the workers that it has, until it is restarted.
+A worker runs the code that is installed when it starts. If that is another release by then, the two could be
+incompatible. So the node continues with its remaining workers until it is restarted.
 """
 
 from __future__ import annotations
@@ -33,34 +33,34 @@ from raftkv.workers.port import open_worker_port
 log = logging.getLogger("raftkv.http")
 
 RESTART_S: Final = 1.0  # between two starts of the same worker, so that one that can't start costs little
-LOOK_S: Final = 5.0  # between checks whether they answer
+LOOK_S: Final = 5.0  # between liveness checks
 HANGS_S: Final = AWAY_S  # after such a silence, a worker would reset all its connections anyway
-END_S: Final = 2.0  # for a worker to end after its clients have their answers
+END_S: Final = 2.0  # for a worker to exit after its clients have their responses
 
 
 def _installed() -> str | None:
-    """The installed release. None while it is being replaced, and in a checkout that isn't installed."""
+    """Returns the installed release, or None during an upgrade or in an uninstalled checkout."""
     try:
         return metadata.version("raftkv")
     except metadata.PackageNotFoundError:
         return None
 
 
-RELEASE: Final = _installed()  # that this process runs
+RELEASE: Final = _installed()  # the release that this process runs
 
 
 class Workers:
     """Pass `start` to `ApiServer.open`. Call `close` after the server is closed."""
 
     def __init__(self, count: int, settings: Callable[[bytes, list[int]], bytes]) -> None:
-        """`settings` returns what a worker reads from its stdin, for the node's address and the numbers of
-        the worker's listening sockets."""
+        """`settings` returns what a worker reads from its stdin, for the node's address and the file
+        descriptors of the worker's listening sockets."""
         self.count = count
         self.restarts = 0
         self._links = Links()
         self._settings = settings
         self._sockets: list[list[socket.socket]] = []
-        self._processes: dict[int, asyncio.subprocess.Process] = {}  # by their ids
+        self._processes: dict[int, asyncio.subprocess.Process] = {}  # by process ID
         self._tasks: list[asyncio.Task[None]] = []
         self._address = b""
         self._closing = False
@@ -101,7 +101,7 @@ class Workers:
                 await asyncio.sleep(next_s - loop.time())
 
     async def _run(self, number: int) -> None:
-        """One worker, from its start to its end."""
+        """Runs one worker process until it exits."""
         files = [each.fileno() for each in self._sockets[number]]
         process = await asyncio.create_subprocess_exec(
             *(
@@ -122,8 +122,8 @@ class Workers:
             log.error("worker_died number=%d pid=%d code=%s", number, process.pid, process.returncode)
 
     async def _end_hanging(self, gather: Callable[[], Awaitable[None]]) -> None:
-        """The kernel would go on giving connections to a worker that hangs, and their clients would wait.
-        `gather` asks all workers."""
+        """Kills hung workers, to which the kernel would keep assigning connections. `gather` polls all
+        workers."""
         while True:
             await asyncio.sleep(LOOK_S)
             await gather()
@@ -131,19 +131,19 @@ class Workers:
                 process = self._processes.get(self._links.processes[link])
                 if process is not None and monotonic() - heard_at > HANGS_S:
                     log.error("worker_hangs pid=%d", process.pid)
-                    self._links.heard[link] = monotonic()  # its end needs a moment
+                    self._links.heard[link] = monotonic()  # it takes a moment to exit
                     with contextlib.suppress(ProcessLookupError):
                         process.kill()
 
     def hang_up(self) -> None:
-        """Has them read their files again. One that is still starting will read them, and would die of the
-        signal."""
+        """Sends SIGHUP so that the workers reload their files. A worker that is still starting is skipped: it
+        will read them anyway, and the signal would kill it."""
         for each in self._links.processes.values():
-            with contextlib.suppress(KeyError, ProcessLookupError):  # it has just ended
+            with contextlib.suppress(KeyError, ProcessLookupError):  # it has just exited
                 self._processes[each].send_signal(signal.SIGHUP)
 
     async def close(self) -> None:
-        """Returns when all of them have ended."""
+        """Returns once all workers have exited."""
         self._closing = True
         if self._looking is not None:
             self._looking.cancel()
@@ -158,8 +158,8 @@ class Workers:
 
 
 def listening_sockets(host: str, port: int, count: int) -> list[list[socket.socket]]:
-    """So many lists of sockets, each with one for every address of the host. All of them listen. `port` 0
-    takes any that is free. Raises OSError, also if another process listens there."""
+    """Returns `count` lists of listening sockets, each with one socket per address of the host. Port 0 picks
+    a free port. Raises OSError, including when another process listens there."""
     found = socket.getaddrinfo(both_families(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
     found = [each for each in found if _knows(each[0])] or found
     made: list[list[socket.socket]] = [[] for _ in range(count)]
@@ -185,7 +185,7 @@ def listening_sockets(host: str, port: int, count: int) -> list[list[socket.sock
 
 
 def _knows(family: int) -> bool:
-    """Whether the system has it: some are started without IPv6. A loop's `create_server` asks as well."""
+    """Returns whether the address family is supported, as `create_server` checks: IPv6 may be disabled."""
     try:
         socket.socket(family).close()
     except OSError as error:

@@ -2,11 +2,11 @@
 
 - A small request for one key or a small transaction is decoded and authorized here. The node gets only its
   command or key.
-- With any other request, the client's connection is lent to the node until that request is answered. HTTP/2
-  is lent for good.
+- With any other request, the client's connection is lent to the node until the response is sent. HTTP/2
+  connections are lent permanently.
 
 What this worker can't decide alone is also left to the node: tokens that it doesn't know, callers with a rate
-limit, and every refusal of access, which the node records.
+limit, and every access denial, which the node audits.
 """
 
 from __future__ import annotations
@@ -53,8 +53,8 @@ ASKED_MAX = 1024  # tokens that the node was asked about
 
 
 class WorkerPipeline(Pipeline):
-    """Starts the requests that need none of the node's data to be decoded and authorized. The node carries
-    out their commands and looks their keys up. Any other request makes the connection go to the node."""
+    """Starts the requests that can be decoded and authorized without the node's data. The node executes their
+    commands and looks up their keys. For any other request, the connection is lent to the node."""
 
     server: WorkerServer
 
@@ -104,7 +104,7 @@ class WorkerPipeline(Pipeline):
             call.deferred = partial(self._use_or_fetch, found, node.machine.revision, node.left_ms)
 
     def _use_or_fetch(self, found: Record | None, revision: int, left_ms: int | None, call: Call) -> None:
-        """Fetches again if the record was too long to wait here, or if the store has moved on since."""
+        """Fetches again if the record was too large to buffer here, or if the revision has changed."""
         node = self.server.node
         if found != b"" and revision == node.machine.revision:
             node.left_ms = left_ms
@@ -124,7 +124,7 @@ class WorkerConnection(Connection):
         return len(data) - at
 
     def _speak_http2(self, data: bytes) -> None:
-        if self._place is None:  # both sides have agreed on it in the TLS handshake
+        if self._place is None:  # HTTP/2 was negotiated in the TLS handshake
             self.who = address_of(self._transport)
             self.certificate = certificate_of(self._transport)
             self._place = self.server.places.take(self.who, self)
@@ -134,13 +134,13 @@ class WorkerConnection(Connection):
         self._lend(data)
 
     def eof_received(self) -> bool:
-        """The end of a request that is not complete is the node's business, as the beginning was."""
+        """An incomplete request is lent to the node, so the node handles its EOF too."""
         return super().eof_received() or (self.state is LENT and not secured(self._transport))
 
     # --- lent to the node --------------------------------------------------------------------------
 
     def _lend(self, data: bytes) -> None:
-        """Gives the node the connection, and what has come on it."""
+        """Lends the connection to the node, with the data already received."""
         self._enter(LENT)
         certificate = self.certificate
         client = Client(
@@ -156,7 +156,7 @@ class WorkerConnection(Connection):
     def _lend_now(self, client: Client, data: bytes) -> bool:
         streams = cast(WorkerServer, self.server).streams
         if streams.idle:
-            self._transport.resume_reading()  # it may have waited for earlier answers
+            self._transport.resume_reading()  # it may have waited for earlier responses
         return streams.lend(self, self._transport, client, data, ended=self._client_ended)
 
     async def _lend_later(self, client: Client, data: bytes) -> None:
@@ -165,7 +165,7 @@ class WorkerConnection(Connection):
             await streams.open()
             while self.state is LENT and not self._lend_now(client, data):
                 await streams.open()
-        except OSError:  # the node is gone, and this process will be
+        except OSError:  # the node is gone, and this process is about to exit
             self.abort()
 
     def received(self, size: int) -> bool:
@@ -200,18 +200,18 @@ class WorkerConnection(Connection):
         return self.state is not LENT and super().is_idle
 
     def close_if_idle(self) -> None:
-        """The node closes what it has."""
+        """The node closes lent connections."""
         if self.state is not LENT:
             super().close_if_idle()
 
     def check_timeouts(self, now: float) -> None:
-        """The same."""
+        """The node enforces the timeouts of lent connections."""
         if self.state is not LENT:
             super().check_timeouts(now)
 
 
 class ToldAudit(Audit):
-    """Tells the node of refusals."""
+    """Reports denied requests to the node."""
 
     def __init__(self, node: Node) -> None:
         super().__init__()
@@ -222,16 +222,16 @@ class ToldAudit(Audit):
 
 
 class WorkerServer(ApiServer):
-    """Made by `start_worker`. `node`: the link. `streams`: for connections that are lent."""
+    """Created by `start_worker`. `node` is the link, and `streams` carries lent connections."""
 
     pipeline_class = WorkerPipeline
 
     def __init__(self, node: Node, name: str, streams: NodeStreams, **options: Any) -> None:
-        """`name`: the node's. `options`: as `ApiServer` has them."""
+        """`name` is the node's name. `options` are passed to `ApiServer`."""
         self.node = node
         self.streams = streams
         self._asked: set[str] = set()
-        self._asked_with = 0  # the tokens that there were
+        self._asked_with = 0  # the number of the `Tokens` that `_asked` applies to
         service = NodeService(node, name)
         super().__init__(service, audit=ToldAudit(node), **options)
         cast(WorkerPipeline, self.pipeline).server = self
@@ -255,10 +255,10 @@ class WorkerServer(ApiServer):
         self.node.close()
         self.closed.set()
 
-    # --- who asks ----------------------------------------------------------------------------------
+    # --- authentication ----------------------------------------------------------------------------
 
     def ask_who(self, call: Call) -> None:
-        """Asks the node whose token this is, for the next requests with it."""
+        """Asks the node who owns this token, so that later requests with it can be served here."""
         authorization = self.admission.shown(call.head, call.connection.certificate)
         if self._asked_with != self.node.tokens or len(self._asked) >= ASKED_MAX:
             self._asked_with = self.node.tokens
@@ -279,13 +279,13 @@ class WorkerServer(ApiServer):
     # --- metrics -----------------------------------------------------------------------------------
 
     def _count(self, number: int) -> Counted:
-        """What this process has answered itself. The node counts what it has lent, connections too."""
+        """Reports what this process has served itself. The node counts lent requests and connections."""
         lent = sum(getattr(each, "state", None) is LENT for each in self.connections)
         samples = [
             replace(each, value=each.value - lent) if each.name == "http_connections" else each
             for each in http_samples(self)
         ]
-        # The node counts as a watch what this process asks there.
+        # The node already counts each pending `Follow` request as a watch.
         held = self._watches.count - len(self._watches.asked)
         samples.append(Sample("watches", "Watches on this node.", held, {}))
         samples += [each for each in tls_samples(self.security) if each.name == "tls_handshakes_refused"]
@@ -302,10 +302,11 @@ async def start_worker(
     on_lost: Callable[[WorkerServer], None],
     **options: Any,
 ) -> WorkerServer:
-    """Connects to the node and begins to accept clients. `name`: the node's. `options`: as `ApiServer` has
-    them. `on_lost`: the node is gone; whatever it was asked has an unknown outcome.
+    """Connects to the node and starts accepting clients. `name` is the node's name, and `options` are passed
+    to `ApiServer`. `on_lost` is called if the node goes away, which leaves the outcome of pending requests
+    unknown.
 
-    Raises OSError if the node is gone already.
+    Raises OSError if the node is already gone.
     """
     streams = NodeStreams(address)
     node = Node(lambda: server.presence.stay(), lambda: server.asked or "")

@@ -1,8 +1,8 @@
-"""Watches that a worker holds: the node says what they get next, and the worker sends it to each client.
+"""The watches that a worker holds: the node produces their events, and the worker fans them out.
 
-A client has the same `WatchStream` here as on a node without workers. `HeldWatches` stands for the node's own
-`Watches`. It asks the node once for all followers that have the same ranges and form, and everything up to
-the same revision. It asks again only after all of them have taken the answer, so they stay together.
+A client has the same `WatchStream` here as on a node without workers, and `HeldWatches` stands in for the
+node's `Watches`. It sends one request for all watchers with the same ranges, form and position. It sends the
+next only after all of them have consumed the response, so they stay together.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ from raftkv.workers.frames import Follow, Next, Wanted, Watch
 
 
 class HeldFeed:
-    """Followers of the same ranges with the same form. Has what a `WatchStream` needs of a `Feed`."""
+    """The watchers with the same ranges and form. Implements what a `WatchStream` needs of a `Feed`."""
 
     def __init__(self, ranges: tuple[Range, ...], form: Form) -> None:
         self.ranges = ranges
         self.form = form
         self.watchers = 0
-        self.waiting: dict[int, dict[Watcher, None]] = {}  # for the node's answer, by their positions
-        self.next: Next  # for the one whose turn it is
+        self.waiting: dict[int, dict[Watcher, None]] = {}  # awaiting the node's response, by position
+        self.next: Next  # the response for the watcher being served
 
     def after(self, position: int) -> Next:
         """Raises the error that ends the watch."""
@@ -36,21 +36,21 @@ class HeldFeed:
         return self.next
 
     def is_whole(self, position: int) -> bool:
-        """The node says when there is more."""
+        """Always true, since the node reports when there is more."""
         return True
 
 
 class HeldWatches:
-    """`soon`: as `Watches` has it."""
+    """`soon` is the same as for `Watches`."""
 
     def __init__(self, ask: Callable[[Follow], None], soon: Callable[[Callable[[], None]], object]) -> None:
         self.count = 0
-        self.asked: dict[int, tuple[HeldFeed, int]] = {}  # questions to the node, with the position of each
+        self.asked: dict[int, tuple[HeldFeed, int]] = {}  # pending requests, with the position of each
         self._ask = ask
         self._soon = soon
         self._feeds: dict[tuple[tuple[Range, ...], Form], HeldFeed] = {}
         self._questions = 0
-        self._wanted: list[Wanted] = []  # to ask for
+        self._wanted: list[Wanted] = []  # requests not yet sent
         self._due: deque[tuple[HeldFeed, int, Next, Watcher]] = deque()  # with the position it is for
         self._turning = False
 
@@ -69,7 +69,7 @@ class HeldWatches:
             del self._feeds[feed.ranges, feed.form]
 
     def resume(self, feed: HeldFeed, watcher: Watcher) -> None:
-        """The watcher can take something again."""
+        """Queues a watcher that is ready for more events."""
         position = watcher.position
         if position not in feed.waiting:
             feed.waiting[position] = {}
@@ -93,13 +93,13 @@ class HeldWatches:
             self._soon(self._turn)
 
     def _turn(self) -> None:
-        """Serves some followers, then lets other work on the loop come in between."""
+        """Serves a bounded number of watchers, then yields to the event loop."""
         work = 0
         while self._due and work < TURN_WORK:
             feed, position, answer, watcher = self._due.popleft()
             work += 1 + len(answer.message) // BYTES_SENT_A_WORK
             if watcher.position != position:
-                continue  # it has stopped and resumed, and so asked twice
+                continue  # it was paused and resumed, so it is queued twice
             feed.next = answer
             if watcher.take(last=answer.last) is not None:
                 self.resume(feed, watcher)

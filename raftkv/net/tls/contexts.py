@@ -1,4 +1,4 @@
-"""TLS contexts from files. Every connection has TLS 1.2 at least."""
+"""Builds TLS contexts from files. Every connection uses TLS 1.2 or newer."""
 
 from __future__ import annotations
 
@@ -17,8 +17,9 @@ from raftkv.text_files import NotText, decode_text
 def client_context(
     ca_file: Path | None = None, cert_file: Path | None = None, key_file: Path | None = None
 ) -> ssl.SSLContext:
-    """For calls to a node's API. Verifies the node's certificate and host name against `ca_file`, by default
-    against the system's CAs. Shows the certificate in `cert_file`, if given. Raises ConfigError."""
+    """Returns a context for calling a node's API. Verifies the node's certificate and host name against
+    `ca_file`, by default against the system's CAs. Presents the certificate in `cert_file`, if given. Raises
+    ConfigError."""
     if key_file is not None and cert_file is None:
         raise ConfigError(f"key file {key_file}: it has no certificate file; give that as well")
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)

@@ -1,11 +1,11 @@
 """Certificates for clients and members, reloaded when their files change.
 
 - Every connection uses TLS 1.2 or newer. Members verify each other's certificates.
-- A reload never changes a context in use. If all files are right, it makes new contexts for new connections.
-  Otherwise the old ones stay.
+- A reload never changes a context in use. If all files are valid, it creates new contexts for new
+  connections. Otherwise the old ones stay.
 - A context that verifies clients issues no session tickets, because a resumed session is not verified again.
   TLS 1.2 can resume without a ticket, and Python can't forbid that. So members speak TLS 1.3 with each other,
-  and the API looks at the certificate's date itself.
+  and the API checks the certificate's expiry itself.
 
 A `Watcher` reads the files (`watched_files.py`).
 """
@@ -28,12 +28,12 @@ from raftkv.watched_files import Changes, Keys
 
 log = logging.getLogger("raftkv.tls")
 
-# The log warns this long before, at start and once a day. Programs renew certificates that last for a few
-# days, mostly after a half or two thirds of that time: if a quarter is left, something is wrong.
+# An expiry warning is logged this far ahead, at startup and once a day. Short-lived certificates are usually
+# renewed after half or two thirds of their lifetime, so for them the warning waits until a quarter is left.
 EXPIRES_SOON_SECONDS = 14 * 86_400.0
 EXPIRES_SOON_SHARE = 0.25
 REMIND_SECONDS = 86_400.0
-# OpenSSL's x509_vfy.h: the certificate's time has not begun, or is over.
+# OpenSSL's x509_vfy.h: the certificate is not yet valid, or has expired.
 X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED = 9, 10
 X509_V_ERR_INVALID_PURPOSE = 26
 PEER_SUFFIX = ".raftkv"  # a member's certificate names it NAME or NAME.raftkv
@@ -43,7 +43,7 @@ Use = Literal["api", "peer"]
 
 @dataclass(frozen=True, slots=True)
 class Certificate:
-    """What a file says: the first certificate of a chain, or the CA that expires first."""
+    """A summary of a PEM file: the first certificate of a chain, or the CA that expires first."""
 
     use: str
     file: str
@@ -52,19 +52,19 @@ class Certificate:
     not_after: datetime
 
     def seconds_left(self, now: datetime | None = None) -> float:
-        """Below 0 once it has expired."""
+        """The result is negative once the certificate has expired."""
         return (self.not_after - (now or datetime.now(UTC))).total_seconds()
 
     def ends_soon(self) -> bool:
-        """Or has expired."""
+        """Returns whether the certificate expires soon or has expired."""
         lasts_s = (self.not_after - self.not_before).total_seconds()
         return self.seconds_left() < min(EXPIRES_SOON_SECONDS, EXPIRES_SOON_SHARE * lasts_s)
 
 
 @dataclass(frozen=True, slots=True)
 class Loaded:
-    """One reading of the files. `client` is for connections that this node makes. `refused`: why other nodes
-    probably refuse these, or empty."""
+    """The result of loading the files once. `client` is for outgoing connections. `refused` says why other
+    nodes would probably reject the certificate, or is empty."""
 
     server: ssl.SSLContext
     client: ssl.SSLContext
@@ -77,9 +77,9 @@ class Loaded:
 
 @dataclass(frozen=True, slots=True)
 class ApiFiles:
-    """The files of the API's port. With `client_ca`, clients must show a certificate from that CA. `ca`
-    verifies other nodes when this node calls them; by default `peer_ca` and the system's CAs do. They call
-    this one by the name `host`."""
+    """The files of the API port. With `client_ca`, clients must present a certificate from that CA. `ca`
+    verifies the nodes that this one calls, and defaults to `peer_ca` plus the system's CAs. `host` is the
+    name under which they call this node."""
 
     cert: Path
     key: Path
@@ -125,7 +125,7 @@ class ApiFiles:
         _check_together(server, client, f"--tls-cert {self.cert}", f"a node with --tls-ca {ca}", host)
 
     def _check_as_client(self, server: ssl.SSLContext, client_ca: Path) -> None:
-        """Checks that nodes with this `client_ca` accept the requests that this node passes on."""
+        """Checks that nodes with this `client_ca` accept the requests that this node forwards."""
         client = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         client.check_hostname = False
         client.verify_mode = ssl.CERT_NONE
@@ -212,7 +212,7 @@ def _first_to_end(certificates: Sequence[Certificate]) -> Certificate:
 
 
 def _refusal(check: Callable[[], None]) -> str:
-    """Why other nodes would refuse the certificate, or empty. Not an error: there may be no other nodes."""
+    """Returns why other nodes would reject the certificate, or "". There may be none, so it is no error."""
     try:
         check()
     except ConfigError as error:
@@ -223,8 +223,8 @@ def _refusal(check: Callable[[], None]) -> str:
 def _check_together(
     server: ssl.SSLContext, client: ssl.SSLContext, what: str, who: str, host: str | None = None
 ) -> None:
-    """Checks that the two accept each other's certificates. Their time doesn't matter: a wrong clock must not
-    keep a node from starting. `look` and `remind` check it."""
+    """Checks that the two contexts accept each other's certificates. Validity periods are left to `look` and
+    `remind`, since a wrong clock must not keep a node from starting."""
     ends = [(ssl.MemoryBIO(), ssl.MemoryBIO()) for _ in range(2)]
     called = server.wrap_bio(*ends[0], server_side=True)
     calling = client.wrap_bio(*ends[1], server_hostname=host)
@@ -258,14 +258,14 @@ class Credentials:
     def __init__(self, use: Use, files: ApiFiles | PeerFiles) -> None:
         """Reads the files. Raises ConfigError."""
         self.use = use
-        self.problem = ""  # with the files as they are now; the older contexts stay in use
+        self.problem = ""  # why the current files were rejected; the older contexts stay in use
         self.reloads = 0
         self.failures = 0
         self.refused = 0  # handshakes on this port that failed
         self.files = files
         self._changes = Changes(files.paths)
         self._loaded = files.load()
-        self._usable_from: datetime | None = None  # when the files begin that came too early
+        self._usable_from: datetime | None = None  # when a not-yet-valid certificate becomes valid
         self._reminded = float("-inf")
         if self._loaded.refused:
             log.warning('certificate_refused use=%s reason="%s"', use, self._loaded.refused)
@@ -288,8 +288,8 @@ class Credentials:
         return self._loaded.refused
 
     def look(self, *, at_once: bool = False) -> Loaded | ConfigError | None:
-        """Reads the files if they have changed, else returns None. Files that came before their time are read
-        again when it begins: the clock of their CA may be ahead."""
+        """Reloads the files if they have changed, and otherwise returns None. A certificate that is not yet
+        valid is retried once it is, since the CA's clock may be ahead."""
         begins = self._usable_from is not None and datetime.now(UTC) >= self._usable_from
         if not self._changes.due(at_once=at_once or begins):
             return None
@@ -310,7 +310,7 @@ class Credentials:
         return loaded
 
     def take(self, outcome: Loaded | ConfigError) -> None:
-        """Uses what `look` returned."""
+        """Applies the result of `look`."""
         if isinstance(outcome, ConfigError):
             self.failures += 1
             self.problem = str(outcome)
@@ -360,7 +360,7 @@ class Security:
     api: Credentials | None = None
     peer: Credentials | None = None
     auth: str = "off"
-    keys: tuple[Keys, ...] = ()  # from files that are watched
+    keys: tuple[Keys, ...] = ()  # loaded from watched files
     issuer_errors: Callable[[], Sequence[str]] = tuple  # why the keys of OIDC providers can't be fetched
 
     @property

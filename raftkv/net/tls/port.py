@@ -4,14 +4,14 @@ asyncio's own server lacks two things: it can't change its certificate without a
 report failed handshakes.
 
 Invariants:
-- `connection_made` of a protocol is called only after its client has passed the handshake.
-- In one turn of the loop, only a few handshakes begin: those whose client has sent something.
-- Handshakes are limited in time and number. Beyond the number, the oldest one is closed, since honest clients
+- `connection_made` of a protocol is called only after its client has completed the handshake.
+- Only a few handshakes begin per loop iteration, and only for clients that have sent data.
+- Handshakes are limited in time and number. At the limit, the oldest one is closed, since honest clients
   need only milliseconds. It is the oldest of the address that has most of them, so a flood from one address
-  pushes out nobody else.
+  evicts no other client.
 - A failed handshake is closed, counted and logged with its reason.
-- At most `connections_max` sockets are open, including those that are closing: a slow client must not use up
-  the process's files.
+- At most `connections_max` sockets are open, including those that are closing: a slow client must not exhaust
+  the process's file descriptors.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from raftkv.net.tls.credentials import Credentials
 
 log = logging.getLogger("raftkv.tls")
 
-ACCEPTS_MAX = 128  # in one turn of the loop, so that a flood leaves time for other work
-# Each takes up to 5 ms of the loop, with a long RSA key or secp384r1. After an election, hundreds of clients
-# come at once, and the new leader must find time for its heartbeats in between.
+ACCEPTS_MAX = 128  # per loop iteration, so that a flood leaves time for other work
+# A handshake blocks the loop for up to 5 ms with a long RSA key or secp384r1. After an election, hundreds of
+# clients connect at once, and the new leader must still send its heartbeats.
 HANDSHAKES_A_TURN = 4
-# Those that came first. To compare thousands would cost more than a handshake.
+# Only the earliest addresses are compared, since comparing thousands would cost more than a handshake.
 ADDRESSES_COMPARED = 64
-SHORTEST_S = 0.001  # of a deadline: asyncio refuses 0
+SHORTEST_S = 0.001  # the shortest timeout, since asyncio rejects 0
 OUT_OF_FILES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 OUT_OF_FILES_PAUSE_S = 1.0
 LOOK_SECONDS_A_SOCKET = 2e-5  # between checks for closed sockets, for each socket allowed beyond SOCKETS_FEW
@@ -66,7 +66,7 @@ _REASONS = {
 
 
 def reason_of(error: BaseException) -> str:
-    """Why a handshake failed, or a connection ended, in words."""
+    """Describes why a handshake failed or a connection ended."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the certificate was refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
@@ -89,16 +89,16 @@ def secured(transport: asyncio.BaseTransport | None) -> bool:
 
 
 def chosen_protocol(transport: asyncio.BaseTransport) -> str | None:
-    """The protocol that client and server have agreed on in the TLS handshake (ALPN)."""
+    """Returns the protocol negotiated with ALPN, if any."""
     connection = transport.get_extra_info("ssl_object")
     return None if connection is None else cast(ssl.SSLObject, connection).selected_alpn_protocol()
 
 
 def client_certificate(transport: asyncio.BaseTransport) -> tuple[tuple[str, ...], float] | None:
-    """The names in the other end's verified certificate, its common name first, and when it expires, in Unix
-    seconds. None if there is none."""
+    """Returns the names in the peer's verified certificate, common name first, and its expiry in Unix
+    seconds. Returns None if there is no certificate."""
     known: tuple[tuple[str, ...], float] | None = transport.get_extra_info("client_certificate")
-    if known is not None:  # `workers/lent.py`: another process has made the handshake
+    if known is not None:  # `workers/lent.py`: a worker process did the handshake
         return known
     connection = transport.get_extra_info("ssl_object")
     found: Any = None if connection is None else connection.getpeercert()
@@ -110,9 +110,9 @@ def client_certificate(transport: asyncio.BaseTransport) -> tuple[tuple[str, ...
 
 
 def bytes_taken(transport: asyncio.BaseTransport | None) -> int | None:
-    """Bytes that the other end has acknowledged so far, or None if nothing is on its way or the system
-    doesn't tell, as on macOS. Always None without TLS: there the transport's write buffer tells. With TLS
-    that buffer is mostly empty, because the data waits in the layer below."""
+    """Returns how many bytes the peer has acknowledged, or None if nothing is in flight or the system doesn't
+    report it, as on macOS. Without TLS it is always None, since the transport's write buffer shows the
+    progress. With TLS that buffer is mostly empty, because the data waits in the layer below."""
     if transport is None or not secured(transport) or not hasattr(socket, "TCP_INFO"):
         return None
     connection = transport.get_extra_info("socket")
@@ -123,13 +123,13 @@ def bytes_taken(transport: asyncio.BaseTransport | None) -> int | None:
         if not waiting:
             return None
         known = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_BYTES_ACKED.size)
-    except (OSError, ValueError):  # the same
+    except (OSError, ValueError):  # the socket was closed just now
         return None
     return int(_TCP_BYTES_ACKED.unpack(known)[0])
 
 
 def unsent_mark(transport: asyncio.WriteTransport) -> object:
-    """Changes whenever the other end takes some of the waiting data."""
+    """Returns a value that changes whenever the peer reads some of the pending data."""
     return transport.get_write_buffer_size(), bytes_taken(transport)
 
 
@@ -138,9 +138,9 @@ _TCP_BYTES_ACKED = struct.Struct("=120xQ")  # struct tcp_info in linux/tcp.h: tc
 
 
 class SecurePort:
-    """A TLS listener on a socket that listens. Calls `make` for the protocol of each accepted connection.
+    """Accepts TLS connections on a listening socket, and calls `make` for the protocol of each.
 
-    Limits: `shaking_max` handshakes at once, `connections_max` open connections in all.
+    It allows `shaking_max` concurrent handshakes and `connections_max` open connections in total.
     """
 
     def __init__(
@@ -167,7 +167,7 @@ class SecurePort:
         self._loop = asyncio.get_running_loop()
         self._shaking: dict[asyncio.Task[None], str] = {}  # oldest first, with address and port
         self._shaking_from: dict[str, dict[asyncio.Task[None], None]] = {}  # the same, by address
-        self._ready: dict[asyncio.Future[None], None] = {}  # of those that wait for their turn
+        self._ready: dict[asyncio.Future[None], None] = {}  # handshakes that are waiting to begin
         self._has_turns = False  # `_next` will run
         self._throttled_log = ThrottledLog(log)
         self._resume: asyncio.TimerHandle | None = None
@@ -180,7 +180,7 @@ class SecurePort:
 
     @property
     def shaking(self) -> int:
-        """How many connections are in their handshake."""
+        """The number of handshakes in progress."""
         return len(self._shaking)
 
     def close(self) -> None:
@@ -234,7 +234,7 @@ class SecurePort:
         task.add_done_callback(partial(self._ended, connection))
 
     def _oldest(self) -> asyncio.Task[None] | None:
-        """The handshake that gives way to a new one."""
+        """Returns the handshake to evict for a new one."""
         some = islice(self._shaking_from.values(), ADDRESSES_COMPARED)
         return next(iter(max(some, key=len, default=())), None)
 
@@ -298,7 +298,7 @@ class SecurePort:
         try:
             await turn
         finally:
-            self._ready.pop(turn, None)  # whoever was closed meanwhile takes no turn
+            self._ready.pop(turn, None)  # a connection that was closed meanwhile gives up its turn
 
     def _next(self) -> None:
         for turn in list(islice(self._ready, HANDSHAKES_A_TURN)):
@@ -320,7 +320,7 @@ class SecurePort:
 
 
 def _host(address: str) -> str:
-    """Without the port."""
+    """Strips the port."""
     return address.rpartition(":")[0]
 
 
@@ -330,7 +330,7 @@ def _end(wait: asyncio.Future[None]) -> None:
 
 
 def listening_socket(host: str, port: int, backlog: int) -> socket.socket:
-    """On the first address of the host name; `::` means every address of the machine. Raises OSError."""
+    """Listens on the host's first address; `::` means every address of the machine. Raises OSError."""
     family, kind, protocol, _, address = socket.getaddrinfo(
         host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )[0]
@@ -359,7 +359,7 @@ def open_port(
     shaking_max: int,
     connections_max: int,
 ) -> SecurePort:
-    """Listens at once. `shutdown_seconds_max`: how long a closing connection waits for the other end to take
+    """Starts listening. `shutdown_seconds_max` is how long a closing connection waits for the peer to read
     the remaining data and close TLS. Raises OSError, as `listening_socket` does."""
     return SecurePort(
         listening_socket(host, port, backlog),

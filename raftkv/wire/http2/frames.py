@@ -1,4 +1,4 @@
-"""The frames of HTTP/2 (RFC 9113 §4.1), and what can be wrong with them. PURE.
+"""HTTP/2 frames (RFC 9113 §4.1) and protocol errors. PURE.
 
 3 bytes     size of the payload
 1 byte      type
@@ -16,7 +16,7 @@ PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 
 HEAD: Final = struct.Struct(">HBBBI")  # the size in two parts: its first 16 bits, and the last 8
 HEAD_BYTES: Final = HEAD.size
-PAYLOAD_BYTES_MAX: Final = 16_384  # the least that every receiver must take; nobody here asks for more
+PAYLOAD_BYTES_MAX: Final = 16_384  # the size that every receiver must accept; we never advertise more
 WINDOW_MAX: Final = (1 << 31) - 1
 STREAM_MAX: Final = (1 << 31) - 1
 
@@ -39,7 +39,7 @@ COMPRESSION_ERROR, ENHANCE_YOUR_CALM = 0x9, 0xB
 
 
 class Broken(Exception):
-    """The client has broken the protocol. `stream`: only this stream ends; 0: the whole connection."""
+    """A protocol violation by the client. It ends only `stream`, or the whole connection if that is 0."""
 
     def __init__(self, code: int, reason: str, stream: int = 0) -> None:
         super().__init__(reason)
@@ -84,7 +84,7 @@ def window_update(stream: int, size: int) -> bytes:
 
 
 def header_frames(stream: int, block: bytes, *, ends: bool) -> bytes:
-    """A header block in a HEADERS frame, and in CONTINUATION frames if it is long."""
+    """Wraps a header block in a HEADERS frame, followed by CONTINUATION frames if it is long."""
     first, rest = block[:PAYLOAD_BYTES_MAX], block[PAYLOAD_BYTES_MAX:]
     flags = END_STREAM if ends else 0
     if not rest:
@@ -97,7 +97,7 @@ def header_frames(stream: int, block: bytes, *, ends: bool) -> bytes:
 
 
 def unpadded(flags: int, payload: bytes) -> bytes:
-    """The payload of a DATA or HEADERS frame without its padding. Raises Broken."""
+    """Returns the payload of a DATA or HEADERS frame without its padding. Raises Broken."""
     if not flags & PADDED:
         return payload
     if not payload or payload[0] >= len(payload):

@@ -1,10 +1,10 @@
-"""Header blocks (RFC 7541): what a request's means, and the bytes of an answer's. PURE.
+"""HPACK (RFC 7541): decodes request headers and encodes response headers. PURE.
 
-A client that repeats a request repeats its header block, byte for byte, since its headers are in the dynamic
-table by then. So a connection remembers what each block means until that table changes. But with a timeout,
-the table changes for each gRPC call. hpack's decoder takes 80 µs for such a block, and this one takes 10.
+A client that repeats a request repeats its header block byte for byte, since its headers are in the dynamic
+table by then. So a connection caches decoded blocks until that table changes. A gRPC call with a timeout
+changes the table every time. The hpack library takes 80 µs to decode such a block, and this decoder takes 10.
 
-Answers don't use the dynamic table. So the same headers always have the same bytes, on every connection.
+Responses don't use the dynamic table, so the same headers encode to the same bytes on every connection.
 """
 
 from __future__ import annotations
@@ -24,12 +24,12 @@ from raftkv.wire.http2.frames import COMPRESSION_ERROR, ENHANCE_YOUR_CALM, PROTO
 Headers = tuple[tuple[str, str], ...]
 Field = tuple[bytes, bytes, int]  # name, value, and the size that the RFC gives it (§4.1)
 
-TABLE_BYTES_MAX: Final = 4096  # what a client may use, unless it is told otherwise
+TABLE_BYTES_MAX: Final = 4096  # the default size of a client's dynamic table
 FIELD_OVERHEAD: Final = 32
-INTEGER_BYTES_MAX: Final = 4  # after the first; nothing here is as large
+INTEGER_BYTES_MAX: Final = 4  # after the first byte; no valid integer needs more
 
-KNOWN_MAX: Final = 32  # blocks that a connection remembers
-KNOWN_BYTES_MAX: Final = 2048  # of the headers in such a block
+KNOWN_MAX: Final = 32  # cached blocks per connection
+KNOWN_BYTES_MAX: Final = 2048  # the decoded size of a cached block
 
 
 STATIC: Final = tuple(
@@ -81,7 +81,7 @@ class Table:
         return found, size
 
     def _take(self, block: bytes, at: int, first: int) -> tuple[Field, int]:
-        """Returns the field at `at`, and where it ends."""
+        """Returns the field at `at` and its end offset."""
         fields = self._fields
         if first >= 0x80:  # 1xxxxxxx, where x is 0 or large
             index, at = _integer(block, at, 0x7F)
@@ -116,7 +116,7 @@ class Table:
 
 
 def _integer(block: bytes, at: int, most: int) -> tuple[int, int]:
-    """The integer at `at`, and where it ends (§5.1). `most`: what fits into the first byte."""
+    """Returns the integer at `at` and its end offset (§5.1). `most` is the mask of its prefix."""
     value = block[at] & most
     at += 1
     if value < most:
@@ -131,7 +131,7 @@ def _integer(block: bytes, at: int, most: int) -> tuple[int, int]:
 
 
 def _string(block: bytes, at: int) -> tuple[bytes, int]:
-    """The string at `at`, and where it ends (§5.2)."""
+    """Returns the string at `at` and its end offset (§5.2)."""
     coded, size = block[at] >= 0x80, block[at] & 0x7F
     if size < 0x7F:
         at += 1
@@ -157,8 +157,8 @@ def _broken(reason: str) -> Broken:
 
 
 class Request(msgspec.Struct, frozen=True, gc=False):
-    """`fields`: all headers as they came, without those that begin with a colon. `headers`: the same as text;
-    repeated ones are joined. gRPC's `timeout` is in neither, since it differs from call to call."""
+    """`fields` holds the headers as received, without pseudo-headers. `headers` holds them as text, with
+    repeats joined. gRPC's `timeout` is in neither, since it differs from call to call."""
 
     method: bytes
     path: bytes
@@ -170,16 +170,16 @@ class Request(msgspec.Struct, frozen=True, gc=False):
 
 
 class Malformed(Exception):
-    """The headers are no request's."""
+    """The headers do not form a valid request."""
 
 
 class HeaderBlocks:
-    """The header blocks of one client, which must come here in their order, each once."""
+    """Decodes one client's header blocks. Each must be passed exactly once, in order."""
 
     def __init__(self, list_bytes_max: int) -> None:
         self._table = Table(list_bytes_max)
         self._known: dict[bytes, Request] = {}
-        self._known_at = 0  # `changes` of the table when they were read
+        self._known_at = 0  # the table's `changes` when they were decoded
 
     def request(self, block: bytes, stream: int) -> Request:
         """Raises Broken."""
@@ -200,7 +200,7 @@ class HeaderBlocks:
         return request
 
     def trailers(self, block: bytes) -> list[Field]:
-        """Nobody reads the trailers of a request, but they can change the table. Raises Broken."""
+        """Decodes request trailers, which are ignored but can change the table. Raises Broken."""
         fields, _ = self._table.decode(block)
         if self._known_at != self._table.changes:
             self._known.clear()
@@ -219,14 +219,14 @@ def read_request(fields: list[Field], read: Callable[[tuple[Field, ...]], Reques
 _PSEUDO = frozenset({b":method", b":scheme", b":authority", b":path"})
 _NAME = re.compile(rb"[!#$%&'*+.^_`|~0-9a-z-]+")
 _FORBIDDEN_IN_VALUES = re.compile(rb"[\0\r\n]")
-# They concern one connection of HTTP/1.1 (RFC 9113 §8.2.2).
+# Connection-specific headers of HTTP/1.1 (RFC 9113 §8.2.2).
 _OF_CONNECTIONS = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
 )
 
 
 def _read_request(fields: tuple[Field, ...]) -> Request:
-    """Checks what RFC 9113 §8.2 and §8.3 ask of a request."""
+    """Validates a request against RFC 9113 §8.2 and §8.3."""
     pseudo: dict[bytes, bytes] = {}
     for name, value, _ in fields:
         if not name.startswith(b":"):
@@ -258,7 +258,7 @@ def check_fields(fields: Iterable[Field]) -> None:
             raise Malformed("a header is not allowed in HTTP/2")
 
 
-# --- answers ---------------------------------------------------------------------------------------------
+# --- responses -------------------------------------------------------------------------------------------
 
 _encoder = Encoder()
 
@@ -270,10 +270,10 @@ def _field(name: str, value: str) -> bytes:
 
 @lru_cache(maxsize=256)
 def encoded(headers: Headers) -> bytes:
-    """The block of headers that come again and again."""
+    """Encodes a frequently used set of headers, and caches the result."""
     return encoded_once(headers)
 
 
 def encoded_once(headers: Iterable[tuple[str, str]]) -> bytes:
-    """As `encoded`, for headers that will hardly repeat as a whole."""
+    """Like `encoded`, for a set of headers that is unlikely to repeat."""
     return b"".join(_field(*each) for each in headers)

@@ -1,26 +1,26 @@
-"""Huffman's code for headers (RFC 7541 §5.2 and appendix B). PURE.
+"""Decodes HPACK's Huffman code (RFC 7541 §5.2 and appendix B). PURE.
 
-It is decoded a byte at a time: from each place in the tree of codes, a byte leads over some whole characters
-to another place. Each such step is worked out once. hpack's decoder takes four times as long, and one request
-with long headers would hold up everything else for tens of milliseconds.
+The decoder is a state machine that consumes a byte at a time. Its states are the nodes of the code tree, and
+each transition is computed once. The hpack library takes four times as long, so one request with long headers
+would block the event loop for tens of milliseconds.
 """
 
 from __future__ import annotations
 
 from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 
-END = 256  # stands for the end of the text, and is never sent
+END = 256  # the EOS symbol, which is never sent
 
 
 class Place(dict[int, tuple["Place", bytes]]):
-    """Maps the next byte to the place where it leads, and the characters on the way."""
+    """A node of the code tree. Maps the next byte to the next node and the decoded characters."""
 
     __slots__ = ("_next", "may_end")
 
     def __init__(self, *, may_end: bool = False) -> None:
         """`may_end`: the bits since the last character are ones, and fewer than 8."""
         self.may_end = may_end
-        self._next: list[Place | int] = []  # for a 0 and a 1: another place, or a character
+        self._next: list[Place | int] = []  # the children for bits 0 and 1: a node or a character
 
     def __missing__(self, byte: int) -> tuple[Place, bytes]:
         """Raises ValueError if there is no such code."""
@@ -38,7 +38,7 @@ class Place(dict[int, tuple["Place", bytes]]):
 
     @classmethod
     def after(cls, bits: str, codes: dict[str, int]) -> Place:
-        """The place that these bits lead to, with everything behind it."""
+        """Builds the subtree that these bits lead to."""
         place = cls(may_end=len(bits) < 8 and "0" not in bits)
         for each in (bits + "0", bits + "1"):
             place._next.append(codes[each] if each in codes else cls.after(each, codes))

@@ -54,7 +54,7 @@ _OK_TAIL_START: Final = frame(HEADERS, END_HEADERS | END_STREAM, 0, _OK_TAIL_BLO
 _OK_HEAD: Final = struct.Struct(f">5sI{len(_OK_HEAD_BLOCK)}s")
 _OK_TAIL: Final = struct.Struct(f">5sI{len(_OK_TAIL_BLOCK)}s")
 
-ROOM_BYTES: Final = 128 << 10  # of a body that nobody has read yet
+ROOM_BYTES: Final = 128 << 10  # the receive window of a stream
 
 log = logging.getLogger("raftkv.http")
 
@@ -74,8 +74,8 @@ class StreamEnded(ConnectionError):
 
 
 class Link(Protocol):
-    """What a stream needs of its connection. `window`: how much the client takes now, on all streams;
-    `first_window`: on a new one. `who`: the client's address."""
+    """What a stream needs of its connection. `window` is the connection's send window, `first_window` the
+    initial send window of a stream, and `who` the client's address."""
 
     who: str
     certificate: Certificate | None
@@ -89,7 +89,7 @@ class Link(Protocol):
     def send(self, *frames: bytes | memoryview) -> None: ...
     def wait_for_window(self, stream: Stream) -> None: ...
     def taken(self, stream: Stream, size: int) -> None:
-        """The client may send as many bytes again."""
+        """Returns `size` consumed bytes to the receive windows."""
         ...
 
     def leave(self) -> None:
@@ -98,15 +98,15 @@ class Link(Protocol):
 
     def reset(self, number: int, code: int) -> None: ...
     def finished(self, stream: Stream) -> None:
-        """The stream needs nothing more from its connection, except for what the client still sends."""
+        """Called when the response has ended. The client may still be sending."""
         ...
 
 
 class Stream:
     """One request. Header names are in lower case.
 
-    `ended`: nothing more can be sent, since the response is complete, or the client has reset the stream or
-    left. `on_lost` is called at once in the second case.
+    `ended` means that nothing more can be sent: the response is complete, or the client has reset the stream
+    or left. `on_lost` is called at once in the second case.
     """
 
     __slots__ = (
@@ -142,25 +142,25 @@ class Stream:
         self.number = number
         self.request = request
         self.began = link.active_at
-        self.window = link.first_window  # bytes that may be sent
-        self.room = ROOM_BYTES  # bytes that may come
-        self.owed = 0  # bytes that were taken, and that the client does not know of yet
-        self.client_ended = False  # the whole request is here
+        self.window = link.first_window  # the send window, in bytes
+        self.room = ROOM_BYTES  # the receive window, in bytes
+        self.owed = 0  # consumed bytes that no WINDOW_UPDATE has reported yet
+        self.client_ended = False  # the whole request has arrived
         self.ended = False
         self.lost = False
         self.on_lost: Callable[[], object] | None = None
-        self.on_sent: Callable[[], None] | None = None  # called once the whole response has left
-        self.task: asyncio.Task[None] | None = None  # it serves the request
-        self.moved_at = 0.0  # when something of `_unsent` left
-        self.who = link.who  # whose share it takes up: see `raftkv/budget.py`
-        self.place: Part | None = None  # of its task
-        self.holds = 0  # bytes that the rest of the response is made from
+        self.on_sent: Callable[[], None] | None = None  # called once the whole response is sent
+        self.task: asyncio.Task[None] | None = None  # serves the request
+        self.moved_at = 0.0  # when part of `_unsent` was last sent
+        self.who = link.who  # the client that is charged: see `raftkv/budget.py`
+        self.place: Part | None = None  # the connection slot of its task
+        self.holds = 0  # bytes held to produce the rest of the response
         self._memory: Part | None = None
         self._begun = False
         self._incoming: list[bytes] = []
-        self._unsent = b""  # from `_sent` on: a client may take a byte at a time, so the rest is not copied
+        self._unsent = b""  # pending from offset `_sent`, so that small windows cause no copying
         self._sent = 0
-        self._trailers: Headers | None = None  # they follow after `_unsent`
+        self._trailers: Headers | None = None  # sent after `_unsent`
         self._reader: asyncio.Future[None] | None = None
         self._writer: asyncio.Future[None] | None = None
 
@@ -179,7 +179,7 @@ class Stream:
         return self.request.headers
 
     async def read(self) -> bytes:
-        """The next bytes of the body, as soon as there are some; b"" at its end. Raises StreamEnded."""
+        """Waits for more of the body and returns it, or b"" at its end. Raises StreamEnded."""
         while not self._incoming and not self.client_ended and not self.ended:
             self._reader = asyncio.get_running_loop().create_future()
             await self._reader
@@ -214,7 +214,7 @@ class Stream:
                 self._finish()
 
     def reset(self, code: int = CANCEL) -> None:
-        """Cuts the response off, so that the client can't take a part for the whole."""
+        """Aborts the response, so that the client can't mistake a partial one for a complete one."""
         self.on_lost = None  # the handler knows
         self.cut(code)
 
@@ -259,14 +259,14 @@ class Stream:
             self.cut(ENHANCE_YOUR_CALM)
 
     async def drain(self) -> None:
-        """Returns once everything is on its way. Raises StreamEnded."""
+        """Waits until flow control has let everything through. Raises StreamEnded."""
         while self._unsent and not self.lost:
             self._writer = asyncio.get_running_loop().create_future()
             await self._writer
         self._check_lost()
 
     def push(self) -> None:
-        """Called whenever the client takes more."""
+        """Sends pending data. Called whenever a window opens."""
         link, unsent, at = self.link, self._unsent, self._sent
         while at < len(unsent):
             size = min(len(unsent) - at, self.window, link.window)
@@ -297,10 +297,10 @@ class Stream:
             elif self.on_sent is not None:
                 self.on_sent()
 
-    # --- the share of its caller -------------------------------------------------------------------
+    # --- memory accounting -------------------------------------------------------------------------
 
     def hold(self, size: int) -> bool:
-        """Counts the memory that it takes up. False: there is no room."""
+        """Sets the stream's charge to the memory budget. Returns False if it doesn't fit."""
         if self._memory is None:
             self._memory = Part(self.link.memory, self.who, self)
         return self._memory.resize(size)
@@ -311,7 +311,7 @@ class Stream:
         return bool(self._unsent) and monotonic() - self.moved_at > PATIENCE_S
 
     def give_way(self) -> bool:
-        """Makes room for another caller."""
+        """Evicts the stream in favor of another client."""
         self.cut(ENHANCE_YOUR_CALM)
         return True
 
@@ -344,7 +344,7 @@ class Stream:
     # --- called by the connection ------------------------------------------------------------------
 
     def receive(self, data: bytes, *, ends: bool) -> None:
-        """A part of the body came, perhaps its last. What nobody will read is thrown away."""
+        """Accepts part of the request body, or discards it if the response has ended."""
         self.client_ended = ends
         if self.ended:
             self.link.taken(self, len(data))
@@ -360,7 +360,7 @@ class Stream:
             self.link.reset(self.number, code)
 
     def lose(self) -> None:
-        """The stream was reset, or the client is gone."""
+        """Ends the stream after a reset or a disconnect."""
         if self.ended:
             return
         self.lost = True
@@ -372,7 +372,7 @@ class Stream:
             self.on_lost()
 
     def check_timeouts(self, now: float, limits: Limits) -> None:
-        """Called once a second. Ends the stream if something is overdue."""
+        """Called once a second. Resets the stream if it has timed out."""
         if self._unsent and now - self.moved_at > limits.write_stall_seconds_max:
             self.cut(CANCEL)
 
@@ -382,7 +382,7 @@ class Stream:
 
 
 class UnaryServer(Protocol):
-    """What such a stream needs of its server."""
+    """What a unary stream needs of its server."""
 
     limits: Limits
     memory: Budget
@@ -401,7 +401,7 @@ class UnaryStream(Stream):
         self._handler = handler
         self._server = server
         server.requests_in_flight += 1
-        self._size = 0  # of the pieces so far
+        self._size = 0  # bytes received so far
 
     def receive(self, data: bytes, *, ends: bool) -> None:
         self.client_ended = ends
@@ -416,12 +416,12 @@ class UnaryStream(Stream):
             self._incoming.clear()
             try:
                 self._handler(self, data)
-            except Exception:  # the edge: the client gets a status in any case
+            except Exception:  # top-level handler: the client must always get a status
                 log.exception("internal_error path=%s", self.path)
                 self.respond(b"", GRPC_INTERNAL)
 
     def _keep(self, data: bytes) -> bool:
-        """Keeps a part of the body. False: it was too much, and the client knows."""
+        """Buffers part of the body. Over a limit, responds with an error and returns False."""
         limits = self._server.limits
         try:
             if self._size + len(data) > limits.body_bytes_max:
@@ -436,7 +436,7 @@ class UnaryStream(Stream):
         return True
 
     def _over(self) -> None:
-        self._incoming.clear()  # these bytes count as taken already
+        self._incoming.clear()  # these bytes were already returned to the window
         self._server.requests_in_flight -= 1
         super()._over()
 
