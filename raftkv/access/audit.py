@@ -1,5 +1,4 @@
-"""The audit log: administrators' actions, refused requests and, if wanted, who used which keys. Logger
-`raftkv.audit`.
+"""The audit log (`raftkv.audit`): administrative actions, denials and, optionally, key accesses.
 
     admin_action   who=ID:NAME what="METHOD TEMPLATE" status=201 revision=57 request_id=… [target=…]
     denied         who=ID:NAME or "-"  what="METHOD TEMPLATE" code=forbidden request_id=… suppressed=0
@@ -8,12 +7,12 @@
 `what` is the route's template. Only `data_access` has keys, and only the audit file has that event. `target`
 is a token's id, a member's name or a snapshot's id.
 
-The node that carries out a request or refuses it records it: the leader for a write. A client can claim that
-another node sent its request, so the node that a client asks can't be the one.
+The node that serves or denies a request records it, so a relayed request is recorded by the leader. The first
+node to receive it can't be responsible, because a client can claim that another node sent its request.
 
-Every action is logged. Refusals are limited to `DENIALS_A_SECOND` for each token, and for all strangers
-together, because anyone can cause them and fill the disk. So nobody can hide another one's refusals behind
-their own. `suppressed` counts the ones that the same caller had and that were left out.
+Every action is logged. Anyone can cause denials and fill the disk, so they are limited to `DENIALS_A_SECOND`
+per token, and for all anonymous callers together. One caller therefore can't crowd out another's denials.
+`suppressed` counts the same caller's denials that were dropped.
 """
 
 from __future__ import annotations
@@ -40,8 +39,9 @@ NOBODY = "-"
 
 
 class Touched:
-    """The keys and prefixes that a request reads and writes. It asks for permission to each of them, so this
-    poses as a caller that may do everything."""
+    """Collects the keys and prefixes that a request reads and writes. The request checks its permission for
+    each of them, so this poses as a caller that may do everything.
+    """
 
     def __init__(self) -> None:
         self.reads: dict[bytes, None] = {}
@@ -68,10 +68,11 @@ class Touched:
 
 
 class Audit:
-    """`denials` counts all refused requests by error code, logged or not.
+    """`denials` counts all denied requests by error code, logged or not.
 
-    `recorded`: whose keys are recorded: nobody's, those of writes, or of reads too. They go to `file`; under
-    a `key`, only their HMAC-SHA256 does. `required`: what can't be recorded is refused."""
+    `recorded` selects which keys go to `file`: none, those written, or those read as well. With a `key`, only
+    their HMAC-SHA256 is written. With `required`, a request that can't be recorded is rejected.
+    """
 
     def __init__(
         self,
@@ -100,7 +101,7 @@ class Audit:
         return "" if self.file is None else self.file.failure
 
     def check(self) -> None:
-        """Call this before anything is done that must be recorded. Raises NotAudited."""
+        """Call this before any action that must be recorded. Raises NotAudited."""
         file = self.file
         if self._required and file is not None and (file.failure or file.is_full):
             raise NotAudited(
@@ -116,7 +117,7 @@ class Audit:
     def touched(
         self, who: str, what: str, touched: Touched, *, status: int, revision: int, request_id: str
     ) -> None:
-        """A request with these keys was answered, successfully or not."""
+        """Records the keys of a completed request, whether or not it succeeded."""
         file, writes, reads = self.file, touched.writes, touched.reads if self.reads else ()
         if file is not None and (writes or reads):
             used = self._shown(writes), self._shown(reads)
@@ -132,7 +133,7 @@ class Audit:
     def done(
         self, who: str, what: str, *, status: int, revision: int, request_id: str | None, target: str = ""
     ) -> None:
-        """An administrator's request was answered, successfully or not."""
+        """Records a completed administrative request, whether or not it succeeded."""
         self.actions += 1
         event = 'admin_action who=%s what="%s" status=%d revision=%d request_id=%s'
         values = (who, what, status, revision, request_id)

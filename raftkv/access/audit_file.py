@@ -1,8 +1,8 @@
-"""The audit file. A thread writes it, so a slow disk delays no request. It gets finished lines: while it made
-them, the loop would have to wait, since Python runs one thread at a time.
+"""Writes the audit file in a thread, so that a slow disk delays no request. The thread gets formatted lines,
+because formatting them there would hold the GIL and block the event loop anyway.
 
-Lines that can't be written stay in memory and are tried again each second. The file may be moved away, as
-logrotate does: the next lines make a new one.
+Lines that can't be written stay in memory and are retried every second. If the file is moved away, as
+logrotate does, the next write creates a new one.
 """
 
 from __future__ import annotations
@@ -14,8 +14,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-WAITING_MAX: Final = 10_000  # lines; a node that must record them refuses further requests
-LOST_FROM: Final = 2 * WAITING_MAX  # lines beyond it are lost: requests that were accepted before that fit
+WAITING_MAX: Final = 10_000  # queued lines; if auditing is required, further requests are rejected
+LOST_FROM: Final = 2 * WAITING_MAX  # further lines are dropped; requests that were admitted already fit
 TOGETHER: Final = 1_000  # lines in one write
 TOGETHER_S: Final = 0.02
 RETRY_S: Final = 1.0
@@ -24,11 +24,10 @@ log = logging.getLogger("raftkv.server")
 
 
 class AuditFile(logging.Handler):
-    """`failure`: why the last lines could not be written; empty if they were. Call `stop` at the end."""
+    """`failure` says why the last write failed, or is empty. Call `stop` on shutdown."""
 
     def __init__(self, path: Path, formatter: logging.Formatter, access_line: Callable[..., str]) -> None:
-        """`access_line` formats the event of a request that used keys. `logging` would cost several times as
-        much. Raises OSError."""
+        """`access_line` formats `data_access` events, several times faster than `logging`. Raises OSError."""
         super().__init__()
         self.setFormatter(formatter)
         self.path = path
@@ -36,7 +35,7 @@ class AuditFile(logging.Handler):
         self.failure = ""
         self._file = _open(path)
         self._waiting: list[str] = []
-        self._text = b""  # the first lines, which are not written yet, or not completely
+        self._text = b""  # the oldest lines, not yet completely written
         self._lost = 0
         self._wake = threading.Event()
         self._stopping = threading.Event()
@@ -59,11 +58,11 @@ class AuditFile(logging.Handler):
             self._wake.set()
 
     def reopen(self) -> None:
-        """Makes a new file soon, if this one was moved away."""
+        """Wakes the thread, which creates a new file if this one was moved away."""
         self._wake.set()
 
     def stop(self) -> None:
-        """Writes what is left, if the disk takes it."""
+        """Flushes the remaining lines, if the disk accepts them."""
         self._stopping.set()
         self._wake.set()
         self._thread.join(timeout=RETRY_S)
@@ -74,7 +73,7 @@ class AuditFile(logging.Handler):
         while True:
             self._wake.wait(RETRY_S if self.failure or self._text else None)
             self._wake.clear()
-            self._stopping.wait(TOGETHER_S)  # one call of the system for many lines
+            self._stopping.wait(TOGETHER_S)  # batch many lines into one system call
             try:
                 self._write_all()
             except OSError as error:
@@ -96,7 +95,7 @@ class AuditFile(logging.Handler):
         self._tell("")
 
     def _tell(self, failure: str) -> None:
-        """Logs when the file can't be written, and when it can again."""
+        """Logs when writing starts to fail, and when it recovers."""
         if failure and not self.failure:
             log.error("audit_not_written path=%s reason=%s", self.path, failure)
         elif self.failure and not failure:
@@ -106,8 +105,7 @@ class AuditFile(logging.Handler):
 
 
 def unwritten(text: bytes, written: int) -> bytes:
-    """What is left after the first bytes are in the file. A line that is there in part is written again as a
-    whole, on a line of its own."""
+    """Returns what remains after a partial write. A truncated line is repeated in full on a new line."""
     if written == len(text):
         return b""
     start = text.rfind(b"\n", 0, written) + 1
@@ -115,12 +113,12 @@ def unwritten(text: bytes, written: int) -> bytes:
 
 
 def _open(path: Path) -> int:
-    """Only its owner can read it."""
+    """Opens the file for appending. A new file is readable only by its owner."""
     return os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o600)
 
 
 def _current(file: int, path: Path) -> int:
-    """The file at `path`: this one, or a new one if it was moved away. Raises OSError."""
+    """Returns `file`, or a new descriptor if it was moved away from `path`. Raises OSError."""
     try:
         if os.path.samestat(os.fstat(file), path.stat()):
             return file

@@ -1,9 +1,9 @@
-"""The first token of a cluster. Without it, nobody could create others.
+"""Creates the first token of a cluster. Without it, nobody could create others.
 
-An operator gives it to the nodes. The leader proposes it if the cluster has no tokens. A node that has the
-token while its leader doesn't, asks for leadership; this happens when nodes are restarted one by one to turn
-tokens on. The state machine accepts the token only if there is still no other one, so two leaders in a row
-create one token. Only its hash is replicated.
+An operator gives it to the nodes, and the leader proposes it if the cluster has no tokens. If a node has the
+token but its leader doesn't, it requests leadership; this happens when authentication is enabled by a rolling
+restart. The state machine accepts the token only if there is still no other, so two successive leaders create
+one token. Only its hash is replicated.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from raftkv.kv.tokens import Grant, Token
 log = logging.getLogger("raftkv.audit")
 
 NAME = "bootstrap"
-LOOK_S = 0.25  # between checks whether the cluster has a token; they stop once it has one
+LOOK_S = 0.25  # the polling interval, until the cluster has a token
 LOOKS_BEFORE_LEADING = 20  # 5 s: a leader that was given a token creates it within one
 
 

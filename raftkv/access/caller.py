@@ -1,23 +1,22 @@
-"""What a token permits. Each operation of `kv/operations/` says what it needs, and asks here. PURE.
+"""Decides what a token permits. Each operation in `kv/operations/` checks its permissions here. PURE.
 
-| asked | needs |
+| action | requires |
 |---|---|
-| what a key holds: read, list, export, compare, the value before a write, the sum of an addition | `read` |
-| to write or delete a key, whatever the condition | `write` |
-| a range | that role, for a prefix that the range's own prefix begins with, or for ranges that cover it |
-| several operations | all that each of them needs, in both branches |
-| a lease: hang a key on it, keep it, end it | `write` for every key that hangs on it |
-| a write for the holder of a lock | that write, and `read` or `write` for the lock's keys |
-| tokens: make, list, revoke | `admin`; only such as permit nothing beyond its own prefixes, time and rate |
-| operations: members, leadership, to take and verify snapshots | `operator`, or `admin` of every key |
-| all else about the cluster: roles, and snapshots themselves, which hold every key | `admin` of every key |
+| seeing a value: read, list, export, compare, a write's previous value, an increment's sum | `read` |
+| writing or deleting a key, with any condition | `write` |
+| a range | that role on a prefix of the range's own prefix, or on ranges that cover it |
+| several operations | all that each of them requires, in both branches |
+| a lease: attaching a key, renewing, revoking | `write` on every attached key |
+| a fenced write | that write, and `read` or `write` on the lock's keys |
+| tokens: create, list, revoke | `admin`; only tokens within its own prefixes, lifetime and rate |
+| operations: members, leadership, taking and verifying snapshots | `operator`, or `admin` of every key |
+| other cluster administration: roles, and snapshot contents, which hold every key | `admin` of every key |
 
-`admin` of a prefix is `read` and `write` of it as well. What nothing here permits is refused. A role that an
-administrator has defined stands for its grants and its key ranges. A user has only roles, and `root` is
-`admin` of every key.
+`admin` of a prefix includes `read` and `write` on it. Everything else is denied. A custom role stands for its
+grants and key ranges. A user has only roles, and `root` is `admin` of every key.
 
-A write tells its caller the revision, whether the key was there, and how long a value is after an append: no
-value, and so no `read`. A condition on a revision (If-Match) tells the current one where it fails.
+A write reveals the revision, whether the key existed, and the length after an append. It reveals no value, so
+it needs no `read`. A failed revision condition (If-Match) reveals the current revision.
 """
 
 from __future__ import annotations
@@ -40,9 +39,11 @@ SHOWN_BYTES_MAX = 80  # of a prefix in an error
 
 
 class Caller:
-    """What one token permits, prepared for the checks of every request. Each grant has its own prefix.
+    """A token's permissions, precomputed for fast checks. Each grant has its own prefix.
 
-    `maker`: the caller whose token it ends with. It expires no later, and takes part in the maker's rate."""
+    `maker` is the caller whose token this one ends with. It expires no later, and shares the maker's rate
+    limit.
+    """
 
     __slots__ = (
         "admins",
@@ -92,11 +93,11 @@ class Caller:
 
     @property
     def who(self) -> str:
-        """For logs and audits."""
+        """The caller's name in logs and audit records."""
         return f"{self.id}:{self.name}" if self.id else self.name
 
     def until(self, expires_s: float) -> Caller:
-        """The same caller, for this long at most. Both take part in one rate."""
+        """Returns this caller with an expiry of at most `expires_s`. Both share one rate limit."""
         if expires_s >= self.expires_s:
             return self
         made = copy(self)
@@ -187,8 +188,9 @@ class Caller:
 
 
 class Bucket:
-    """Permits `rate` operations a second. After an idle second, as many may come at once. They count for the
-    bucket `above` as well."""
+    """A token bucket for `rate` operations a second, with a burst of one second. Operations also count
+    against the bucket `above`.
+    """
 
     __slots__ = ("_at", "_level", "_most", "_rate", "above")
 
@@ -215,8 +217,9 @@ class Bucket:
 
 
 def granted(token: Token, roles: Mapping[str, Role], maker: Caller | None = None) -> tuple[Grant, ...]:
-    """The token's grants, with those of its roles in their place. Only those count that its `maker` could
-    still give: a role of the maker may permit less than before."""
+    """Returns the token's grants, with its roles expanded. Grants that its `maker` could no longer give are
+    dropped, since the maker's roles may have been narrowed.
+    """
     found: list[Grant] = []
     if isinstance(token, User):
         if ROOT in token.roles:
@@ -240,7 +243,7 @@ def permitted_ranges(
 
 
 def roles_of(token: Token, roles: Mapping[str, Role]) -> list[Role]:
-    """Those of `roles` that the token has."""
+    """Returns those of `roles` that the token has."""
     if isinstance(token, User):
         return [roles[name] for name in token.roles if name in roles]
     return [roles[each.role] for each in token.grants if each.role in roles and each.role not in BUILT_IN]

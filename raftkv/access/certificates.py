@@ -1,17 +1,17 @@
-"""Clients that are known by their TLS certificate.
+"""Authenticates clients by their TLS certificate.
 
 Only the node that a client is connected to sees its certificate. So that node writes a **note** about it,
-which takes the place of a token: it is checked and remembered like one, and goes to the leader with a request
-that is passed on. The members' secret vouches for it.
+which stands in for a token: it is verified and cached like one, and is sent to the leader with a relayed
+request. It is signed with the cluster secret.
 
     note = "rkc_" expires "_" names "_" mac+
 
-    expires    when the certificate does: Unix time in seconds, in hexadecimal digits
-    names      those in the certificate, as JSON in UTF-8, in hexadecimal digits
-    mac        HMAC-SHA256 of all before it, 64 hexadecimal digits, under a key made from the secret. There is
-               one for each secret that the node has, since not all members get a new one at the same time
+    expires    the certificate's expiry: Unix time in seconds, in hex
+    names      the certificate's names, as JSON in UTF-8, in hex
+    mac        HMAC-SHA256 of all before it, 64 hex digits, under a key derived from the secret. There is
+               one for each secret that the node has, since members don't all rotate at the same time
 
-A note is as good as the certificate. It goes only from member to member, over TLS.
+A note is as sensitive as the certificate's key. It travels only between members, over TLS.
 """
 
 from __future__ import annotations
@@ -26,14 +26,13 @@ from typing import Final
 from raftkv.access.caller import Caller
 
 NOTE: Final = re.compile(r"(rkc_([0-9a-f]{1,16})_((?:[0-9a-f]{2})+)_)((?:[0-9a-f]{64})+)", re.ASCII)
-NAMES_MAX: Final = 16  # a longer note would fill the head of each request that is passed on
+NAMES_MAX: Final = 16  # a longer note would fill the head of each relayed request
 _PURPOSE: Final = b"raftkv client certificate 1"
 
 
 @dataclass(slots=True)
 class Certificate:
-    """`names`: its common name first, then its alternative names. `caller`: whose it is, set by
-    `api/admission.py`."""
+    """`names` has the common name first, then the alternative names. `api/admission.py` sets `caller`."""
 
     names: tuple[str, ...]
     expires_s: float
@@ -41,8 +40,9 @@ class Certificate:
 
 
 class Notes:
-    """`on_removed` is called when notes that were valid may be so no more. Requests and watches that began
-    with one then end, so a new secret alone must not call it."""
+    """Signs and verifies notes. `on_removed` is called when valid notes may have become invalid. That ends
+    the requests and watches that used one, so merely adding a secret must not call it.
+    """
 
     def __init__(self, secrets: Sequence[bytes]) -> None:
         self.on_removed: Callable[[], None] = lambda: None
@@ -61,7 +61,7 @@ class Notes:
         return text + "".join(self._macs(text))
 
     def read(self, text: str) -> Certificate | None:
-        """None: no member of this cluster has written it."""
+        """Returns the note's certificate, or None unless a member of this cluster signed it."""
         match = NOTE.fullmatch(text)
         if match is None:
             return None

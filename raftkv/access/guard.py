@@ -1,21 +1,20 @@
-"""Finds the caller behind a token: verifies the token once, then remembers the result.
+"""Resolves a token to its caller: verifies the token once, then caches the result.
 
     Authorization -> keyed BLAKE2b of the token -> already verified, and its record has not changed?
-                         no: does a token with this id exist? (asks the leader if this node may be behind)
-                             scrypt, on a worker thread -> remembered as right or wrong
+                         no: does a token with this id exist? (a read barrier if this node may be behind)
+                             scrypt, in an executor thread -> cached as valid or invalid
 
-- The event loop never runs scrypt. `caller` answers from memory or raises `Unverified`; then `settle` does
-  the work.
-- Only a hash is remembered, under a key of this process, for a limited number of tokens. It is forgotten when
-  the token's record changes. So a node refuses a revoked token as soon as it has applied the revocation. A
-  linearizable read checks again after its wait (`check_still`).
-- Ids are not secret. Unknown ids are refused without scrypt. Known ids with wrong secrets wait for one
-  thread, in a queue with a limit and a share for each address and id. After each of them, those who failed
-  before have to wait, so that made-up secrets cost a node a tenth of a core at most.
+- The event loop never runs scrypt. `caller` uses the cache or raises `Unverified`; then `settle` does the
+  work.
+- The cache is bounded, and holds only hashes under a per-process key. An entry is dropped when the token's
+  record changes, so a node rejects a revoked token as soon as it has applied the revocation. A linearizable
+  read checks again after its wait (`check_still`).
+- Ids are not secret. Unknown ids are rejected without scrypt. Known ids with wrong secrets wait for one
+  thread, in a bounded queue with a share for each address and id. After each failure, callers that have
+  failed before are throttled, so that guessed secrets cost a node at most a tenth of a core.
 - Tokens expire by this node's wall clock.
-- A client can also show a token that an identity provider has signed (`issuers.py`), or its certificate
-  (`certificates.py`). Both are remembered in the same way, and permit what the cluster's token for that
-  identity does.
+- A client can also present an identity provider's token (`issuers.py`) or a certificate (`certificates.py`).
+  Both are cached in the same way, and get the permissions of the cluster's token for that identity.
 """
 
 from __future__ import annotations
@@ -40,9 +39,9 @@ from raftkv.kv.tokens import CERTIFICATE, Grant, IdentityToken, Token, TokenTabl
 
 T = TypeVar("T")
 
-REMEMBERED_MAX = 4_096  # right tokens, and as many wrong ones; a cluster can't have this many tokens
-FAILED_MAX = 4_096  # callers that are remembered for a wrong secret
-REST = 9  # times as long as a wrong secret took
+REMEMBERED_MAX = 4_096  # valid tokens, and as many invalid ones; a cluster can't have this many tokens
+FAILED_MAX = 4_096  # callers that are tracked for presenting a wrong secret
+REST = 9  # the penalty, as a multiple of the time that a wrong secret took
 WAITING_MAX = 64  # tokens that wait for the scrypt thread: about 3 s of work
 
 
@@ -52,7 +51,7 @@ class Unverified(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who somebody has proved to be, until then: the `subject`, as the `issuer` calls them."""
+    """A verified identity: the `subject` that the `issuer` vouches for until `expires_s`."""
 
     issuer: str
     subject: str
@@ -60,13 +59,13 @@ class Identity:
 
 
 class Verifier(Protocol):
-    """An `issuers.Issuers`."""
+    """Implemented by `issuers.Issuers`."""
 
     async def identify(self, text: str, hasher: Hasher, caller: str) -> Identity: ...
 
 
 class Turn:
-    """Waits for the scrypt thread."""
+    """A job's entry in the queue for the scrypt thread."""
 
     is_idle = False
 
@@ -81,8 +80,9 @@ class Turn:
 
 
 class Hasher:
-    """Runs scrypt on one worker thread. Callers share the places in its queue (`raftkv/budget.py`), and the
-    caller that has least in it is next. So made-up secrets don't keep others out. Call `close` at the end."""
+    """Runs scrypt in one executor thread. Callers share its queue slots (`raftkv/budget.py`), and the one
+    with the fewest goes next, so guessed secrets can't lock others out. Call `close` on shutdown.
+    """
 
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="raftkv-token")
@@ -90,10 +90,10 @@ class Hasher:
         self._queue: dict[Turn, str] = {}  # with the caller, the oldest first
         self._running: Turn | None = None
         self._failed: dict[str, None] = {}  # callers whose last secret was wrong, the oldest first
-        self._resting: asyncio.TimerHandle | None = None  # those wait until it fires
+        self._resting: asyncio.TimerHandle | None = None  # they are throttled until it fires
 
     async def hash(self, secret: bytes, token: Token, caller: str = "") -> bytes:
-        """With the token's salt and cost. Raises Overloaded."""
+        """Hashes the secret with the token's salt and cost. Raises Overloaded."""
         return await self.run(lambda: hashed(secret, token.salt, token.cost), caller)
 
     async def verify(self, secret: bytes, token: Token, caller: str = "") -> bool:
@@ -105,7 +105,7 @@ class Hasher:
         return await self._attempt(lambda: token_of(user, password), caller)
 
     async def _attempt(self, job: Callable[[], T], caller: str) -> T:
-        """Runs a check. If its result is false, the caller has to wait before the next one."""
+        """Runs a check. If it fails, the caller is throttled before the next one."""
 
         def check() -> tuple[T, float]:
             began = time.thread_time()
@@ -135,7 +135,7 @@ class Hasher:
     async def run(
         self, job: Callable[[], T], caller: str, note: Callable[[T], None] = lambda result: None
     ) -> T:
-        """`note` gets the result before another job begins. Raises Overloaded."""
+        """Runs `job` in the thread. `note` gets the result before the next job starts. Raises Overloaded."""
         turn = Turn()
         place = self._places.take(caller, turn)
         if place is None:
@@ -167,9 +167,10 @@ class Hasher:
 
 
 class Guard:
-    """`tokens` returns the token table of this node's applied state. `refresh` returns once that state holds
-    every write that was acknowledged before the call, or raises RaftkvError. `issuers` verifies the tokens of
-    identity providers, if this node trusts any, and `notes` those of members about certificates."""
+    """`tokens` returns the token table of this node's applied state. `refresh` is a read barrier, and may
+    raise RaftkvError. `issuers` verifies identity providers' tokens, if this node trusts any, and `notes`
+    verifies members' notes about certificates.
+    """
 
     def __init__(
         self,
@@ -204,14 +205,14 @@ class Guard:
     # --- asking ------------------------------------------------------------------------------------
 
     def current(self) -> object:
-        """The epoch, which changes with the tokens."""
+        """Returns the epoch, which changes whenever the tokens do."""
         table = self._tokens()
         if table is not self._table or table.version != self._version:
             self._reload(table)
         return self.epoch
 
     def caller(self, authorization: str | None) -> Caller:
-        """The caller that presents this `Authorization` header. Raises Unauthenticated, Unverified."""
+        """Returns the caller for an `Authorization` header. Raises Unauthenticated or Unverified."""
         text = bearer(authorization)
         self.current()
         mark = self._mark(text)
@@ -224,7 +225,7 @@ class Guard:
         return caller
 
     def by_id(self, name: str) -> Caller:
-        """The caller with this token. Raises Unauthenticated if the token is gone."""
+        """Returns the caller with this token id. Raises Unauthenticated if the token is gone."""
         self.current()
         caller = self._callers.get(name)
         if caller is None:
@@ -237,14 +238,16 @@ class Guard:
         return None if caller is None else cast(User, caller.token)
 
     def trust(self, authorization: str, name: str, expires_s: float) -> None:
-        """Another process of this node has verified that the header is from the caller with this token."""
+        """Caches a header that another process of this node has verified for the token `name`."""
         self.current()
         caller = self._callers.get(name)
         if caller is not None:
             self._remember(self._right, self._mark(bearer(authorization)), caller.until(expires_s))
 
     async def identify(self, authorization: str | None, *, timeout_s: float, address: str = "") -> Caller:
-        """As `caller`, but waits for `settle`. Also raises NotReady if the leader doesn't answer in time."""
+        """Like `caller`, but waits for `settle`. Also raises NotReady if the leader doesn't respond in
+        time.
+        """
         try:
             return self.caller(authorization)
         except Unverified:
@@ -272,8 +275,8 @@ class Guard:
             caller.bucket.take(time.monotonic())
 
     def check_still(self, caller: Caller) -> None:
-        """After a wait: checks that the token is still valid. Raises Unauthenticated."""
-        epoch = self.current()  # first: it renews the callers' epochs
+        """Raises Unauthenticated if the token is no longer valid. Call this after a wait."""
+        epoch = self.current()  # must come first, since it renews the callers' epochs
         if (caller.origin or caller).epoch is not epoch:
             raise unknown_token()
         self.check_time(caller)
@@ -288,8 +291,9 @@ class Guard:
     # --- verifying ---------------------------------------------------------------------------------
 
     async def settle(self, authorization: str | None, address: str) -> None:
-        """Verifies this token, once for all requests that wait for it. Raises Unauthenticated if it is not a
-        token, Overloaded, and any error of asking the leader about an unknown token."""
+        """Verifies the token, once for all requests that wait for it. Raises Unauthenticated if it is
+        malformed, Overloaded, and the errors of the read barrier for an unknown token.
+        """
         text = bearer(authorization)
         mark = self._mark(text)
         task = self._settling.get(mark)
@@ -313,7 +317,7 @@ class Guard:
     async def _settle(self, mark: bytes, name: str, secret: bytes, address: str) -> None:
         self.current()
         if name not in self._callers:
-            await self._refresh()  # if this fails, the token is not remembered as wrong
+            await self._refresh()  # if this fails, the token is not cached as invalid
             self.current()
         caller = self._callers.get(name)
         if caller is None:
@@ -333,7 +337,7 @@ class Guard:
         return noted or (self._issuers is not None and SIGNED.fullmatch(text) is not None)
 
     async def _settle_signed(self, mark: bytes, text: str, address: str) -> None:
-        """Raises Unauthenticated with the reason: whoever has such a token may know it."""
+        """Raises Unauthenticated with the reason, which the holder of such a token may know."""
         certificate = None if self._notes is None else self._notes.read(text)
         if certificate is not None:
             names = [(CERTIFICATE, name) for name in certificate.names]
@@ -355,7 +359,7 @@ class Guard:
         self._remember(self._right, mark, caller.until(expires_s))
 
     def _forget_certificates(self) -> None:
-        """Who has come with one must come again, also if it is in the middle of a watch."""
+        """Forces clients with certificates to authenticate again, even in the middle of a watch."""
         known = {caller.id for (issuer, _), caller in self._identities.items() if issuer == CERTIFICATE}
         known |= {caller.id for caller in self._users.values()}
         self._right = {mark: caller for mark, caller in self._right.items() if caller.id not in known}
@@ -363,8 +367,9 @@ class Guard:
         self._version = -1
 
     def _of_identity(self, names: Sequence[tuple[str, str]]) -> Caller | None:
-        """That of the first name which has a token. Failing that, a certificate's first name is a user's, as
-        its common name is in etcd."""
+        """Returns the caller of the first name that has a token. Failing that, a certificate's first name is
+        taken as a user name, like the common name in etcd.
+        """
         self.current()
         user = self._users.get(names[0][1]) if names and names[0][0] == CERTIFICATE else None
         return next((self._identities[name] for name in names if name in self._identities), user)
@@ -375,12 +380,13 @@ class Guard:
         where[mark] = what
 
     def _mark(self, text: str) -> bytes:
-        """A keyed hash, so that the time of a look-up reveals nothing about the token."""
+        """Returns a keyed hash, so that the timing of a lookup reveals nothing about the token."""
         return hashlib.blake2b(text.encode(), key=self._key, digest_size=16).digest()
 
     def _reload(self, table: TokenTable) -> None:
-        """Unchanged tokens keep their Caller, and with it their watches and how much of their rate limit is
-        used. So do those that have only gained key ranges."""
+        """Rebuilds the callers. A token that is unchanged, or has only gained key ranges, keeps its Caller,
+        and with it its watches and its rate limit's state.
+        """
         self._table, self._version = table, table.version
         # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
         switches = table.state.switches
@@ -393,7 +399,7 @@ class Guard:
         for token in table:
             made.setdefault(token.ends_with, []).append(token)
         makers: list[Caller | None] = [None]
-        for maker in makers:  # grows meanwhile. Tokens that end with a missing one are never reached
+        for maker in makers:  # grows during the loop; tokens whose maker is gone are never reached
             for token in made.get("" if maker is None else maker.id, ()):
                 old = before.get(token.id)
                 grants = granted(token, roles, maker)
@@ -434,7 +440,7 @@ def _continues(old: Caller, token: Token, grants: tuple[Grant, ...], maker: Call
 
 
 def bearer(authorization: str | None) -> str:
-    """The token in an `Authorization` header (RFC 6750 §2.1). Raises Unauthenticated."""
+    """Returns the token in an `Authorization` header (RFC 6750 §2.1). Raises Unauthenticated."""
     if authorization is None:
         raise Unauthenticated(
             "this cluster wants a token: send `Authorization: Bearer TOKEN`", presented=False
@@ -450,7 +456,7 @@ def bearer(authorization: str | None) -> str:
 
 
 def unknown_token() -> Unauthenticated:
-    """The same answer for every case: strangers must not learn what exactly is wrong."""
+    """Returns one error for every cause, so that unauthenticated clients can't tell them apart."""
     return Unauthenticated(
         "this cluster does not know the token: it is mistyped, revoked, or from another cluster",
         presented=True,

@@ -47,9 +47,9 @@ CANDIDATE_KEYS_MAX: Final = 8  # bounds the signature checks that a token withou
 KEYS_SECONDS_MAX: Final = 300.0
 PAUSE_S: Final = 10.0
 READ_SECONDS_MAX: Final = 3.0
-DOCUMENTS: Final = 2  # to read: where the keys are, and the keys
+DOCUMENTS: Final = 2  # the discovery document and the keys
 READ_BYTES_MAX: Final = 1 << 20
-ACCEPT: Final = "application/json, application/jwk-set+json"  # Kubernetes has its keys only as the latter
+ACCEPT: Final = "application/json, application/jwk-set+json"  # Kubernetes serves only the latter
 READING_FAILS: Final = (
     OSError,
     HTTPException,
@@ -63,9 +63,10 @@ DISCOVERY: Final = "/.well-known/openid-configuration"  # OpenID Connect Discove
 
 
 class Issuers:
-    """`keys`: for each issuer the file or https URL of its keys (a JWK set, RFC 7517), or "" if the issuer
-    says itself where they are. `ca_file`: whom to trust at these URLs. `token_file`: what to show at those of
-    the first issuer. The others would get a secret that isn't theirs."""
+    """`keys` maps each issuer to the file or https URL of its keys (a JWK set, RFC 7517), or to "" for
+    discovery. `ca_file` verifies these URLs. The token in `token_file` is sent only to the first issuer, so
+    that it doesn't leak to the others.
+    """
 
     def __init__(
         self,
@@ -84,7 +85,7 @@ class Issuers:
         }
 
     async def identify(self, text: str, hasher: Hasher, caller: str) -> Identity:
-        """Who shows this token. Raises Unauthenticated with the reason, NotReady, Overloaded."""
+        """Verifies the token. Raises Unauthenticated with the reason, NotReady or Overloaded."""
         try:
             header = jwt.get_unverified_header(text)
             issuer = jwt.decode(text, options={"verify_signature": False}).get("iss")
@@ -147,7 +148,7 @@ class Keys:
         self._known: Sequence[jwt.PyJWK] = ()
         self._known_at = self._tried_at = float("-inf")
         self._reading: asyncio.Task[None] | None = None
-        self._is_away = False  # the last reading has failed, or takes too long
+        self._is_away = False  # the last fetch failed, or is taking too long
         self.error = ""
 
     async def refresh(self) -> None:
@@ -201,7 +202,7 @@ class Keys:
                     f"{discovery} names the issuer {described['issuer']!r}; use that as --issuer"
                 )
             place = str(described["jwks_uri"])
-            if not place.startswith("https://"):  # nor a file of this node
+            if not place.startswith("https://"):  # in particular, no local file
                 raise ValueError(f"{discovery} has no https URL of the keys")
         listed = [each for key in self._read(place)["keys"] for each in _with_each_algorithm(key)]
         return [key for key in jwt.PyJWKSet(listed).keys if key.algorithm_name in ALGORITHMS]
@@ -243,7 +244,7 @@ class Reader:
         if self._token_file is not None:
             headers["Authorization"] = f"Bearer {strip_comments(read_text(self._token_file))}"
         try:
-            tls = client_context(self._ca_file)  # each time, since a CA is renewed too
+            tls = client_context(self._ca_file)  # each time, since CAs get renewed too
         except ConfigError as error:
             raise ValueError(str(error)) from error
         opener = build_opener(HTTPSHandler(context=tls), NoRedirects())
@@ -255,7 +256,7 @@ class Reader:
 
 
 class NoRedirects(HTTPRedirectHandler):
-    """A redirect could lead to plain HTTP, and with it the token."""
+    """Rejects redirects, which could send the token over plain HTTP."""
 
     def redirect_request(self, *_: Any) -> None:
         return None

@@ -9,7 +9,7 @@ from operator import itemgetter
 from raftkv.kv.operations.operation import KeyRole
 from raftkv.kv.tokens import Permission
 
-Span = tuple[bytes, bytes | None]  # start <= key < end, where None is no end
+Span = tuple[bytes, bytes | None]  # start <= key < end; an end of None is unbounded
 
 FIRST_KEY = b"\0"  # no key is empty
 _start = itemgetter(0)
@@ -36,7 +36,7 @@ class KeyRanges:
         return limit is None or (end is not None and start < limit and end <= limit)
 
     def widen(self, permissions: tuple[Permission, ...]) -> bool:
-        """Takes these permissions instead if they cover all that the present ones do. Returns whether so."""
+        """Switches to `permissions` if they cover all of the current ones. Returns whether it did."""
         if permissions == self.permissions:
             return True
         other = KeyRanges(permissions)

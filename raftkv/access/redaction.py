@@ -24,7 +24,7 @@ _PRIVATE_KEY = re.compile(
 
 
 def redacted(text: str, secrets: Iterable[str] = ()) -> str:
-    """Keeps a token's id, because people search for it."""
+    """Returns the text without secrets. A token's id is kept, because people search for it."""
     text = _BEARER.sub(rf"\1{REDACTED}", _TOKEN.sub(rf"rkv_\1_{REDACTED}", text))
     if "eyJ" in text:
         text = _SIGNED.sub(REDACTED, text)
@@ -39,7 +39,7 @@ def redacted(text: str, secrets: Iterable[str] = ()) -> str:
 
 
 def forms(secret: bytes) -> set[str]:
-    """The texts that `secret` could appear as."""
+    """Returns the encodings in which `secret` could appear."""
     if len(secret) < SECRET_BYTES_MIN:
         return set()
     return {
@@ -60,7 +60,7 @@ class Redacting(logging.Formatter):
         self.hide(secrets)
 
     def hide(self, secrets: Iterable[bytes]) -> None:
-        """Removes these too from now on."""
+        """Adds secrets to redact."""
         found = {form for each in secrets for form in forms(each)}
         self._secrets = sorted(found.union(self._secrets), key=len, reverse=True)
 

@@ -1,12 +1,12 @@
-"""Tokens as text, and their hashes.
+"""The token format, and the hashing of secrets.
 
     token  = "rkv_" id "_" secret
     id     = 8 to 32 of 0-9 a-z: names the token in logs; not secret
     secret = 32 to 256 of 0-9 A-Z a-z _ -
 
-`new_token` makes an id of 16 and a secret of 64 hexadecimal digits. The secret is hashed by scrypt (RFC 7914)
-with its own salt. That is slow for the cluster's first token, since operators may bring a weak one. Nodes
-make all others themselves, and nobody guesses 256 random bits, however fast the hash is.
+`new_token` generates an id of 16 and a secret of 64 hexadecimal digits. The secret is hashed by scrypt (RFC
+7914) with its own salt. The cost is high for the cluster's first token, since operators may choose a weak
+one. Nodes generate all others, and nobody can guess 256 random bits, however fast the hash is.
 
 A user's secret is the slow scrypt of the password, in hexadecimal digits, and the cluster keeps only a fast
 hash of that, as SCRAM does (RFC 5802). So signing in needs no write, and the token is valid on every node
@@ -36,25 +36,25 @@ MEMORY_BYTES_MAX: Final = 128 << 20  # for one verification, whatever cost the t
 
 
 def new_token() -> tuple[str, str]:
-    """`(id, the token's text)`."""
+    """Returns `(id, token)`."""
     name = secrets.token_hex(8)
     return name, f"rkv_{name}_{secrets.token_hex(32)}"
 
 
 def split(text: str) -> tuple[str, bytes] | None:
-    """`(id, secret)`, or None if `text` is not a token."""
+    """Returns `(id, secret)`, or None if `text` is not a token."""
     match = TOKEN.fullmatch(text)
     return None if match is None else (match[1], match[2].encode())
 
 
 def hashed(secret: bytes, salt: bytes, cost: Cost = COST) -> bytes:
-    """May take tens of milliseconds: call it on a worker thread."""
+    """This may take tens of milliseconds, so call it in an executor thread."""
     n, r, p = cost
     return hashlib.scrypt(secret, salt=salt, n=n, r=r, p=p, maxmem=MEMORY_BYTES_MAX, dklen=32)
 
 
 def with_password(user: User, password: str) -> User:
-    """Returns the user with a new salt and this password. It is slow: call it on a worker thread."""
+    """Returns the user with a new salt and this password. It is slow, so call it in an executor thread."""
     salt = secrets.token_bytes(SALT_BYTES)
     user = msgspec.structs.replace(user, salt=salt, cost=COST_OF_RANDOM, password_cost=COST)
     return msgspec.structs.replace(user, hash=hashed(_secret_of(user, password), salt, user.cost))

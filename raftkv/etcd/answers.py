@@ -1,4 +1,4 @@
-"""What etcd's answers are made of."""
+"""The parts of etcd's responses: headers, items and IDs."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ Placeholders = tuple[tuple[str, str], ...]
 
 
 def header(service: KVService, revision: int | None = None) -> ResponseHeader:
-    """`revision`: the one that the answer is about; by default the store's. Don't change it."""
+    """Returns the header for `revision`, by default the store's. It is cached, so don't modify it."""
     machine = service.machine
     if revision is None:
         revision = machine.revision
@@ -50,7 +50,7 @@ def _member_id(cluster: str, name: str, placeholders: Placeholders) -> int:
 
 
 def _number(text: str) -> int:
-    """etcd names clusters and members by numbers. 63 bits: some clients have no unsigned ones."""
+    """Hashes a name to a cluster or member ID. It has 63 bits, since some clients lack unsigned integers."""
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big") >> 1
 
 
@@ -66,7 +66,7 @@ def key_value(item: Item) -> KeyValue:
 
 
 def stored(key: record.Key, found: record.Record) -> KeyValue:
-    """As `key_value`, without an `Item` in between."""
+    """Like `key_value`, without building an `Item`."""
     created, modified, version = record.revisions(found)
     return KeyValue(
         key=key,
@@ -79,12 +79,12 @@ def stored(key: record.Key, found: record.Record) -> KeyValue:
 
 
 def unsigned(lease: int) -> int:
-    """Our id of a lease. etcd's ids are the same 64 bits, read as a signed number."""
+    """Converts etcd's lease ID to ours. etcd reads the same 64 bits as a signed number."""
     return lease & 0xFFFF_FFFF_FFFF_FFFF
 
 
 def signed(lease: int) -> int:
-    """etcd's id of a lease."""
+    """Converts our lease ID to etcd's."""
     return lease if lease < 1 << 63 else lease - (1 << 64)
 
 

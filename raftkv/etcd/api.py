@@ -1,4 +1,4 @@
-"""etcd's API as one node serves it, beside our own."""
+"""Assembles etcd's API, which a node serves alongside the native one."""
 
 from raftkv.api.request import OtherApi
 from raftkv.api.routes import ROUTES

@@ -27,7 +27,7 @@ from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import check_key
 
 NAME_CHARACTERS_MAX: Final = 255
-PASSWORD_BYTES_MAX: Final = 1024  # a request to sign in must fit `gateway.STRANGERS_BYTES_MAX`
+PASSWORD_BYTES_MAX: Final = 1024  # a sign-in request must fit `gateway.STRANGERS_BYTES_MAX`
 
 _MESSAGES: Final[dict[users.Reason, str]] = {
     "anonymous": errors.NO_USER,
@@ -187,7 +187,7 @@ def _new_user(call: Call, name: str, *, no_password: bool = False) -> User:
 async def _with_password(call: Call, user: User, password: str) -> User:
     if len(password.encode()) > PASSWORD_BYTES_MAX:
         raise BadRequest(f"a password may have {PASSWORD_BYTES_MAX} bytes")
-    call.service.check_leads()  # a follower would hash it in vain
+    call.service.check_leads()  # don't waste a hash on a follower
     return await call.admission.hasher.run(lambda: with_password(user, password), call.connection.who)
 
 

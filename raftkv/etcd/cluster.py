@@ -1,4 +1,4 @@
-"""The node's state and health, alarms and hashes."""
+"""Maintenance and health methods: status, alarms and hashes."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.past import everything_then
 from raftkv.service.reads import LINEARIZABLE
 
-# The release of etcd whose answers these are. Clients choose by it what they ask for.
+# The etcd release that raftkv reports. Clients use it to decide which features to request.
 VERSION: Final = "3.6.5"
 SERIES: Final = "3.6.0"  # etcd's versions of the cluster and the storage have no patch level
 ALL: Final = 1 << 62
@@ -70,14 +70,14 @@ async def status(call: Call, asked: StatusRequest) -> StatusResponse:
 
 
 async def check_health(call: Call, asked: HealthCheckRequest) -> HealthCheckResponse:
-    """Whether the node runs. As with etcd, it needs no leader for that: a restart would not bring one."""
+    """A liveness check. As in etcd, it needs no leader, since a restart would not bring one back."""
     if asked.service:
         raise Refused(NO_SERVICE)
     return HealthCheckResponse(status=HealthCheckResponse.SERVING)
 
 
 async def defragment(call: Call, asked: DefragmentRequest) -> DefragmentResponse:
-    """There is nothing to do: the data lies in memory, and a snapshot replaces the journal's old part."""
+    """Does nothing: the data is in memory, and snapshots truncate the journal."""
     return DefragmentResponse()  # etcd's has no header either
 
 
@@ -99,7 +99,7 @@ async def hash_keys(call: Call, asked: HashKVRequest) -> HashKVResponse:
 
 
 async def _hash(service: KVService, revision: int) -> tuple[int, int]:
-    """The revision, 0 for the current one, and the hash of all items as they were then."""
+    """Returns the revision and the hash of all items at it. A `revision` of 0 means the current one."""
     machine = service.machine
     found = 0
     if 0 < revision < machine.revision:
@@ -119,8 +119,11 @@ async def _hash(service: KVService, revision: int) -> tuple[int, int]:
 
 
 class Alarms:
-    """Alarms that clients raise and clear, as `etcdctl alarm` does. They are marks for people: what raftkv
-    notices itself is added to them, and refuses writes without any alarm. The leader keeps them in memory."""
+    """Alarms that clients raise and clear, as with `etcdctl alarm`. The leader keeps them in memory.
+
+    They are only informational: raftkv rejects writes without an alarm. The problems that it detects itself
+    are listed with them.
+    """
 
     def __init__(self) -> None:
         self._raised: dict[tuple[int, AlarmType], None] = {}

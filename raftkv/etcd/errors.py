@@ -1,7 +1,7 @@
-"""Our errors in etcd's words. Its clients compare these texts letter by letter.
+"""Maps raftkv's errors to etcd's codes and messages. Clients compare these strings exactly.
 
-A `Refused` is a refusal that only etcd's API knows. All others come as problems, from this node or from the
-leader, and their code decides.
+`Refused` is for errors that only etcd's API has. All others arrive as problem documents, from this node or
+from the leader, and are mapped by their code.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ class Code(IntEnum):
     UNAUTHENTICATED = 16
 
 
-# How the JSON gateway answers each of them.
+# The JSON gateway's HTTP status for each code.
 HTTP_STATUS: Final[dict[Code, int]] = {
     Code.OK: 200,
     Code.CANCELLED: 408,
@@ -130,7 +130,7 @@ _REFUSALS: Final[dict[str, Code]] = {
 
 
 class Refused(BadRequest):
-    """The message is one of the texts above."""
+    """A rejection whose message is one of the strings above."""
 
 
 _BY_PROBLEM: Final[dict[str, Status]] = {
@@ -158,7 +158,7 @@ _BY_PROBLEM: Final[dict[str, Status]] = {
     "body_too_large": Status(Code.INVALID_ARGUMENT, "etcdserver: request is too large"),
 }
 
-# Those for which etcd has no words: the problem's own sentence is the message.
+# Problems that etcd has no message for. Their own detail is used instead.
 _CODES: Final[dict[str, Code]] = {
     "bad_request": Code.INVALID_ARGUMENT,
     "key_too_large": Code.INVALID_ARGUMENT,
@@ -180,7 +180,7 @@ _CODES: Final[dict[str, Code]] = {
 
 
 def status_of(code: str, detail: str) -> Status:
-    """`code` and `detail` of a problem."""
+    """Returns etcd's status for a problem's `code` and `detail`."""
     if code == BadRequest.code and detail in _REFUSALS:
         return Status(_REFUSALS[detail], detail)
     return _BY_PROBLEM.get(code) or Status(_CODES.get(code, Code.UNKNOWN), detail)

@@ -1,7 +1,7 @@
-"""The endpoints of etcd's methods: JSON below `/v3`, as in etcd's own gateway, and protobuf under gRPC's
-paths. `grpc.py` calls the second kind, and a follower can relay such a call to the leader over HTTP/1.1.
+"""The endpoints of etcd's methods: JSON below `/v3`, as in etcd's gateway, and protobuf under gRPC's paths.
+`grpc.py` calls the latter, and a follower can relay such a call to the leader over HTTP/1.1.
 
-In JSON whole numbers are text, bytes are in base64, and what has its default value is left out.
+In JSON, 64-bit integers are strings, bytes are base64, and fields with default values are omitted.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ from raftkv.wire.problems import PROBLEM
 from raftkv.wire.responses import JSON, Answer, encode_json, json_answer
 
 VERSIONS: Final = ("/v3", "/v3beta", "/v3alpha")
-STRANGERS_BYTES_MAX: Final = 4 << 10  # of a body that needs no token
-# Braces and commas for each operation of a transaction: a `RangeRequest` has the most. A part takes 3 µs.
+STRANGERS_BYTES_MAX: Final = 4 << 10  # the body limit without a token
+# Braces and commas per operation of a transaction; a `RangeRequest` has the most. Parsing a part takes 3 µs.
 PARTS_AN_OPERATION: Final = 16
-INLINE_BYTES_MAX: Final = 16 << 10  # of a message that becomes JSON on the loop, which takes up to 5 ms
+INLINE_BYTES_MAX: Final = 16 << 10  # larger messages become JSON in a thread; this size takes up to 5 ms
 
 
 def handlers() -> Iterator[tuple[Route, Handler]]:
@@ -92,7 +92,7 @@ def _stream_route(path: str, produces: str) -> Route:
     )
 
 
-# --- one request, one answer -----------------------------------------------------------------------------
+# --- unary calls -----------------------------------------------------------------------------------------
 
 
 def _decode(method: Method, call: Call) -> Plan:
@@ -162,7 +162,7 @@ def _too_long_for_a_stranger(size: int | None) -> RaftkvError:
 
 
 async def _read_json(call: Call, kind: type[Message]) -> Any:
-    """Whatever its Content-Type says: etcd's clients send all kinds."""
+    """Parses the body as JSON whatever its Content-Type, since etcd's clients send all kinds."""
     body = await request_body(call)
     most = 3 * call.limits.transaction_operations_max * PARTS_AN_OPERATION  # a transaction has three lists
     if sum(map(body.count, (b"{", b"[", b","))) > most:
@@ -203,7 +203,7 @@ def _as_json(message: Message) -> dict[str, Any]:
 
 
 async def opened(call: Call) -> Answer:
-    """The caller may open a stream over gRPC."""
+    """Accepts a gRPC stream. The pipeline has already admitted the caller."""
     return Answer(200)
 
 
@@ -246,7 +246,7 @@ async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> A
         yield encode_json({"error": details}) + b"\n"
 
 
-# --- beside the methods: GETs, whose body counts for nothing. Patroni sends one. --------------------------
+# --- other routes: GETs whose body is ignored. Patroni sends one. -----------------------------------------
 
 
 async def version_of_etcd(call: Call) -> Answer:
@@ -258,7 +258,7 @@ async def version_of_etcd(call: Call) -> Answer:
 
 
 def status_of_answer(call: Call, answer: Answer) -> Status:
-    """What a problem is in etcd's words."""
+    """Converts an error response to etcd's status."""
     if answer.content_type != PROBLEM:  # from a proxy in front of the leader
         return Status(Code.UNAVAILABLE, f"the leader's address responded with HTTP status {answer.status}")
     problem = msgspec.json.decode(answer.body)
@@ -268,7 +268,7 @@ def status_of_answer(call: Call, answer: Answer) -> Status:
 
 
 def in_etcds_words(call: Call, answer: Answer) -> Answer:
-    """Errors of the gateway. Another node gets them as they are: it is for it to decide what follows."""
+    """Converts an error to the gateway's format. A relaying node gets it unchanged, to decide on a retry."""
     if (
         answer.content_type != PROBLEM
         or JSON not in call.route.produces

@@ -40,8 +40,8 @@ from raftkv.wire.responses import Answer
 
 MESSAGE_BYTES_MAX: Final = 16 << 10  # in a stream of requests: two keys, or a lease
 RENEWALS_MAX: Final = 4_000  # of one stream at once; decoding and encoding them takes 15 ms
-HEADS_MAX: Final = 1024  # that are cached, one for each token
-TOKEN_BYTES_MAX: Final = 4 << 10  # of a cached head
+HEADS_MAX: Final = 1024  # cached heads, one per token
+TOKEN_BYTES_MAX: Final = 4 << 10  # longer tokens are not cached
 _CODE_OK: Final = Code.OK  # looking up a member of an enum is slow
 _OK: Final = Status(Code.OK, "")
 _CONTENT: Final = GRPC_HEADERS[1:]
@@ -55,7 +55,7 @@ class Server(BodyServer, Protocol):
 
 
 class _Carrier:
-    """A stream as its call sees it: a `CallConnection` whose body has already arrived."""
+    """Adapts a stream to `CallConnection`. Its body has already arrived."""
 
     __slots__ = ("api", "caller", "certificate", "server", "stream", "who")
 
@@ -253,8 +253,9 @@ class EtcdGrpc:
         return call, response
 
     async def _keep_alive(self, stream: Stream) -> Status:
-        """Renews all leases that have arrived together at once. One request of each batch takes the way
-        through the pipeline, which authenticates the caller and measures the call."""
+        """Renews the leases that arrive together in one batch. One request of each batch goes through the
+        pipeline, which authenticates the caller and measures the call.
+        """
         stream.begin(200, _CONTENT)
         async for batch in _message_batches(stream):
             while batch:
@@ -281,7 +282,7 @@ class EtcdGrpc:
             return status
 
         def permit(operation: GetRange) -> None:
-            """Each watch is recorded by itself, since the answer has begun."""
+            """Authorizes a watch. Each is audited separately, since the response has already begun."""
             call.touched = call.admission.touched(call.route, None, {})
             call.permit(operation)
             call.record(200)
@@ -300,7 +301,7 @@ class EtcdGrpc:
         )
 
         async def listen() -> None:
-            """Who asks for nothing more still wants to hear: the stream ends when the client leaves."""
+            """Reads requests. A client that half-closes the stream still gets events until it disconnects."""
             try:
                 async for message in _messages(stream):
                     watching.handle(_read_watch(message))
@@ -308,7 +309,7 @@ class EtcdGrpc:
             except RaftkvError as error:
                 watching.end(error)
             except StreamEnded:
-                return  # the task that answers is cancelled
+                return  # the responding task is cancelled
 
         listening = self._pipeline.spawn(listen())
         try:

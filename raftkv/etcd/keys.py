@@ -60,7 +60,7 @@ from raftkv.wire.parsing import check_key, value_too_large
 from raftkv.wire.problems import ConditionFailed
 from raftkv.wire.responses import Answer
 
-ATTEMPTS_MAX: Final = 100  # to write a key that others change at the same time
+ATTEMPTS_MAX: Final = 100  # to write a key that others change concurrently
 STALE: Final = Freshness("stale")
 _COUNT_ONE: Final = b"\x20\x01"  # RangeResponse.count
 
@@ -79,8 +79,9 @@ def plan_get(call: Call, request: RangeRequest) -> Lookup | None:
 
 
 def single_key(request: RangeRequest) -> Key | None:
-    """Returns the key of a request that has no other field, except perhaps `serializable`. Its size tells
-    that faster than a look at each field."""
+    """Returns the key of a request that sets no other field, except perhaps `serializable`. Checking its size
+    is faster than checking each field.
+    """
     key = request.key
     rest = request.ByteSize() - 1 - len(varint(len(key))) - len(key)
     return key if key and (not rest or (rest == 2 and request.serializable)) else None
@@ -117,8 +118,9 @@ async def put_keeping(call: Call, request: PutRequest) -> bytes:
 async def write_keeping(
     call: Call, make: Callable[[Find], Command], *, keeps: bool, size_bytes: int
 ) -> Result:
-    """Writes the command that `make` returns. With `keeps`, that copies a key's value or lease, and is made
-    again if somebody changes the key before it is applied."""
+    """Writes the command that `make` returns. With `keeps`, the command copies a key's value or lease, and is
+    rebuilt if the key changes before it is applied.
+    """
     if not keeps:
         return await write(call, make(find_nothing), size_bytes=size_bytes)
     service = call.service
@@ -129,7 +131,7 @@ async def write_keeping(
         try:
             return await write(call, command, size_bytes=size_bytes, asked=asked, attempt=attempt)
         except ConditionFailed as failed:
-            if not failed.current:  # the key is not there
+            if not failed.current:  # the key does not exist
                 raise
     raise Overloaded("others change the key all the time; nothing was written")
 
@@ -238,7 +240,7 @@ def _revision(result: Result) -> int:
 
 
 async def compact(call: Call, request: CompactionRequest) -> CompactionResponse:
-    """The changes of that revision can still be watched, as with etcd: so ours keeps one revision more."""
+    """Compacts up to the preceding revision, because in etcd the compacted revision can still be watched."""
     service = call.service
     service.check_leads()
     await service.reach(LINEARIZABLE, timeout_s=call.timeout_s)

@@ -1,4 +1,4 @@
-"""Leases. etcd counts their time in seconds."""
+"""etcd's `Lease` service. Its TTLs are in seconds."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from raftkv.kv.operations import EndLease, GrantLease
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.service.reads import LINEARIZABLE
 
-GONE: Final = -1  # the time left of a lease that there is not
+GONE: Final = -1  # the TTL of a lease that does not exist
 TTL_S_MAX: Final = 9_000_000_000
 
 
@@ -37,7 +37,7 @@ async def grant(call: Call, asked: LeaseGrantRequest) -> LeaseGrantResponse:
     if asked.TTL > TTL_S_MAX:
         raise Refused(TTL_TOO_LARGE)
     ttl_ms = max(asked.TTL, 1) * 1000
-    # Random, not counted: anyone who guesses the id of a lease without keys could end it.
+    # The ID is random, because anyone who guesses the ID of an empty lease could revoke it.
     named = unsigned(asked.ID)
     lease = named or secrets.randbits(63) or 1
     result = await write(call, GrantLease(ttl_ms, lease), asked=GrantLease(ttl_ms, named))
@@ -96,7 +96,7 @@ async def list_all(call: Call, asked: LeaseLeasesRequest) -> LeaseLeasesResponse
 
 
 async def _reach_as_leader(call: Call) -> None:
-    """Only the leader knows how much time is left. Raises NotLeader: then the leader gets the request."""
+    """A read barrier on the leader, which alone knows the remaining TTLs. NotLeader relays the request."""
     call.service.check_leads()
     await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
     call.admission.still(call.caller)

@@ -42,7 +42,7 @@ from raftkv.service.coordination import claim_of, lock_prefix
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import check_key, check_value
 
-TTL_MS: Final = 60_000  # of the lease for a client that brings none
+TTL_MS: Final = 60_000  # of the lease that is granted if the client has none
 RELAYED_WAIT_S: Final = 86_400.0  # the request has no time limit, but a relayed one needs a deadline
 
 
@@ -66,8 +66,9 @@ async def campaign(call: Call, asked: CampaignRequest) -> CampaignResponse:
 
 
 async def _acquire(call: Call, name: bytes, lease: int, value: bytes | None) -> locks.Acquired:
-    """Waits until the client holds the lock. It renews its lease itself, unless it brings none. If it has
-    asked before, its key gets `value`, unless that is None."""
+    """Waits until the client holds the lock. A client that supplies a lease renews it itself. If its key
+    exists already, it is set to `value`, unless that is None.
+    """
     prefix, lease_id = lock_prefix(name), lease or secrets.randbits(63) or 1
     request = locks.LockRequest(
         prefix,
@@ -132,7 +133,7 @@ async def _leaders(call: Call, prefix: bytes) -> AsyncGenerator[LeaderResponse, 
 
 
 async def proclaim(call: Call, asked: ProclaimRequest) -> ProclaimResponse:
-    """The leader announces another value."""
+    """Updates the leader's value without a new election."""
     put = LeasedPut(asked.leader.key, asked.value, DEFAULT_CONTENT_TYPE, lease=unsigned(asked.leader.lease))
     result = await _as_leader(call, asked.leader, put)
     if not result.succeeded:

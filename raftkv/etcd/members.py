@@ -100,7 +100,7 @@ def _member(service: KVService, peer: PeerStatus) -> messages.Member:
 
 
 def _find_at_leader(service: KVService, member: int, missing: str = errors.NO_MEMBER) -> PeerStatus:
-    """Only the leader looks, because a follower may not know a new member yet."""
+    """Finds a member. This must run on the leader, because a follower may not know a new member yet."""
     service.check_leads()
     for each in service.consensus.status().peers:
         if member_id(service, each.name) == member:

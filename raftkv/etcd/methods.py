@@ -29,7 +29,7 @@ HEALTH: Final = "grpc.health.v1.Health"
 
 PUT: Final = f"/{KV}/Put"
 RANGE: Final = f"/{KV}/Range"
-# These two answer with a stream: see `watching.py` and `locks.observe`.
+# These two stream their responses: see `watching.py` and `locks.observe`.
 WATCH: Final = "/etcdserverpb.Watch/Watch"
 OBSERVE: Final = f"/{ELECTION}/Observe"
 
@@ -65,7 +65,7 @@ class Method:
 
     @property
     def takes_key(self) -> bool:
-        """Whether it is a write that can be repeated under an idempotency key."""
+        """Whether it is a write that can be retried under an idempotency key."""
         return self.effect == "write" and self.service not in (AUTH, CLUSTER, MAINTENANCE)
 
     @property
@@ -79,7 +79,7 @@ class Method:
 
 
 def methods() -> tuple[Method, ...]:
-    """All that answer a request with one message."""
+    """Returns all methods except `Watch` and `Observe`."""
     alarms = cluster.Alarms()
     return (
         Method(

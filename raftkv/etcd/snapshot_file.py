@@ -41,7 +41,7 @@ from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.raft.protocol import WITH_LOGGED_LEASES
 
 CHUNK_BYTES: Final = 128 << 10  # takes about 2 ms to build from small keys
-SOURCE: Final = "etcd"  # stands for the old cluster's id in a restored state
+SOURCE: Final = "etcd"  # stands in for the old cluster's id in a restored state
 # A backup whose log begins at entry 2 is taken to begin with an empty state, so this must be higher than 1.
 _RESTORED_INDEX: Final = 2
 _DIGEST_BYTES: Final = 32
@@ -186,8 +186,9 @@ def load(data: bytes | mmap.mmap) -> Loaded:
 
 
 def _access_pages(database: bbolt.Reader) -> list[Page]:
-    """An etcd that was restored from one of our files keeps the bucket for ever, and fills `members`. Those
-    tokens may long have been revoked, so they are left out."""
+    """Returns the pages of tokens. An etcd that was restored from a raftkv file keeps the bucket forever, and
+    fills `members`. Such tokens may have been revoked long ago, so they are left out.
+    """
     access = dict(database.items(_ACCESS_BUCKET))
     if not access or any(database.items(b"members")):
         return []

@@ -232,7 +232,7 @@ class _Written(NamedTuple):
     deletes: list[tuple[Key, Key | None]]
 
     def add_puts(self, puts: set[Key]) -> None:
-        """etcd lets a put pass that only a delete without an end covers."""
+        """Rejects duplicate keys. Like etcd, it ignores overlaps with a delete that has no end."""
         ranges = [(start, end) for start, end in self.deletes if end is not None]
         if not self.puts.isdisjoint(puts) or any(start <= key < end for key in puts for start, end in ranges):
             raise Refused(DUPLICATE_KEY)

@@ -30,7 +30,7 @@ from raftkv.service.past import check_kept
 RECHECK_S: Final = 1.0  # how often an idle stream checks that its caller is still there and still authorized
 QUEUED_RESPONSES_MAX: Final = 100  # beyond this, the stream's requests and watches wait for the client
 QUEUED_BYTES_MAX: Final = 64 << 10
-WATCHES_PER_SLOT: Final = 32  # so many watches take as much memory as a connection
+WATCHES_PER_SLOT: Final = 32  # this many watches take as much memory as a connection
 FRAGMENT_BYTES: Final = 1 << 20
 ALL_WATCHES: Final = -1  # the watch id of a response that is about the whole stream
 
@@ -180,7 +180,7 @@ class WatchStream:
         watch.feed = self._service.watches.follow(watch, (keys,), form)
 
     def _admit(self, request: WatchCreateRequest) -> Range:
-        """Returns the range to watch, or raises the reason for refusing the watch."""
+        """Returns the range to watch, or raises the reason for rejecting the watch."""
         if request.start_revision < 0:
             raise Refused(COMPACTED)
         start, end = bounds(request.key or b"\0", request.range_end)
