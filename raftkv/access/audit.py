@@ -40,8 +40,7 @@ NOBODY = "-"
 
 class Touched:
     """Collects the keys and prefixes that a request reads and writes. The request checks its permission for
-    each of them, so this poses as a caller that may do everything.
-    """
+    each of them, so this poses as a caller that may do everything."""
 
     def __init__(self) -> None:
         self.reads: dict[bytes, None] = {}
@@ -71,8 +70,7 @@ class Audit:
     """`denials` counts all denied requests by error code, logged or not.
 
     `recorded` selects which keys go to `file`: none, those written, or those read as well. With a `key`, only
-    their HMAC-SHA256 is written. With `required`, a request that can't be recorded is rejected.
-    """
+    their HMAC-SHA256 is written. With `required`, a request that can't be recorded is rejected."""
 
     def __init__(
         self,

@@ -42,8 +42,7 @@ class Caller:
     """A token's permissions, precomputed for fast checks. Each grant has its own prefix.
 
     `maker` is the caller whose token this one ends with. It expires no later, and shares the maker's rate
-    limit.
-    """
+    limit."""
 
     __slots__ = (
         "admins",
@@ -189,8 +188,7 @@ class Caller:
 
 class Bucket:
     """A token bucket for `rate` operations a second, with a burst of one second. Operations also count
-    against the bucket `above`.
-    """
+    against the bucket `above`."""
 
     __slots__ = ("_at", "_level", "_most", "_rate", "above")
 
@@ -218,8 +216,7 @@ class Bucket:
 
 def granted(token: Token, roles: Mapping[str, Role], maker: Caller | None = None) -> tuple[Grant, ...]:
     """Returns the token's grants, with its roles expanded. Grants that its `maker` could no longer give are
-    dropped, since the maker's roles may have been narrowed.
-    """
+    dropped, since the maker's roles may have been narrowed."""
     found: list[Grant] = []
     if isinstance(token, User):
         if ROOT in token.roles:

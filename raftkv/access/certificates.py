@@ -41,8 +41,7 @@ class Certificate:
 
 class Notes:
     """Signs and verifies notes. `on_removed` is called when valid notes may have become invalid. That ends
-    the requests and watches that used one, so merely adding a secret must not call it.
-    """
+    the requests and watches that used one, so merely adding a secret must not call it."""
 
     def __init__(self, secrets: Sequence[bytes]) -> None:
         self.on_removed: Callable[[], None] = lambda: None

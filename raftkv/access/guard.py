@@ -81,8 +81,7 @@ class Turn:
 
 class Hasher:
     """Runs scrypt in one executor thread. Callers share its queue slots (`raftkv/budget.py`), and the one
-    with the fewest goes next, so guessed secrets can't lock others out. Call `close` on shutdown.
-    """
+    with the fewest goes next, so guessed secrets can't lock others out. Call `close` on shutdown."""
 
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="raftkv-token")
@@ -169,8 +168,7 @@ class Hasher:
 class Guard:
     """`tokens` returns the token table of this node's applied state. `refresh` is a read barrier, and may
     raise RaftkvError. `issuers` verifies identity providers' tokens, if this node trusts any, and `notes`
-    verifies members' notes about certificates.
-    """
+    verifies members' notes about certificates."""
 
     def __init__(
         self,
@@ -246,8 +244,7 @@ class Guard:
 
     async def identify(self, authorization: str | None, *, timeout_s: float, address: str = "") -> Caller:
         """Like `caller`, but waits for `settle`. Also raises NotReady if the leader doesn't respond in
-        time.
-        """
+        time."""
         try:
             return self.caller(authorization)
         except Unverified:
@@ -292,8 +289,7 @@ class Guard:
 
     async def settle(self, authorization: str | None, address: str) -> None:
         """Verifies the token, once for all requests that wait for it. Raises Unauthenticated if it is
-        malformed, Overloaded, and the errors of the read barrier for an unknown token.
-        """
+        malformed, Overloaded, and the errors of the read barrier for an unknown token."""
         text = bearer(authorization)
         mark = self._mark(text)
         task = self._settling.get(mark)
@@ -368,8 +364,7 @@ class Guard:
 
     def _of_identity(self, names: Sequence[tuple[str, str]]) -> Caller | None:
         """Returns the caller of the first name that has a token. Failing that, a certificate's first name is
-        taken as a user name, like the common name in etcd.
-        """
+        taken as a user name, like the common name in etcd."""
         self.current()
         user = self._users.get(names[0][1]) if names and names[0][0] == CERTIFICATE else None
         return next((self._identities[name] for name in names if name in self._identities), user)
@@ -385,8 +380,7 @@ class Guard:
 
     def _reload(self, table: TokenTable) -> None:
         """Rebuilds the callers. A token that is unchanged, or has only gained key ranges, keeps its Caller,
-        and with it its watches and its rate limit's state.
-        """
+        and with it its watches and its rate limit's state."""
         self._table, self._version = table, table.version
         # A stream may have begun a watch while authentication was off, so no caller outlasts a switch.
         switches = table.state.switches

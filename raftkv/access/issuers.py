@@ -65,8 +65,7 @@ DISCOVERY: Final = "/.well-known/openid-configuration"  # OpenID Connect Discove
 class Issuers:
     """`keys` maps each issuer to the file or https URL of its keys (a JWK set, RFC 7517), or to "" for
     discovery. `ca_file` verifies these URLs. The token in `token_file` is sent only to the first issuer, so
-    that it doesn't leak to the others.
-    """
+    that it doesn't leak to the others."""
 
     def __init__(
         self,

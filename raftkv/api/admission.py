@@ -60,8 +60,7 @@ class Admission:
         """The guard, or None while authentication is off. This can change whenever the log is applied.
 
         It reads the state each time. A notification would be faster, but a missed one would leave the node
-        open.
-        """
+        open."""
         return self._guard if self.required or self._consensus.machine.tokens.enabled else None
 
     async def close(self) -> None:
@@ -81,8 +80,7 @@ class Admission:
 
     def _proof(self, head: Head, certificate: Certificate | None) -> Head | Certificate:
         """Returns whichever of the two identifies the caller. A member that relays a request presents its own
-        certificate, which says nothing about the client.
-        """
+        certificate, which says nothing about the client."""
         if certificate is None or self._notes is None:
             return head
         headers = head.headers
@@ -93,8 +91,7 @@ class Admission:
     ) -> Caller:
         """Returns the caller, and counts one operation against its rate limit. `address` is the client's.
 
-        Raises Unauthenticated, RateLimited, Overloaded or NotReady.
-        """
+        Raises Unauthenticated, RateLimited, Overloaded or NotReady."""
         if self.guard is None:
             return ANYONE
         try:
@@ -157,8 +154,7 @@ class Admission:
 
     def touched(self, route: Route, key: bytes | None, query: Mapping[str, Any]) -> Touched | None:
         """Returns the keys that the route reads and writes, or None if the audit log does not record keys.
-        Raises NotAudited if the request must be audited and can't be.
-        """
+        Raises NotAudited if the request must be audited and can't be."""
         if route.audited:
             self.audit.check()
         if not self.audit.writes:
@@ -176,8 +172,7 @@ class Admission:
 
     def line(self, caller: Caller, operation: Command | Get | GetRange) -> None:
         """Like `operation`, for one line of a batch. Each line counts against the rate limit, so this also
-        raises RateLimited.
-        """
+        raises RateLimited."""
         if self.guard is not None:
             self._guard.check_rate(caller)
             self.operation(caller, operation)

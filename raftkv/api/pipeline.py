@@ -58,8 +58,7 @@ Spawn = Callable[[Coroutine[Any, Any, None]], "asyncio.Task[None]"]
 
 class Pipeline:
     """`route` is how a follower handles a write by default. `spawn` runs a coroutine in a task that ends with
-    the server. `credentials` are used to relay requests to the leader.
-    """
+    the server. `credentials` are used to relay requests to the leader."""
 
     def __init__(
         self,
@@ -241,8 +240,7 @@ class Pipeline:
 
     async def serve(self, call: Call, method: bytes | None = None, *, ops: bool = False) -> Answer | Streamed:
         """Returns the response to any request. If `method` is given, the HTTP request is routed first. `ops`
-        means that it arrived on the probe listener. Raises ConnectionError if the client is gone.
-        """
+        means that it arrived on the probe listener. Raises ConnectionError if the client is gone."""
         if call.headers.get("Origin") in self.admission.sites.origins and not ops:
             call.add_header("Access-Control-Allow-Origin", call.headers["Origin"])
             call.add_header("Access-Control-Expose-Headers", "*")
@@ -273,8 +271,7 @@ class Pipeline:
 
     async def _relay(self, call: Call) -> Answer | Streamed:
         """Relays to the leader. etcd's clients expect a change of users or roles to be in effect on the
-        member that acknowledged it.
-        """
+        member that acknowledged it."""
         response = await self.forwarder.relay(call)
         route = call.route
         if call.endpoint.render is not None and (route.access, route.effect) == ("cluster", "write"):

@@ -13,8 +13,7 @@ from raftkv.wire.responses import Answer
 
 async def reach(call: Call, *, is_long: bool = True) -> None:
     """Waits until this node's state is as fresh as the request requires. If the response may be large
-    (`is_long`), also waits for the caller's turn.
-    """
+    (`is_long`), also waits for the caller's turn."""
     freshness: Freshness = call.freshness()
     stale = freshness.consistency == "stale"
     if freshness.max_staleness_ms is not None and not stale:

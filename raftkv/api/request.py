@@ -55,8 +55,7 @@ _Body = TypeVar("_Body")
 @dataclass(frozen=True, slots=True)
 class Streamed:
     """A response whose body is generated while it is sent. `holds` is the memory that it pins, in bytes.
-    `size_bytes` is the length of the body, if gRPC is to send it as one message.
-    """
+    `size_bytes` is the length of the body, if gRPC is to send it as one message."""
 
     answer: Answer
     chunks: AsyncIterator[bytes]
@@ -78,8 +77,7 @@ class Write(msgspec.Struct, gc=False):
 
 class Lookup(msgspec.Struct, gc=False):
     """The plan of a request that reads one key. `encode` gets the key and its record. `operation` is what to
-    authorize, unless the route covers it.
-    """
+    authorize, unless the route covers it."""
 
     key: bytes
     encode: Callable[[Call, bytes, Record | None], Answer]
@@ -258,8 +256,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
     @property
     def owner(self) -> str:
         """The id of the token that owns the idempotency key. It is empty without a token, and while a member
-        may be running an older release.
-        """
+        may be running an older release."""
         return self.caller.id if self.service.leadership.level >= WITH_OWNED_KEYS else ""
 
     @property
@@ -270,8 +267,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
     @property
     def routing(self) -> str:
         """How a follower handles the request if it needs the leader: forward, redirect or local. `--route`
-        applies only to the native API, since the other API's clients can't follow a redirect.
-        """
+        applies only to the native API, since the other API's clients can't follow a redirect."""
         return route_of(self.head.headers, "forward" if self.endpoint.render else self.pipeline.route)
 
     @property
@@ -309,8 +305,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
         """Waits for the caller's turn. Call this right before blocking the event loop; see `scheduler.py`.
 
         Raises Overloaded if the wait times out, or if the caller's unread responses fill the memory. Raises
-        ConnectionResetError if the client is gone.
-        """
+        ConnectionResetError if the client is gone."""
         await self.write_turn()
         server = self.connection.server
         if server.memory.is_filled_by(self._caller_id):

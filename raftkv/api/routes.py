@@ -50,8 +50,7 @@ METHODS = ("GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS", "TRACE", 
 @dataclass(frozen=True, slots=True)
 class Route:
     """One API operation. `answers` describes each status that is not an error, and `problems` lists the error
-    codes. Without an `access`, nobody may use the route.
-    """
+    codes. Without an `access`, nobody may use the route."""
 
     name: str
     method: str
@@ -882,8 +881,7 @@ _NAMED = [
 @dataclass(frozen=True, slots=True)
 class Match:
     """`rest` holds the template's parameter, still percent-encoded: a key or an id. Two parameters are joined
-    by a slash, which neither can contain.
-    """
+    by a slash, which neither can contain."""
 
     route: Route
     rest: bytes | None
@@ -900,8 +898,7 @@ def match(
     """Finds the route of a request. `names` are its query parameters. `ops` restricts the search to the ops
     listener's routes. `others` maps paths to the routes of another API.
 
-    Raises NoSuchRoute, MethodNotAllowed, NotImplementedHere or BadRequest.
-    """
+    Raises NoSuchRoute, MethodNotAllowed, NotImplementedHere or BadRequest."""
     if path.startswith(KEY_PREFIX) and not ops:
         return Match(_choose(method, BY_TEMPLATE[KEY_TEMPLATE], KEY_TEMPLATE), path[len(KEY_PREFIX) :])
     other = others.get(path)

@@ -35,8 +35,7 @@ OTHERS_S: Final = 0.1  # how long other callers count as active after a short re
 class Turns:
     """`soon` schedules a callback for the next loop iteration, and `later` after a delay in seconds. `shared`
     returns whether several callers are connected. `asked` returns the last caller to send a short request
-    since it was last called.
-    """
+    since it was last called."""
 
     def __init__(
         self,
@@ -63,8 +62,7 @@ class Turns:
 
     async def take(self, caller: str, *, goes_on: bool = False) -> None:
         """Waits until the caller may block the loop. Call this right before doing so. `goes_on` continues a
-        response that has begun, ahead of the caller's other requests.
-        """
+        response that has begun, ahead of the caller's other requests."""
         while rest_s := self._rest_s(caller):
             rested: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             self._later(rest_s, partial(_end, rested))
@@ -78,8 +76,7 @@ class Turns:
 
     def keep(self, seconds: float) -> None:
         """Call this after `take`, for a write that will block every node's loop for `seconds`. The next long
-        request waits twice as long, because a hundred such writes in a row would trigger an election.
-        """
+        request waits twice as long, because a hundred such writes in a row would trigger an election."""
         self._kept_until = max(self._kept_until, self._clock()) + 2 * seconds
 
     def spent(self, caller: str, seconds: float) -> None:

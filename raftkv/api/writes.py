@@ -136,8 +136,7 @@ def permit_lease(call: Call, lease: int, *, ends: bool = False) -> None:
 
     Otherwise anyone who may write some key could hold others' locks forever, or keep their holders from
     renewing them. `ends` means that the keys are deleted with the lease. Raises Forbidden without naming a
-    key, since the caller may not be allowed to know it.
-    """
+    key, since the caller may not be allowed to know it."""
     if call.admission.guard is None or not call.service.leads:
         return  # the leader checks again, with the newest state
     check = call.permit if ends else partial(call.admission.operation, call.caller)
@@ -146,8 +145,7 @@ def permit_lease(call: Call, lease: int, *, ends: bool = False) -> None:
 
 def permit_renewal(call: Call, ids: Iterable[int]) -> None:
     """Like `permit_lease`, for writes that the node makes on the caller's behalf, which the leader does not
-    check again. Raises NotLeader if the request must not be forwarded.
-    """
+    check again. Raises NotLeader if the request must not be forwarded."""
     if not call.may_forward:
         call.service.check_leads()
     if call.admission.guard is not None:
@@ -196,8 +194,7 @@ def fence_of(call: Call) -> tuple[Key, int] | None:
 async def choose_revision(call: Call, command: Command, revisions: tuple[int, ...]) -> Command:
     """Picks one of the revisions in If-Match, since a command takes only one: the key's current revision if
     it is listed, or else one that will fail. The command is proposed either way, because it may be a retry of
-    a request that was applied. If that outcome is known, the revision does not matter.
-    """
+    a request that was applied. If that outcome is known, the revision does not matter."""
     if command.idempotency is not None and call.service.machine.outcome(command.idempotency) is not None:
         return command
     if isinstance(command, Fenced):

@@ -122,8 +122,7 @@ class Alarms:
     """Alarms that clients raise and clear, as with `etcdctl alarm`. The leader keeps them in memory.
 
     They are only informational: raftkv rejects writes without an alarm. The problems that it detects itself
-    are listed with them.
-    """
+    are listed with them."""
 
     def __init__(self) -> None:
         self._raised: dict[tuple[int, AlarmType], None] = {}

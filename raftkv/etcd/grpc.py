@@ -254,8 +254,7 @@ class EtcdGrpc:
 
     async def _keep_alive(self, stream: Stream) -> Status:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
-        pipeline, which authenticates the caller and measures the call.
-        """
+        pipeline, which authenticates the caller and measures the call."""
         stream.begin(200, _CONTENT)
         async for batch in _message_batches(stream):
             while batch:

@@ -80,8 +80,7 @@ def plan_get(call: Call, request: RangeRequest) -> Lookup | None:
 
 def single_key(request: RangeRequest) -> Key | None:
     """Returns the key of a request that sets no other field, except perhaps `serializable`. Checking its size
-    is faster than checking each field.
-    """
+    is faster than checking each field."""
     key = request.key
     rest = request.ByteSize() - 1 - len(varint(len(key))) - len(key)
     return key if key and (not rest or (rest == 2 and request.serializable)) else None
@@ -119,8 +118,7 @@ async def write_keeping(
     call: Call, make: Callable[[Find], Command], *, keeps: bool, size_bytes: int
 ) -> Result:
     """Writes the command that `make` returns. With `keeps`, the command copies a key's value or lease, and is
-    rebuilt if the key changes before it is applied.
-    """
+    rebuilt if the key changes before it is applied."""
     if not keeps:
         return await write(call, make(find_nothing), size_bytes=size_bytes)
     service = call.service

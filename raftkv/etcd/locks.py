@@ -67,8 +67,7 @@ async def campaign(call: Call, asked: CampaignRequest) -> CampaignResponse:
 
 async def _acquire(call: Call, name: bytes, lease: int, value: bytes | None) -> locks.Acquired:
     """Waits until the client holds the lock. A client that supplies a lease renews it itself. If its key
-    exists already, it is set to `value`, unless that is None.
-    """
+    exists already, it is set to `value`, unless that is None."""
     prefix, lease_id = lock_prefix(name), lease or secrets.randbits(63) or 1
     request = locks.LockRequest(
         prefix,

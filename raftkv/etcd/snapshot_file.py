@@ -187,8 +187,7 @@ def load(data: bytes | mmap.mmap) -> Loaded:
 
 def _access_pages(database: bbolt.Reader) -> list[Page]:
     """Returns the pages of tokens. An etcd that was restored from a raftkv file keeps the bucket forever, and
-    fills `members`. Such tokens may have been revoked long ago, so they are left out.
-    """
+    fills `members`. Such tokens may have been revoked long ago, so they are left out."""
     access = dict(database.items(_ACCESS_BUCKET))
     if not access or any(database.items(b"members")):
         return []

@@ -69,8 +69,7 @@ class TooLongLine:
 
 class Part:
     """Lines that are handled together, until their responses are sent. `size` is the memory that they hold:
-    first their own bytes, then those of their responses.
-    """
+    first their own bytes, then those of their responses."""
 
     __slots__ = ("answers", "first", "groups", "lines", "pending", "size")
 
@@ -85,8 +84,7 @@ class Part:
 
 class Batch:
     """A task reads and proposes the lines, callbacks deliver the responses, and `answers` yields them in
-    order.
-    """
+    order."""
 
     def __init__(self, call: Call) -> None:
         self._call = call
@@ -109,8 +107,7 @@ class Batch:
 
     async def answers(self) -> AsyncIterator[bytes]:
         """Yields the responses. An error in a line becomes that line's response. An error in the body is
-        reported in a final line, and closes the connection.
-        """
+        reported in a final line, and closes the connection."""
         gone = False
         try:
             async with asyncio.TaskGroup() as group:
@@ -202,8 +199,7 @@ class Batch:
 
     async def _is_long(self, operation: Fenced) -> bool:
         """Whether many keys have the lock's prefix. Every node scans all of them, so such lines wait for
-        their turn and run one at a time.
-        """
+        their turn and run one at a time."""
         keys = await self._call.range_turn(operation)
         self._call.wrote(0, keys)
         return keys > 0

@@ -384,8 +384,7 @@ _plain_decoder = msgspec.json.Decoder(PlainPut)
 
 def parse_lines(lines: Sequence[bytes], limits: Limits) -> list[Line | RaftkvError]:
     """Returns the result or the error of `parse_line` for each line. This is much faster if all are plain
-    puts. No line may exceed the size limit or contain a newline.
-    """
+    puts. No line may exceed the size limit or contain a newline."""
     plain = _plain_puts(lines)
     made: list[Line | RaftkvError] = []
     for line in lines if plain is None else plain:
@@ -401,8 +400,7 @@ def _plain_puts(lines: Sequence[bytes]) -> Sequence[PlainPut] | None:
 
     The decoder reads one value after another and ignores newlines. But each line begins with { and ends with
     }, and no value can continue with a { after that }. So each line holds only whole values. If there are as
-    many values as lines, each line holds exactly one.
-    """
+    many values as lines, each line holds exactly one."""
     whole = b"\n".join(lines)
     if whole[:1] != b"{" or whole[-1:] != b"}" or whole.count(b"}\n{") != len(lines) - 1:
         return None

@@ -184,8 +184,7 @@ async def take_lock(call: Call) -> Answer:
 
 async def _check_present(call: Call) -> None:
     """Raises ConnectionResetError if the client is gone. While this node was paused, the client may have
-    acquired and released the lock through another. Granting it again would block the other waiters.
-    """
+    acquired and released the lock through another. Granting it again would block the other waiters."""
     for _ in range(2):  # the loop sees the connection close only after the request
         await asyncio.sleep(0)
     if call.body.abandoned():

@@ -333,8 +333,7 @@ class NodeHandlers:
 
     async def _pieces(self, data: bytes) -> AsyncIterator[bytes]:
         """Counts the chunk only from its first piece on, because a HEAD request reads none. Chunks that are
-        still being loaded are limited by the node instead.
-        """
+        still being loaded are limited by the node instead."""
         self._chunks_sent += 1
         try:
             for at in range(0, len(data), PIECE_BYTES):

@@ -103,8 +103,7 @@ class Server(Protocol):
 
 class WatchStream(asyncio.Protocol):
     """The connection of one watch, after the initial response. `check` raises if the caller may no longer
-    read. The connection counts toward the slots of `who`.
-    """
+    read. The connection counts toward the slots of `who`."""
 
     __slots__ = (
         "_check",
@@ -158,8 +157,7 @@ class WatchStream(asyncio.Protocol):
 
     def eof_received(self) -> bool:
         """The client has half-closed the connection, and may still be reading. If it isn't, the second of two
-        probes fails. With TLS, EOF closes both directions.
-        """
+        probes fails. With TLS, EOF closes both directions."""
         self._probe()
         asyncio.get_running_loop().call_later(1.0, self._probe)
         return not secured(self._transport)

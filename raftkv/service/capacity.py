@@ -107,8 +107,7 @@ class Capacity:
     ) -> int:
         """Returns how many leading commands fit, given `in_flight_bytes` of other writes. `size_bytes` is the
         total size of their values. Call this only if `bounded`, and not for commands that were applied
-        already.
-        """
+        already."""
         taken = machine.bytes + in_flight_bytes
         enough = taken + size_bytes + OVERHEAD_BYTES_MAX * len(commands) <= self.quota_bytes
         if not self._low and enough:

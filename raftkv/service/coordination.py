@@ -42,8 +42,7 @@ def lock_prefix(name: bytes) -> bytes:
 
 def claims(machine: Machine, prefix: bytes) -> list[Claim]:
     """Returns the holder's claim, then the waiters' claims in order. Raises BadRequest if there are too many
-    keys to scan, since the holder's may be among the rest.
-    """
+    keys to scan, since the holder's may be among the rest."""
     made = [Claim(token, record.item(key, found)) for token, key, found in claim_records(machine, prefix)]
     return sorted(made, key=lambda each: each.token)
 

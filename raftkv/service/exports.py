@@ -60,8 +60,7 @@ class Exports:
         self, start: bytes, end: bytes | None, caller: str, holder: Holder, *, is_long: bool
     ) -> Iterator[TableView]:
         """Yields a point-in-time view of `start <= key < end`. Only a long view takes a slot, since others
-        end immediately. Raises Overloaded.
-        """
+        end immediately. Raises Overloaded."""
         place = self._place(caller, holder) if is_long else None
         view = self._machine().view(start, end)
         try:

@@ -33,8 +33,7 @@ def keyed(command: C, key: bytes, extra: bytes = b"", asked: Command | None = No
     """Returns the command with an idempotency key and a fingerprint. `owner` is the token's id.
 
     `extra` covers parts of the request that are not in the command. `asked` is fingerprinted instead of
-    `command` if this node's settings filled in something that the client left open.
-    """
+    `command` if this node's settings filled in something that the client left open."""
     fingerprint = hashlib.blake2b(meaning(asked or command) + extra, digest_size=16).digest()
     owned = b"%b\0%b" % (owner.encode(), key) if owner else key
     return msgspec.structs.replace(command, idempotency=Idempotency(owned, fingerprint))
@@ -106,8 +105,7 @@ class IdempotencyKeys:
 
     def truthful(self, error: RaftkvError, keys: Sequence[Idempotency]) -> RaftkvError:
         """Returns the error to report for a rejected write. The write itself did nothing, but if an earlier
-        one under its key may still commit, the error must not promise that the write will not happen.
-        """
+        one under its key may still commit, the error must not promise that the write will not happen."""
         decided = error.outcome == "unknown" or isinstance(error, NotLeader)  # the leader will know
         if decided or not any(self._may_be_committed(keyed.key) for keyed in keys):
             return error
@@ -125,8 +123,7 @@ class IdempotencyKeys:
 
     def has_no_room_for(self, owner: str) -> bool:
         """Whether the outcomes exceed their limits, or this owner's take more memory than is left. So one
-        owner can use half of the memory, two a third each, and some is always left for another.
-        """
+        owner can use half of the memory, two a third each, and some is always left for another."""
         machine = self._consensus.machine
         taken = machine.idempotency_bytes
         own = min(self._shares.of(owner), taken)

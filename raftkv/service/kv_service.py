@@ -125,8 +125,7 @@ class KVService:
     ) -> Applied:
         """Like `Writes.write_soon`, but raises the errors that `done` would get. A cancelled write may still
         be applied. A read-only command is not logged: this node serves it as a linearizable read, and awaits
-        `turn` first, since reading may take long.
-        """
+        `turn` first, since reading may take long."""
         if not command.only_reads:
             future: asyncio.Future[Sequence[Applied]] = asyncio.get_running_loop().create_future()
             done = callback_for(future)
@@ -179,8 +178,7 @@ class KVService:
 
     def lease_left_ms(self, lease: int) -> int | None:
         """Returns the lease's remaining time, or None if this node can't tell. Only the leader knows which
-        leases were renewed, but a single key's own lease is rarely renewed, so any node reports those.
-        """
+        leases were renewed, but a single key's own lease is rarely renewed, so any node reports those."""
         found = self.machine.leases.get(lease)
         if found is None or not (found.own or self.leads):
             return None
@@ -193,8 +191,7 @@ class KVService:
 
         Raises NotLeader, NoLeader, NotReady, Draining, ChangeInFlight, QuorumAtRisk, NotCaughtUp,
         TransferFailed, NoSuchMember, MemberExists, BadRequest (not applied); CommitTimeout, LeaderChanged
-        (unknown).
-        """
+        (unknown)."""
         self.check_leads()
         before, after, reachable = self.consensus.plan_membership(change)
         if not dry_run:
@@ -206,8 +203,7 @@ class KVService:
     async def transfer_leadership(self, to: str | None) -> Leadership:
         """Returns the new leadership. If `to` is None, the most up-to-date member takes over.
 
-        Raises NotLeader, NoLeader, NotReady, Draining, NoSuchMember or TransferFailed.
-        """
+        Raises NotLeader, NoLeader, NotReady, Draining, NoSuchMember or TransferFailed."""
         self.check_leads()
         names = [peer.name for peer in self.consensus.status().peers]
         if to is not None and to not in names:
@@ -225,8 +221,7 @@ class KVService:
 
     async def check_ready(self, *, timeout_s: float) -> None:
         """Raises unless the node accepts requests, a linearizable read succeeds, and clients can
-        authenticate.
-        """
+        authenticate."""
         if self.retiring:
             raise Draining("the node is shutting down")
         status = self.consensus.status()

@@ -287,8 +287,7 @@ class _Waiter:
     def _gives_up(self) -> bool:
         """Decides whether to fail while the cluster is unavailable. This node may be the partitioned one, so
         a client that can keep its queue position is sent to another node after a while. Others would lose
-        theirs.
-        """
+        theirs."""
         now = self._now()
         self._unavailable_since = min(self._unavailable_since, now)
         return now >= self._deadline or (

@@ -66,8 +66,7 @@ def check_after(machine: Machine, revision: int, *, linearizable: bool) -> int:
 
 async def record_then(machine: Callable[[], Machine], revision: int, key: Key) -> Record | None:
     """Returns the key's record at `revision`. `machine()` returns the node's current state machine. Raises
-    the same errors as `check_revision`, and NotReady if a snapshot is installed meanwhile.
-    """
+    the same errors as `check_revision`, and NotReady if a snapshot is installed meanwhile."""
     past = await _walked(machine, Past(machine(), revision, key, key + b"\0", 1))
     return next(iter(past.scan_page(key, None, 1).records), None)
 
@@ -140,8 +139,7 @@ async def latest_changes(
     machine: Machine, start: bytes, end: bytes | None, limit: int, bytes_max: int
 ) -> list[ChangeAt]:
     """Returns the latest changes to `start <= key < end`, newest first. Stops after `limit` changes, or after
-    the change whose records bring the total to `bytes_max`.
-    """
+    the change whose records bring the total to `bytes_max`."""
     history = machine.history
     found: list[ChangeAt] = []
     size = 0

@@ -39,8 +39,7 @@ class Folded:
 @dataclass(frozen=True, slots=True)
 class RangePage:
     """`rows` are in key order as of `revision`, and can be iterated only once. They pin `size` bytes until
-    then. `cursor` is None at the end of the range.
-    """
+    then. `cursor` is None at the end of the range."""
 
     revision: int
     rows: Iterable[Item | Folded]
@@ -53,8 +52,7 @@ def read_page(
 ) -> RangePage:
     """Returns one page of the range: at most `limit` rows, and fewer if they reach `bytes_max`.
 
-    Raises BadRequest if the cursor is malformed or belongs to another range.
-    """
+    Raises BadRequest if the cursor is malformed or belongs to another range."""
     lower, upper = bounds_of(wanted, cursor)
     read = _fold if wanted.delimiter else _rows
     rows, size, following = read(source, lower, upper, limit, bytes_max, wanted)
@@ -63,8 +61,7 @@ def read_page(
 
 def bounds_of(wanted: Range, cursor: str | None = None) -> tuple[bytes, bytes | None]:
     """Returns the rest of the range after the cursor, as `lower <= key < upper`. An `upper` of None is
-    unbounded. Raises BadRequest for an invalid cursor.
-    """
+    unbounded. Raises BadRequest for an invalid cursor."""
     upper = prefix_end(wanted.prefix)
     if wanted.end is not None:
         upper = wanted.end if upper is None else min(upper, wanted.end)
@@ -97,8 +94,7 @@ def _fold(
 ) -> _Rows:
     """Like `_rows`, but keys that are equal up to the first delimiter after the prefix become one row.
 
-    Each such row takes one seek, however many keys it covers.
-    """
+    Each such row takes one seek, however many keys it covers."""
     rows: list[Item | Folded] = []
     size = 0
     while len(rows) < limit and size < bytes_max:

@@ -36,8 +36,7 @@ class Reads:
 
     async def reach(self, freshness: Freshness, *, timeout_s: float) -> None:
         """Waits until this node's state is fresh enough. Raises NoLeader, NotReady, TooStale or
-        Overloaded.
-        """
+        Overloaded."""
         self._consensus.check_formed()
         if freshness.min_revision is not None:
             await self._reach_revision(freshness.min_revision, timeout_s)

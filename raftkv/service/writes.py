@@ -48,8 +48,7 @@ Origin = tuple[int, int]  # of forwarded commands: their session, and the number
 
 class Writes:
     """`in_flight` and `bytes_in_flight` count the writes that are waiting to commit. `answer_bytes_in_flight`
-    counts the items in their responses.
-    """
+    counts the items in their responses."""
 
     def __init__(
         self,
@@ -81,8 +80,7 @@ class Writes:
 
     def check_leads(self, *, keyed: bool = False) -> None:
         """Checks a write before its body is read. Raises NotLeader with the leader's URL, NoLeader or
-        Draining. A `keyed` write passes while draining, because this node may have its outcome.
-        """
+        Draining. A `keyed` write passes while draining, because this node may have its outcome."""
         leadership = self._consensus.leadership
         if leadership.role != "leader":
             raise not_leading(leadership, self._name, lambda: self._consensus.status().ready_reason)
@@ -114,8 +112,7 @@ class Writes:
         CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied).
 
         Raises if the first command is rejected immediately: NotLeader, NoLeader, NotReady, Overloaded,
-        Draining, NoRoom, BadRequest (not applied), or InFlight (unknown).
-        """
+        Draining, NoRoom, BadRequest (not applied), or InFlight (unknown)."""
         if forward and self._consensus.forwards_writes:
             self._forward(commands[0], done, timeout_s, size_bytes, owner)
             return 1
@@ -227,8 +224,7 @@ class Writes:
         origin: Origin | None,
     ) -> int:
         """Proposes as many leading commands as there is capacity for. They count as in flight until they
-        complete. Raises if the first one is rejected.
-        """
+        complete. Raises if the first one is rejected."""
         if size_bytes > TOGETHER_BYTES_MAX and len(commands) > 1:
             sizes = list(accumulate(command.size_bytes for command in commands))
             count = max(1, bisect_right(sizes, TOGETHER_BYTES_MAX))
@@ -267,8 +263,7 @@ class Writes:
 
     def _answers_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
         """Returns how many leading commands have responses that fit together, and their size in bytes. The
-        size is computed before anything is built. Raises BadRequest or Overloaded.
-        """
+        size is computed before anything is built. Raises BadRequest or Overloaded."""
         machine, most, total = self._consensus.machine, self._answer_bytes_max, 0
         for number, command in enumerate(commands):
             if type(command) is Put and not command.return_previous:  # the common case

@@ -77,8 +77,7 @@ class MadeKey:
 
 class KeyMaker:
     """Generates keys of the form `<client>/<n>`. The store keeps one window of outcomes per client id. The
-    ids are random for each process, and there are only as many as the writes in flight need.
-    """
+    ids are random for each process, and there are only as many as the writes in flight need."""
 
     def __init__(self, node: str) -> None:
         safe = "".join(each if each.isalnum() and each.isascii() else "-" for each in node)[:32]
@@ -119,8 +118,7 @@ class Forwarder:
         """Returns the leader's response, or this node's own if it leads by then. `shared` marks a small
         single-key write, which may share its connection with others.
 
-        Raises rejections (not applied), CommitTimeout (unknown), and errors from reading the body.
-        """
+        Raises rejections (not applied), CommitTimeout (unknown), and errors from reading the body."""
         if call.route.name == "batch":
             return await self._stream(call)
         body = await call.body.read(*self._body_bound(call))
@@ -142,8 +140,7 @@ class Forwarder:
     ) -> Answer | Streamed:
         """Awaits `work`, but cancels it and raises ConnectionResetError if the client disconnects. If the
         client can't return to the request's lease, revokes it at the leader. The leader can't do that itself,
-        because this node may retry after a lost connection.
-        """
+        because this node may retry after a lost connection."""
         loop = asyncio.get_running_loop()
         answer, left = loop.create_task(work), loop.create_task(call.body.abandonment())
         try:
@@ -297,8 +294,7 @@ def _takes_key(call: Call) -> bool:
 
 def _target(target: bytes) -> str:
     """Returns the path and query as the client sent them. They were validated and must not be normalised.
-    Only raw UTF-8 is percent-encoded, which preserves the meaning.
-    """
+    Only raw UTF-8 is percent-encoded, which preserves the meaning."""
     path, query = split_target(target)
     whole = path if query is None else path + b"?" + query
     if whole.isascii():

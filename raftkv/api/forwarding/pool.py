@@ -130,8 +130,7 @@ class LeaderConnection(asyncio.Protocol):
 
     def _send(self) -> None:
         """Sends the requests of one loop iteration in a single write. Sends nothing if this process was
-        paused in the meantime; see `pause_detector.py`.
-        """
+        paused in the meantime; see `pause_detector.py`."""
         if now_s() - self._unsent_since > AWAY_S:
             self.end("this process was away")
         elif self._unsent:
@@ -211,8 +210,7 @@ class LeaderStream:
     """A request whose body is sent while its response arrives, with backpressure in both directions.
 
     The body waits for the leader's 100 Continue. A leader that is shutting down may close the connection
-    before that, and then it is certain that nothing was applied.
-    """
+    before that, and then it is certain that nothing was applied."""
 
     def __init__(
         self,
@@ -257,8 +255,7 @@ class LeaderStream:
 
     async def answer(self) -> Answer | Streamed:
         """Returns the response. Raises NotAnswered if the leader never requested the body, CommitTimeout, and
-        errors from reading the body.
-        """
+        errors from reading the body."""
         try:
             status, fields = await self._head()
             if status == CONTINUE:
@@ -303,8 +300,7 @@ class LeaderStream:
 
     def _broken(self, error: Exception) -> BaseException:
         """Returns the error to raise. If the client's side failed first, that failure is used. But rejecting
-        the body implies that nothing was applied, which is true only if none of it was relayed.
-        """
+        the body implies that nothing was applied, which is true only if none of it was relayed."""
         self.end("it is broken")
         if self._sending is None:
             return NotAnswered(f"the leader took none of it: {error}", sent=False)
@@ -318,8 +314,7 @@ class LeaderStream:
 
     def look(self, now: float, leader_url: str | None) -> None:
         """Closes the stream on a leader change, or if the leader is silent. A paused leader would hang the
-        batch forever, and no other may be elected.
-        """
+        batch forever, and no other may be elected."""
         if leader_url is not None and self.to[0] != leader_url:
             self.end("another node leads now")
         elif now - max(self._asked_at, self._sent_at) > self._silence_s_max:
@@ -354,8 +349,7 @@ class LeaderConnections:
         self, tls: Callable[[], ssl.SSLContext | bool], leader_url: Callable[[], str | None]
     ) -> None:
         """`tls` returns the context for https URLs. It is called each time, since certificates get
-        renewed.
-        """
+        renewed."""
         self._tls = tls
         self._leader_url = leader_url
         self._resolver = Resolver()
@@ -384,8 +378,7 @@ class LeaderConnections:
 
         `fresh` requires a new connection: an idle one may be about to close, which would leave the outcome
         unknown. The request counts toward the slots of `caller`. `waits` means that the response depends on
-        other clients.
-        """
+        other clients."""
         to = self._to(url)
         if shared:
             connection = await _in_time(self._share(to), deadline)
@@ -422,8 +415,7 @@ class LeaderConnections:
         line. `client` is evicted if another caller needs the slot.
 
         Raises NotAnswered if the leader accepted none of the body, Overloaded, CommitTimeout, and errors from
-        reading the body.
-        """
+        reading the body."""
         self._streams = [each for each in self._streams if each.usable]
         place = self._stream_places.take(caller, client)
         if place is None:

@@ -57,8 +57,7 @@ def alarms(
 ) -> tuple[Alarm, ...]:
     """Returns the active alarms, each name at most once. `state_bytes` is the size of all keys and values,
     which bounds a snapshot's size. `refusing` comes from `Capacity.refusing`. `audit_failure` says why the
-    audit file can't be written.
-    """
+    audit file can't be written."""
     return (
         *_raised(known, state_bytes),
         *_of_room(state_bytes, refusing or {}, quota_bytes),

@@ -28,8 +28,7 @@ AnySpan = Any  # the type depends on the tracing library
 class Ended:
     """A completed request. `body` is read only for errors. A stream never counts as slow, since it is
     long-lived by design. A probe never counts as failed, since an error is its normal response on an
-    unhealthy node.
-    """
+    unhealthy node."""
 
     method: str
     route: str
@@ -47,8 +46,7 @@ class Spans(Protocol):
 
     def begin(self, method: str, route: str, parent: TraceContext | None) -> tuple[AnySpan, TraceContext]:
         """Starts a span before the request is handled, since it may be relayed. Also returns the parent
-        context for the other node's span.
-        """
+        context for the other node's span."""
         ...
 
     def end(self, span: AnySpan, request: Ended) -> None: ...
