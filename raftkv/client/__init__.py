@@ -1,4 +1,4 @@
-"""The Python client: `Client` for asyncio, and `SyncClient` with the same calls for other code.
+"""The Python client: `Client` for asyncio, and `SyncClient` with the same methods for blocking code.
 
     with SyncClient("http://127.0.0.1:8400,http://127.0.0.1:8410") as client:
         client.put("hello", "world")
@@ -6,34 +6,34 @@
 
 Over TLS: `SyncClient("https://10.0.0.1:8400", tls=tls_context(Path("ca.pem")))`.
 
-**The problem.** A request can fail after the node has done it. Repeating it could then do it twice; giving up
-could lose it. So every write has an idempotency key, and the client repeats only what is safe. An error's
-`outcome` says whether the write may have happened.
+**The problem.** A request can fail after the node has applied it. A retry could apply it twice, and giving up
+could lose it. So every write has an idempotency key, and the client retries only when that is safe. An
+error's `outcome` says whether the write may have been applied.
 
-**Where to start.** What people call:
+**Where to start.** The public API:
 
-    asynchronous.py    `Client`, which inherits its calls:
-      keys.py            get, put and the other calls for keys
-      transactions.py    several operations in one atomic step
+    asynchronous.py    `Client`, which inherits its methods from:
+      keys.py            get, put and the other key operations
+      transactions.py    atomic transactions
       bulk.py            batches and exports
       watching.py        watches
       mirror.py          a local copy of a prefix
       coordination.py    leases, locks and elections
-      queues.py          jobs for workers
+      queues.py          job queues
       administration.py  nodes, members, tokens and snapshots
-      deprecated.py      calls of earlier releases
-    synchronous.py     `SyncClient`, made from `Client`
+      deprecated.py      methods of earlier releases
+    synchronous.py     `SyncClient`, a wrapper around `Client`
 
-What happens to a request (start with `requests.py` to follow a `put`):
+The request path (start with `requests.py` to follow a `put`):
 
-    requests.py        sends it, and repeats it until an answer counts or the time is up
-    batch.py           the same for the lines of a batch
-    retry.py           decides whether to repeat it                             PURE
-    nodes.py           decides which node to ask next                           PURE
-    connections.py     aiohttp's connections, and whether a request was sent before one failed
-    cache.py           values that were read, and how old they are              PURE
-    answers.py         results and errors                                       PURE
-    environment.py     the endpoints, the token and the certificates to use
+    requests.py        sends a request and retries it until its deadline
+    batch.py           does the same for the lines of a batch
+    retry.py           decides whether to retry                                 PURE
+    nodes.py           chooses the next node                                    PURE
+    connections.py     manages connections, and tracks whether a failed request was sent
+    cache.py           caches values and tracks their age                       PURE
+    answers.py         defines results and errors                               PURE
+    environment.py     finds the endpoints, the token and the certificates
 """
 
 from importlib import import_module
@@ -115,8 +115,8 @@ __all__ = [
     "tls_context",
 ]
 
-# These need aiohttp, so they are imported when somebody asks for them. A node uses only the rest of this
-# package, and its start would take half as much CPU time again.
+# These names need aiohttp, so they are imported lazily. A node uses only the rest of this package, and
+# importing aiohttp would add 50% to its startup CPU time.
 _LATER = {
     "Client": "asynchronous",
     "LineResult": "batch",

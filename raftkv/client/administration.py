@@ -1,4 +1,4 @@
-"""The cluster itself: its nodes, members, tokens and snapshots."""
+"""Cluster administration: nodes, members, tokens and snapshots."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ OPERATION_POLL_SECONDS: Final = 0.1
 
 
 class Administration:
-    """The calls of `Client` for those who run the cluster."""
+    """The methods of `Client` for operators."""
 
     _requests: Requests
 
@@ -28,8 +28,8 @@ class Administration:
         >>> (await client.status())["role"]
         'leader'
 
-        `endpoint` is the URL of the node to ask. Without it, any node answers. The same is true of the other
-        calls with an `endpoint`.
+        `endpoint` is the URL of the node to query, here and in the other methods that take it. By default any
+        node may respond.
         """
         return await self._describe("/v1/status", endpoint, timeout_s)
 
@@ -57,8 +57,7 @@ class Administration:
         return (await self._requests.read("/metrics", only=endpoint, timeout_s=timeout_s)).body.decode()
 
     async def check_ready(self, endpoint: str, *, timeout_s: float) -> None:
-        """Returns if the node can answer a linearizable read within `timeout_s`. Otherwise raises
-        ClientError.
+        """Raises ClientError unless the node can serve a linearizable read within `timeout_s`.
 
         >>> await client.check_ready("http://127.0.0.1:8400", timeout_s=5)
         """
@@ -80,14 +79,14 @@ class Administration:
         dry_run: bool = False,
         timeout_s: float | None = None,
     ) -> Json:
-        """Adds a learner. With `auto_promote` it becomes a voter when it has caught up. Start its node with
-        --join.
+        """Adds a learner. Start its node with --join. With `auto_promote` it becomes a voter once it has
+        caught up.
 
         >>> await client.add_member("n4", peer="10.0.0.4:8401", client_url="http://10.0.0.4:8400")
 
-        Returns how many members must answer before the change and after it. `dry_run=True` only returns this.
-        Raises OutcomeUnknown if the change may have happened: then look at `cluster()`. `remove_member` and
-        `promote_member` do the same.
+        Returns the quorum size before and after the change. `dry_run=True` returns it without changing
+        anything. Raises OutcomeUnknown if the change may have been applied; check `cluster()` in that case.
+        The same holds for `remove_member` and `promote_member`.
         """
         member = {"name": name, "peer": peer, "client_url": client_url, "auto_promote": auto_promote}
         return await self._change_members(json_request("POST", _MEMBERS, member, _dry(dry_run)), timeout_s)
@@ -95,7 +94,7 @@ class Administration:
     async def remove_member(
         self, name: str, *, dry_run: bool = False, timeout_s: float | None = None
     ) -> Json:
-        """Removes a member. A leader first hands over to another member. Raises NotFound.
+        """Removes a member. A leader transfers leadership first. Raises NotFound.
 
         >>> await client.remove_member("n4")
         """
@@ -105,8 +104,7 @@ class Administration:
     async def promote_member(
         self, name: str, *, dry_run: bool = False, timeout_s: float | None = None
     ) -> Json:
-        """Makes a learner a voter. Waits until it has caught up, or until `timeout_s` is over. Raises
-        NotFound.
+        """Promotes a learner to a voter, waiting up to `timeout_s` for it to catch up. Raises NotFound.
 
         >>> await client.promote_member("n4", timeout_s=60)
         """
@@ -117,8 +115,8 @@ class Administration:
         return (await self._requests.write_once(request, self._requests.deadline(timeout_s))).json()
 
     async def transfer_leadership(self, to: str | None = None, *, timeout_s: float | None = None) -> Json:
-        """Makes that member the leader, or without a name the one whose log is most complete. Returns the new
-        leader. Raises NotFound if there is no such member, and ClientError if nobody took over.
+        """Transfers leadership to `to`, by default the member with the most complete log. Returns the new
+        leader. Raises NotFound if there is no such member, and ClientError if the transfer fails.
 
         >>> await client.transfer_leadership("n2")
         """
@@ -138,22 +136,22 @@ class Administration:
         identity: tuple[str, str] | None = None,
         timeout_s: float | None = None,
     ) -> Json:
-        """Creates a token. Save `token` from the answer: the cluster can't show it again.
+        """Creates a token. Save `token` from the result: the cluster can't show it again.
 
         >>> made = await client.create_token("ci", [("write", "builds/")], rate=100, expires_in_s=86_400)
         >>> made["id"], made["token"]
 
         `grants` are pairs of a role (read, write or admin) and a prefix, or names of other roles. `rate`
-        limits the operations per second on each node; 0 means no limit. If the call raises OutcomeUnknown,
-        look at `tokens()` before you repeat it.
+        limits the operations per second on each node; 0 means no limit. After OutcomeUnknown, check
+        `tokens()` before you retry.
 
-        `identity` is an issuer and a subject, such as a Kubernetes service account. Whoever proves to be that
-        has the token, so the result has no "token":
+        `identity` is an issuer and a subject, such as a Kubernetes service account. Any client that
+        authenticates as that identity gets the grants, so the result has no "token":
 
         >>> api = ("https://kubernetes.default.svc.cluster.local", "system:serviceaccount:shop:api")
         >>> await client.create_token("api", [("read", "shop/")], identity=api)
 
-        The issuer "certificate" stands for clients whose TLS certificate has the subject as a name.
+        The issuer "certificate" matches clients whose TLS certificate names the subject.
         """
         document: dict[str, Any] = {
             "name": name,
@@ -221,7 +219,7 @@ class Administration:
     async def snapshot(
         self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
     ) -> Json:
-        """Returns what the manifest of a snapshot says. Raises NotFound.
+        """Returns the details from a snapshot's manifest. Raises NotFound.
 
         >>> made = await client.create_snapshot()
         >>> (await client.snapshot(made["id"]))["keys"]
@@ -236,7 +234,7 @@ class Administration:
         return await self._operation("/v1/snapshots", endpoint, timeout_s)
 
     async def start_snapshot(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
-        """Starts a snapshot and returns the operation without waiting for its end.
+        """Starts a snapshot and returns the operation without waiting for it to finish.
 
         >>> (await client.start_snapshot())["state"]
         'running'
@@ -270,7 +268,7 @@ class Administration:
     async def snapshot_manifest(
         self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
     ) -> bytes:
-        """Returns the manifest of a snapshot as the store keeps it. Raises NotFound.
+        """Returns a snapshot's manifest exactly as stored. Raises NotFound.
 
         >>> made = await client.create_snapshot()
         >>> manifest = await client.snapshot_manifest(made["id"])
@@ -281,8 +279,7 @@ class Administration:
     async def snapshot_chunk(
         self, name: str, number: int, endpoint: str | None = None, *, timeout_s: float | None = None
     ) -> bytes:
-        """Returns one chunk of a snapshot as the store keeps it. Its sha256 is in the manifest. Raises
-        NotFound.
+        """Returns one chunk of a snapshot exactly as stored. The manifest has its SHA-256. Raises NotFound.
 
         >>> made = await client.create_snapshot()
         >>> first = await client.snapshot_chunk(made["id"], 0)
@@ -291,11 +288,11 @@ class Administration:
         return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).body
 
     async def _operation(self, path: str, endpoint: str | None, timeout_s: float | None) -> Json:
-        """Starts something that takes a while, and waits for its result."""
+        """Starts a long-running operation and polls for its result."""
         requests, deadline = self._requests, self._requests.deadline(timeout_s)
         answer = await requests.ask(Request("POST", path), deadline, only=endpoint)
         location = URL(answer.headers.get("location", ""))
-        # Operations are the node's own: the one that Location names, or else the one that answered.
+        # Operations are local to a node: the one in Location, or else the one that responded.
         node = str(location.origin()) if location.absolute else endpoint or requests.nodes.current
         document = answer.json()
         while document.get("state") == "running":

@@ -1,7 +1,7 @@
-"""What the client returns, and the errors that it raises. PURE.
+"""The client's results and errors. PURE.
 
-Each error has an `outcome`: `not_applied` if the write did not happen and never will, `unknown` if it may
-have happened or may still happen.
+Each error has an `outcome`: `not_applied` if the write was not applied and never will be, `unknown` if it may
+have been or may still be.
 """
 
 from __future__ import annotations
@@ -28,8 +28,8 @@ Json = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class Value:
-    """The value of a key. `revision` is that of its last write, for `if_revision`. `age_ms` is how old an
-    answer from the client's cache can be, and 0 if a node answered."""
+    """The value of a key. `revision` is that of its last write, for use as `if_revision`. `age_ms` bounds the
+    age of a cached value, and is 0 if the value came from a node."""
 
     value: bytes
     content_type: str
@@ -39,11 +39,11 @@ class Value:
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A key with its value, revisions and version. `value` is None if you asked only for keys. `lease` is the
-    id of the lease that the key ends with, if there is one.
+    """A key with its value, revisions and version. `value` is None in a keys-only listing. `lease` is the id
+    of the lease that the key is attached to, if any.
 
-    Keys that came through etcd's API may be any bytes. In `key`, a byte that is not UTF-8 is a surrogate, as
-    in Python's names of files. Every call takes such a key, and
+    Keys written through etcd's API may be arbitrary bytes. In `key`, bytes that are not UTF-8 appear as
+    surrogates, as in Python's file names. Every method accepts such a key, and
     `key.encode(errors="surrogateescape")` returns its bytes.
     """
 
@@ -58,7 +58,7 @@ class Item:
 
 @dataclass(frozen=True, slots=True)
 class Written:
-    """The result of `put`. `replayed`: an earlier attempt with the same idempotency key made this write."""
+    """The result of `put`. `replayed` means that an earlier attempt with this idempotency key was applied."""
 
     revision: int
     created: bool
@@ -97,7 +97,7 @@ class Incremented:
 
 @dataclass(frozen=True, slots=True)
 class TransactionResult:
-    """The result of `txn`. `succeeded`: the comparisons were true. `responses` has one dict for each
+    """The result of `txn`. `succeeded` is true if all comparisons held. `responses` has one dict for each
     operation that ran, in the format of `POST /v1/txn` but with values as bytes, or None if a `get` found no
     key."""
 
@@ -111,7 +111,7 @@ class TransactionResult:
 
 
 def _also_with_settled_sixth(cls: type[_T]) -> type[_T]:
-    """The second release had `settled` before `request_id`. Positional arguments work in either order."""
+    """Accepts positional arguments in the second release's order too: `settled` before `request_id`."""
     construct = cls.__init__
 
     @wraps(construct)
@@ -127,8 +127,8 @@ def _also_with_settled_sixth(cls: type[_T]) -> type[_T]:
 @_also_with_settled_sixth
 @dataclass(frozen=True, slots=True)
 class Problem:
-    """Why a request failed: a node's `application/problem+json`, or the client's own words if no node
-    answered (`status` 0). `settled`: the same is true of every attempt with this idempotency key."""
+    """Why a request failed: a node's `application/problem+json`, or the client's own description if there was
+    no response (`status` 0). If `settled`, the outcome holds for every attempt with this idempotency key."""
 
     status: int
     code: str
@@ -141,7 +141,7 @@ class Problem:
 
 
 class ClientError(Exception):
-    """Base of all errors about requests."""
+    """The base class of all request errors."""
 
     def __init__(self, problem: Problem) -> None:
         super().__init__(f"{problem.code}: {problem.detail}" if problem.detail else problem.code)
@@ -163,7 +163,7 @@ class NotFound(ClientError):
 
 class PreconditionFailed(ClientError):
     """The condition of a write was false. `current` is the key's revision: 0 if it doesn't exist, None if the
-    answer didn't say."""
+    response didn't say."""
 
     def __init__(self, problem: Problem, current: int | None) -> None:
         super().__init__(problem)
@@ -171,11 +171,11 @@ class PreconditionFailed(ClientError):
 
 
 class Compacted(ClientError):
-    """The history no longer has these changes. Read the current state, and continue from there."""
+    """The requested revision has been compacted. Read the current state, and continue from there."""
 
 
 class LockHeld(ClientError):
-    """Another client held the lock for the whole time that you wanted to wait."""
+    """The wait timed out while another client held the lock."""
 
 
 class LockLost(ClientError):
@@ -183,15 +183,15 @@ class LockLost(ClientError):
 
 
 class BadRequest(ClientError):
-    """The request is wrong, and would be refused again: malformed, too large, forbidden, not a number …"""
+    """The request is invalid, for example malformed, too large or forbidden. A retry would fail too."""
 
 
 class Unavailable(ClientError):
-    """No node accepted the request in time. A write did not happen."""
+    """No node accepted the request before the deadline. If it was a write, it was not applied."""
 
 
 class OutcomeUnknown(ClientError):
-    """The write may have happened, or may still happen. Read the key before you write again."""
+    """The write may have been applied, or may still be. Read the key before you write again."""
 
 
 class StreamCut(ClientError):
@@ -202,12 +202,12 @@ class NotARaftkv(ClientError):
     """The server at this URL is not a raftkv node."""
 
 
-# --- answers of a node ---------------------------------------------------------------------------------
+# --- responses -----------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """One HTTP answer. `headers` by lower-case name."""
+    """An HTTP response. The names in `headers` are in lower case."""
 
     status: int
     headers: Mapping[str, str]
@@ -228,8 +228,8 @@ class Answer:
 
 
 def problem_of(answer: Answer, *, write: bool) -> Problem:
-    """What an answer with a status from 400 on means. If it isn't problem+json, it came from a proxy: below
-    500 the proxy refused the request, from 500 on a node behind it may have done a write."""
+    """Parses an error response. One that isn't problem+json came from a proxy: a 4xx status means that the
+    proxy rejected the request, while after a 5xx status a node behind it may have applied the write."""
     document: Json = {}
     if answer.headers.get("content-type", "").startswith("application/problem+json"):
         try:
@@ -254,7 +254,7 @@ def problem_of(answer: Answer, *, write: bool) -> Problem:
 
 
 def _by_whom(answer: Answer) -> str:
-    """A person who has mistaken the address learns it here. Pages for browsers would only hide that."""
+    """Describes a response from another server, to reveal a wrong address. HTML bodies are left out."""
     told = f"status {answer.status} from a proxy or another server, not from a raftkv node"
     text = answer.body[:200].decode(errors="replace").strip()
     return told if not text or text.startswith("<") else f"{told}: {text}"
@@ -275,7 +275,6 @@ _NOT_FOUND = frozenset(
 
 
 def error_of(problem: Problem, headers: Mapping[str, str]) -> ClientError:
-    """The exception to raise for a problem."""
     if problem.outcome == "unknown":
         return OutcomeUnknown(problem)
     if problem.code in _BY_CODE:
@@ -290,13 +289,13 @@ def error_of(problem: Problem, headers: Mapping[str, str]) -> ClientError:
 
 
 def revision_of(headers: Mapping[str, str]) -> int | None:
-    """The number in an ETag, if there is one."""
+    """Returns the revision in the ETag header, or None."""
     tag = headers.get("etag", "").strip('"')
     return int(tag) if tag.isascii() and tag.isdigit() else None
 
 
 def store_revision_of(headers: Mapping[str, str]) -> int:
-    """The revision of the store when the node responded, or 0 if the header is missing."""
+    """Returns the store's revision when the node responded, or 0 if the header is missing."""
     text = headers.get("raftkv-revision", "")
     return int(text) if text.isascii() and text.isdigit() else 0
 
@@ -313,7 +312,7 @@ def integer_of(document: Json, name: str) -> int:
 
 
 def item_of(document: Mapping[str, Any]) -> Item:
-    """An item from its JSON envelope."""
+    """Parses an item's JSON envelope."""
     try:
         return Item(
             key=key_of(document),
@@ -329,29 +328,27 @@ def item_of(document: Mapping[str, Any]) -> Item:
 
 
 def key_bytes(key: str) -> bytes:
-    """A key as it is stored."""
     return key.encode(errors="surrogateescape")
 
 
 def key_text(key: bytes) -> str:
-    """The reverse."""
     return key.decode(errors="surrogateescape")
 
 
 def fields_of_key(key: str, name: str = "key") -> dict[str, str]:
-    """`{"key": …}` if the key is UTF-8, else `{"key_base64": …}`."""
+    """Returns `{"key": …}` if the key is UTF-8, else `{"key_base64": …}`."""
     return key_fields(key_bytes(key), name)
 
 
 def key_of(document: Mapping[str, Any]) -> str:
-    """The reverse. Raises KeyError if there is neither."""
+    """Decodes `key` or `key_base64`. Raises KeyError if both are missing."""
     if "key" in document:
         return str(document["key"])
     return key_text(_from_base64(document["key_base64"]))
 
 
 def value_of(document: Mapping[str, Any]) -> bytes | None:
-    """From `value`, which is UTF-8 text, or `base64`. None if there is neither."""
+    """Decodes `value`, which is UTF-8 text, or `base64`. Returns None if both are missing."""
     if "value" in document:
         return str(document["value"]).encode()
     if "base64" in document:
@@ -367,7 +364,7 @@ def _from_base64(text: str) -> bytes:
 
 
 def fields_of_value(value: bytes) -> Json:
-    """The reverse: `{"value": …}` if the bytes are UTF-8, else `{"base64": …}`."""
+    """Returns `{"value": …}` if the bytes are UTF-8, else `{"base64": …}`."""
     try:
         return {"value": value.decode()}
     except UnicodeDecodeError:
@@ -383,7 +380,7 @@ def _shortest_fields_of_value(value: bytes) -> Json:
 
 
 def bytes_of(value: object) -> bytes:
-    """A value as it is stored. Raises TypeError for other types, which have no obvious bytes."""
+    """Encodes a str as UTF-8 and passes bytes through. Raises TypeError for any other type."""
     if isinstance(value, str):
         return value.encode()
     if isinstance(value, bytes):
@@ -395,18 +392,18 @@ def bytes_of(value: object) -> bytes:
 
 
 def json_bytes(document: object) -> bytes:
-    """A document as it is stored. Raises TypeError or ValueError if JSON can't express it."""
+    """Encodes a document as compact JSON. Raises TypeError or ValueError if JSON can't represent it."""
     return json.dumps(document, ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode()
 
 
-# What names keys in operations and comparisons, each as text or as NAME_base64.
+# The fields of operations and comparisons that hold keys, each as text or as NAME_base64.
 _KEYS: Final = ("key", "prefix", "start", "end")
 
 
 def to_json(part: Any) -> Any:
-    """Operations and comparisons as JSON carries them exactly. Raises TypeError.
+    """Converts operations and comparisons to a form that JSON carries without loss. Raises TypeError.
 
-    JSON has no bytes, and an encoder would silently make base64 text of them, which is another value.
+    JSON has no bytes, and an encoder would silently turn them into base64 text, which is a different value.
     """
     if isinstance(part, list | tuple):
         return [to_json(each) for each in part]
@@ -430,7 +427,7 @@ def to_json(part: Any) -> Any:
 
 
 def from_json(part: Any) -> Any:
-    """The result of an operation, with all values in it as bytes."""
+    """Decodes the result of an operation, with all values as bytes."""
     if isinstance(part, list):
         return [from_json(each) for each in part]
     if not isinstance(part, dict):

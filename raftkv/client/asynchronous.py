@@ -1,4 +1,4 @@
-"""`Client`: its calls come from the classes that it inherits, one for each job."""
+"""`Client`, which inherits its methods from one mixin per feature."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ DEFAULT_TIMEOUT_SECONDS: Final = 15.0
 
 
 class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
-    """A client for asyncio. Use it on one event loop. `SyncClient` has the same calls for other code.
+    """A client for asyncio. Use it on one event loop. `SyncClient` has the same methods for blocking code.
 
         async with Client("http://127.0.0.1:8400,http://127.0.0.1:8410") as client:
             await client.put("hello", "world")
             found = await client.get("hello")
             print(found.value)  # b'world'
 
-    A call ends within its own `timeout_s`, or else the client's: 100 seconds at most. Errors are subclasses
-    of ClientError. Their `outcome` says whether a write may have happened.
+    Each call is bounded by its own `timeout_s`, or else the client's, which may be at most 100 seconds.
+    Errors are subclasses of ClientError. Their `outcome` says whether a write may have been applied.
     """
 
     def __init__(
@@ -57,22 +57,22 @@ class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
         token: str | Path | None = None,
         patient: bool = True,
     ) -> None:
-        """`endpoints` are URLs of nodes, as a list or with commas between them. `token` is the token's text,
-        if the cluster asks for one, or a file with it, which may be replaced at any time. `tls` is for
-        https:// endpoints: make it with `tls_context`. By default the client trusts the system's CAs and
-        shows no certificate. Requests go only to `endpoints`: the client follows no redirect, and a node
-        forwards writes if the leader isn't among them.
+        """`endpoints` are node URLs, as a list or a comma-separated string. `token` is the token itself, or
+        the path of a token file, which may be replaced at any time. `tls` is for https:// endpoints; create
+        it with `tls_context`. By default the client trusts the system's CAs and presents no certificate.
+        Requests go only to `endpoints`: the client follows no redirects, and a node forwards writes if the
+        leader isn't among them.
 
-        Without `endpoints` all three come from the environment, as for the `raftkv` command:
-        RAFTKV_ENDPOINTS, RAFTKV_TOKEN and so on. By default they are the nodes of `raftkv up`. Raises
-        ValueError or ConfigError if one is wrong.
+        Without `endpoints`, all three default to the environment, as for the `raftkv` command:
+        RAFTKV_ENDPOINTS, RAFTKV_TOKEN and so on. The default endpoints are the nodes of `raftkv up`. Raises
+        ValueError or ConfigError if a setting is invalid.
 
-        Each write has an idempotency key, so the client can repeat it and it happens once. `idempotent=False`
-        sends no key: a write whose answer was lost then raises OutcomeUnknown. `patient=False` doesn't repeat
-        a read that failed, which shows how a node is at this moment.
+        Each write has an idempotency key, so it is applied once however often it is retried. With
+        `idempotent=False` no key is sent, and a write whose response is lost raises OutcomeUnknown. With
+        `patient=False` failed reads are not retried, which suits health checks.
 
-        `cache_bytes_max` keeps values that `get` has read. A read then only asks a node whether the value has
-        changed. With `max_staleness_ms` it may not ask at all. The client always sees its own writes.
+        `cache_bytes_max` enables a cache for `get`. A read then only revalidates the value with a node, and
+        with `max_staleness_ms` it may send no request at all. The client always sees its own writes.
         """
         if endpoints is None:
             tls = tls or tls_of(os.environ)
@@ -103,7 +103,7 @@ class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
 
     @property
     def client_id(self) -> str:
-        """The first part of the idempotency keys of its writes."""
+        """The prefix of this client's idempotency keys."""
         return self._requests.client_id
 
     @property
@@ -112,10 +112,10 @@ class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
 
     @property
     def leader(self) -> str | None:
-        """The leader's URL as last heard."""
+        """The URL of the last known leader."""
         return self._requests.nodes.leader
 
     @property
     def node(self) -> str:
-        """The URL of the node that answered the last read, and would be asked next."""
+        """The URL of the node that served the last read and will get the next one."""
         return self._requests.nodes.current

@@ -1,10 +1,9 @@
-"""A batch of writes, each done exactly once, whatever happens to nodes while it runs.
+"""Streams a batch of writes, and applies each exactly once even if nodes fail.
 
-- Every line has an idempotency key of its own and is kept until its answer arrives. If the stream breaks, or
-  the answer allows a retry, the line is sent again under the same key on the next stream.
-- Two lines for the same key of the store are never under way together. So they happen in the order of the
-  source, whatever is repeated.
-- At most IN_FLIGHT_MAX lines, and about IN_FLIGHT_BYTES_MAX bytes of them, are in memory.
+- Every line has its own idempotency key and is kept until its response arrives. If the stream breaks, or the
+  error is retryable, the line is resent with the same idempotency key on the next stream.
+- Two lines for the same key are never in flight together, so they are applied in order despite retries.
+- At most IN_FLIGHT_MAX lines, totalling about IN_FLIGHT_BYTES_MAX bytes, are in memory.
 """
 
 from __future__ import annotations
@@ -33,10 +32,10 @@ from raftkv.client.requests import Request, Requests
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers
 
 IN_FLIGHT_BYTES_MAX: Final = 8 << 20
-CHUNK_BYTES: Final = 64 << 10  # lines that go out in one write
-LINE_SECONDS_MAX: Final = 100.0  # for one line's answer: less than its idempotency key is kept
-SILENCE_SECONDS_MAX: Final = 10.0  # of a stream that owes answers or its end, before it counts as lost
-LINE_BYTES_MAX: Final = 64 << 20  # of an answer or an item
+CHUNK_BYTES: Final = 64 << 10  # lines are sent in chunks of about this size
+LINE_SECONDS_MAX: Final = 100.0  # per line; shorter than the retention of idempotency keys
+SILENCE_SECONDS_MAX: Final = 10.0  # a stream that owes a response counts as lost after this long
+LINE_BYTES_MAX: Final = 64 << 20  # for a response line or an exported item
 _PROBLEM: Final = {"content-type": "application/problem+json"}
 
 Operation = Mapping[str, Any]
@@ -44,8 +43,8 @@ Operation = Mapping[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class LineResult:
-    """The result of line `number` of a batch, counted from 1. `answer` is what the node said, with values as
-    bytes; it is empty if no node answered."""
+    """The result of line `number` of a batch, counted from 1. `answer` is the node's response, with values as
+    bytes; it is empty if no node responded."""
 
     number: int
     answer: Json
@@ -63,20 +62,19 @@ class _Line:
 
 @dataclass(slots=True)
 class Batch:
-    """`on_result` is called once for each line, in order except for lines that were repeated. If it raises an
-    error, the batch stops."""
+    """Calls `on_result` once per line, in order except for retried lines. If it raises, the batch stops."""
 
     requests: Requests
     on_result: Callable[[LineResult], None]
     client_id: str = field(default_factory=lambda: secrets.token_hex(8))
     _numbers: KeyNumbers = field(default_factory=KeyNumbers)
     _unsent: deque[_Line] = field(default_factory=deque)
-    _sent: deque[_Line] = field(default_factory=deque)  # on the stream that is open, in order
-    _to_repeat: list[_Line] = field(default_factory=list)  # on the next stream
+    _sent: deque[_Line] = field(default_factory=deque)  # on the open stream, in order
+    _to_repeat: list[_Line] = field(default_factory=list)  # to retry on the next stream
     _keys: set[object] = field(default_factory=set)  # of all lines without a result
     _bytes: int = 0
     _exhausted: bool = False
-    _answered: bool = False  # some line was, so the addresses are right, and it is worth waiting
+    _answered: bool = False  # a response has proved the endpoints right, so longer waits are worthwhile
     _source_error: Exception | None = None
     _to_send: asyncio.Event = field(default_factory=asyncio.Event)
     _capacity_freed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -97,8 +95,7 @@ class Batch:
     # --- from the source ----------------------------------------------------------------------------
 
     async def _read(self, operations: AsyncIterable[Operation] | Iterable[Operation]) -> None:
-        """Runs as a task of its own: a stream that breaks must not break the source, which may be a
-        generator."""
+        """Runs in its own task, so that a broken stream doesn't end the source, which may be a generator."""
         try:
             async for operation in _each(operations):
                 while not self._has_capacity(operation):
@@ -145,7 +142,7 @@ class Batch:
             settled_before = self._numbers.settled
             response, step = await self.requests.open_stream(attempts, request, self._body(), origin)
             if response is not None and isinstance(step, Accept):
-                with contextlib.suppress(aiohttp.ClientError):  # of the body's end, when the answer has ended
+                with contextlib.suppress(aiohttp.ClientError):  # raised if the response ends before the body
                     async with response:
                         step = await self._match_answers(response, attempts)
             self._requeue(refused=attempts.last_outcome == "not_applied")
@@ -163,15 +160,15 @@ class Batch:
             self._end_late_lines()
 
     async def _more_to_send(self) -> bool:
-        """Waits for the next line. False if the source has ended and there is nothing to repeat."""
+        """Waits for the next line. Returns False if the source has ended and there is nothing to retry."""
         while not self._unsent and not self._exhausted and not self._to_repeat:
             self._to_send.clear()
             await self._to_send.wait()
         return bool(self._unsent or self._to_repeat)
 
     async def _body(self) -> AsyncIterator[bytes]:
-        """Yields lines until the source has ended. Stops early if a line must be repeated: another node may
-        be the right one to ask, so this stream should end."""
+        """Yields lines until the source ends. Stops early if a line must be retried, so that the retry can go
+        to another node."""
         while await self._more_to_send() and not self._to_repeat:
             chunk = bytearray()
             while self._unsent and len(chunk) < CHUNK_BYTES:
@@ -183,11 +180,11 @@ class Batch:
     async def _match_answers(
         self, response: aiohttp.ClientResponse, attempts: Attempts
     ) -> Accept | Again | Fail:
-        """Gives each answer to its line. Returns Accept if the stream ended properly."""
+        """Matches each response to its line. Returns Accept if the stream ended cleanly."""
         again: Again | None = None
         try:
             async for text in self._answers(response):
-                if not self._sent:  # the last line of a stream that the node gave up, such as a timeout
+                if not self._sent:  # the node is aborting the stream, for example after a timeout
                     return _lost(attempts, f"batch on {response.url.origin()}: {text[:200]!r}")
                 again = self._handle_answer(self._sent.popleft(), text) or again
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
@@ -197,8 +194,8 @@ class Batch:
         return again or Accept()
 
     async def _answers(self, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
-        """Yields the lines of the answer. Raises TimeoutError if the node says nothing, unless it is waiting
-        for the source."""
+        """Yields the response lines. Raises TimeoutError if the node is silent, unless it is waiting for the
+        source."""
         rest = b""
         while True:
             try:
@@ -219,7 +216,7 @@ class Batch:
                 raise aiohttp.ClientPayloadError(f"a line of more than {LINE_BYTES_MAX} bytes")
 
     def _handle_answer(self, line: _Line, text: bytes) -> Again | None:
-        """Finishes the line, or marks it for a repeat and returns how long to wait."""
+        """Finishes the line, or marks it for a retry and returns the backoff."""
         try:
             document = msgspec.json.decode(text)
             status = document["status"]
@@ -228,7 +225,7 @@ class Batch:
         self._answered = True
         step = line.attempts.answered(Answer(status, _PROBLEM, text))
         if isinstance(step, Again) and document.get("retryable") is False:
-            step = Fail(line.attempts.out_of_time())  # or it would delay the other lines until its deadline
+            step = Fail(line.attempts.out_of_time())  # retries would stall the other lines until its deadline
         match step:
             case Accept():
                 self._finish(line, LineResult(line.number, from_json(document)))
@@ -241,8 +238,8 @@ class Batch:
         return None
 
     def _requeue(self, *, refused: bool) -> None:
-        """Puts the unfinished lines of the closed stream back to the front, in order. If the node `refused`
-        the whole stream, it wrote none of them. Otherwise it may have."""
+        """Requeues the unfinished lines of the closed stream at the front, in order. If the node `refused`
+        the whole stream, it applied none of them. Otherwise it may have."""
         if not refused:
             for line in self._sent:
                 line.attempts.lost("the stream of its batch broke")

@@ -20,11 +20,11 @@ from raftkv.client.answers import (
 from raftkv.client.batch import LINE_BYTES_MAX, Batch, LineResult, Operation
 from raftkv.client.requests import Requests
 
-SILENCE_S: Final = 25.0  # of a node in the middle of an export
+SILENCE_S: Final = 25.0  # the read timeout during an export
 
 
 class Bulk:
-    """The calls of `Client` for more data than fits into one request."""
+    """The methods of `Client` for batches and exports."""
 
     _requests: Requests
 
@@ -33,7 +33,7 @@ class Bulk:
         operations: AsyncIterable[Operation] | Iterable[Operation],
         on_result: Callable[[LineResult], None],
     ) -> None:
-        """Runs many operations, each exactly once. They are not one atomic step: use `txn` for that.
+        """Runs many operations, each exactly once. A batch is not atomic: use `txn` for that.
 
         >>> results = []
         >>> rows = ({"op": "put", "key": f"row/{n}", "value": str(n)} for n in range(1000))
@@ -41,12 +41,12 @@ class Bulk:
         >>> len(results)
         1000
 
-        Each operation is a dict in the format of a line of `POST /v1/batch`. `on_result` gets one result for
-        each operation. If it raises an error, the batch stops. `SyncClient` runs `operations` and `on_result`
-        on its own thread, where they can't call the same client. While they block, it keeps no lock alive.
+        Each operation is a dict in the format of a line of `POST /v1/batch`. `on_result` is called once per
+        operation. If it raises, the batch stops. `SyncClient` runs `operations` and `on_result` on its own
+        thread, where they can't call the same client. While they block, it renews no locks.
 
-        An operation without an answer for 100 seconds gets an error as its result, or after the client's
-        `timeout_s` while no operation has been answered yet.
+        An operation gets an error result after 100 seconds without a response. Until the batch's first
+        response, the client's `timeout_s` applies instead.
         """
         with self._requests.writing(None):
             await Batch(self._requests, on_result).run(operations)
@@ -65,8 +65,8 @@ class Bulk:
                 yield item_of(document)
 
     async def export_lines(self, prefix: str = "") -> AsyncIterator[bytes]:
-        """Yields the lines of `GET /v1/export`. The last line has the count and the checksum, which this call
-        has checked. Raises StreamCut if they are wrong or missing.
+        """Yields the lines of `GET /v1/export`. The last line has the count and the checksum, which are
+        verified. Raises StreamCut if they are wrong or missing.
 
         >>> written = await client.put("app/colour", "red")
         >>> len([line async for line in client.export_lines("app/")])
@@ -81,8 +81,8 @@ class Bulk:
 
 
 async def _checked_lines(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
-    """Yields the lines of an export with their newlines. The last line is `_end`, with a count and a checksum
-    that are right. Raises StreamCut."""
+    """Yields the lines of an export with their newlines, ending with the verified `_end` line. Raises
+    StreamCut."""
     checksum = hashlib.sha256()
     count = 0
     rest = b""
@@ -105,8 +105,7 @@ async def _checked_lines(response: aiohttp.ClientResponse) -> AsyncIterator[byte
 
 
 async def _next_chunk(response: aiohttp.ClientResponse) -> bytes:
-    """b"" at the end. Raises TimeoutError if the node says nothing: a machine that lost its power closes no
-    connection."""
+    """Returns b"" at EOF. Raises TimeoutError on silence: a host that loses power closes no connections."""
     async with asyncio.timeout(SILENCE_S):
         return await response.content.readany()
 

@@ -1,11 +1,11 @@
-"""Values that this client has read, so that it can answer some reads itself. PURE.
+"""The client-side read cache. PURE.
 
-Only answers to linearizable reads are kept. Such an answer includes every write that was acknowledged before
-the request was sent. So the age of a value counts from the request, not from the answer. Nobody knows the age
-of a stale read's answer, so it is not kept.
+Only linearizable reads are cached. Such a read reflects every write that was acknowledged before the request
+was sent, so a value's age counts from the request, not from the response. The age of a stale read's result is
+unknown, so it is not cached.
 
-A client always sees its own writes. While a write is under way, and when it has ended in any way, the values
-that were read before are not used, and reads that began before are not kept.
+A client always sees its own writes. From the start of a write, whatever its outcome, values read earlier are
+not served, and reads that began before it ended are not cached.
 
 The cache never shows half of a transaction. Once a read has returned something that was written at revision
 R, a cached value is used only if it is known to have been current at R or later. Otherwise a node confirms it
@@ -22,19 +22,19 @@ from dataclasses import dataclass, field, replace
 
 from raftkv.client.answers import Value
 
-ENTRY_BYTES = 400  # an entry's objects and places, estimated; a key's and a value's bytes come on top
+ENTRY_BYTES = 400  # the estimated overhead of an entry, excluding its key and value
 
 
 @dataclass(slots=True)
 class Entry:
     value: Value | None  # None: the key was missing
     current_at: float  # on the cache's clock
-    current_revision: int  # of the store, at which the key had this value
+    current_revision: int  # a store revision at which the key had this value
 
 
 @dataclass(slots=True, eq=False)
 class Read:
-    """A linearizable read under way. `known` is the value that the node is asked to confirm."""
+    """A linearizable read in flight. `known` is the cached value to revalidate."""
 
     key: str
     sent_at: float
@@ -43,7 +43,7 @@ class Read:
 
 
 class Cache:
-    """Uses about `bytes_max` of memory at most. The value that was not used for longest is dropped first."""
+    """An LRU cache that uses at most about `bytes_max` of memory."""
 
     def __init__(self, bytes_max: int, clock: Callable[[], float]) -> None:
         self._bytes_max = bytes_max
@@ -58,14 +58,14 @@ class Cache:
         return len(self._entries)
 
     def young(self, key: str, *, age_ms_max: float, min_revision: int | None) -> Value | None:
-        """The key's value if it is known to be younger than this. Its `age_ms` says how old it can be."""
+        """Returns the cached value if it is at most `age_ms_max` old. Its `age_ms` bounds its age."""
         entry = self._entries.get(key)
         if entry is None or entry.value is None or self._is_written(key):
             return None
         if entry.current_revision < self._revision_seen:
             return None
         age_ms = (self._clock() - entry.current_at) * 1000
-        # A value that was written at a later revision than asked for reflects that one too.
+        # A value written at or after `min_revision` also reflects that revision.
         if age_ms > age_ms_max or (min_revision is not None and entry.value.revision < min_revision):
             return None
         self._entries.move_to_end(key)
@@ -73,7 +73,7 @@ class Cache:
 
     @contextmanager
     def reading(self, key: str) -> Iterator[Read]:
-        """Use it around a linearizable read, and call `keep` or `absent` with the answer."""
+        """Wraps a linearizable read. Call `keep` or `absent` with the result."""
         entry = self._entries.get(key)
         read = Read(key, self._clock(), None if entry is None else entry.value)
         self._reads.add(read)
@@ -83,12 +83,12 @@ class Cache:
             self._reads.discard(read)
 
     def keep(self, read: Read, value: Value, store_revision: int = 0) -> None:
-        """The key had this value when the read was sent, or later, and at `store_revision`."""
+        """Records that the key had this value at `store_revision`, no earlier than the read was sent."""
         self._revision_seen = max(self._revision_seen, value.revision)
         self._store(read, Entry(value, read.sent_at, max(store_revision, value.revision)))
 
     def absent(self, read: Read, store_revision: int) -> None:
-        """The key did not exist at `store_revision`."""
+        """Records that the key did not exist at `store_revision`."""
         entry = self._entries.get(read.key)
         if entry is None or entry.value is not None:
             self._revision_seen = max(self._revision_seen, store_revision)
@@ -97,7 +97,7 @@ class Cache:
 
     @contextmanager
     def writing(self, key: str | None) -> Iterator[None]:
-        """Use it around a write of the key, or of any keys (None)."""
+        """Wraps a write of the key. None stands for any key."""
         self._forget(key)
         self._writing[key] += 1
         try:

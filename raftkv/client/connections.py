@@ -1,7 +1,7 @@
-"""Connections to nodes. If one fails, its error says whether a node may have got the request.
+"""Connections to nodes. When one fails, the error says whether a node may have received the request.
 
-aiohttp's own retry is off. aiohttp silently repeats a PUT or a DELETE when a kept-alive connection drops
-(aiohttp/client.py, `retry_persistent_connection`). Without an idempotency key this could write twice.
+aiohttp's own retry is disabled. It silently resends a PUT or a DELETE when a keep-alive connection drops
+(aiohttp/client.py, `retry_persistent_connection`), which without an idempotency key could write twice.
 """
 
 from __future__ import annotations
@@ -28,13 +28,13 @@ from raftkv.client.retry import CUT_OFF
 from raftkv.net.resolver import Resolver
 
 CONNECT_SECONDS: Final = 1.0
-STREAM_OPEN_SECONDS: Final = 10.0  # to the head of a stream's answer, which comes with its first line
+STREAM_OPEN_SECONDS: Final = 10.0  # until a stream's response headers, which come with its first line
 CONNECTIONS_MAX: Final = 512
 CLOSED: Final = "this client is closed; make another one"
 
 
 class NotAnswered(Exception):
-    """No complete answer came. If `connected` is false, no node got any of the request."""
+    """No complete response arrived. If `connected` is false, no node received any of the request."""
 
     def __init__(self, detail: str, *, connected: bool) -> None:
         super().__init__(detail)
@@ -42,7 +42,7 @@ class NotAnswered(Exception):
 
 
 class Connections:
-    """Close it."""
+    """The client's connection pools. The owner must call `close`."""
 
     def __init__(
         self,
@@ -50,7 +50,7 @@ class Connections:
         tls: ssl.SSLContext | None,
         token: str | Callable[[], str] | None = None,
     ) -> None:
-        """`token`: a function is called for each request."""
+        """If `token` is a function, it is called for each request."""
         self._headers = headers
         self._token = token
         self._tls = tls
@@ -60,7 +60,7 @@ class Connections:
     async def ask(
         self, method: str, url: URL, body: bytes, headers: Mapping[str, str], *, fresh: bool, timeout_s: float
     ) -> Answer:
-        """Returns the complete answer, with any status. Raises NotAnswered."""
+        """Returns the complete response, whatever its status. Raises NotAnswered."""
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(CONNECT_SECONDS, timeout_s))
         with _attempt(method, url) as link:
             async with self.session(fresh=fresh).request(
@@ -83,9 +83,9 @@ class Connections:
         *,
         timeout_s: float = STREAM_OPEN_SECONDS,
     ) -> aiohttp.ClientResponse | Answer:
-        """For a request or an answer of unlimited length. Returns the open response if the node accepts the
-        request, and the caller closes it. Otherwise returns the complete answer. Raises NotAnswered, also if
-        the answer does not begin within `timeout_s`."""
+        """Starts a streaming request. On success returns the open response, which the caller must close.
+        Otherwise returns the complete error response. Raises NotAnswered if the connection fails or the
+        response does not begin within `timeout_s`."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS)
         with _attempt(method, url) as link:
             async with asyncio.timeout(min(timeout_s, STREAM_OPEN_SECONDS)):
@@ -111,8 +111,9 @@ class Connections:
         return {"Authorization": f"Bearer {token}", **headers}
 
     def session(self, *, fresh: bool = False) -> aiohttp.ClientSession:
-        """With `fresh` each request gets a new connection. The node may have just closed a kept-alive one. A
-        write without an idempotency key would then end with an unknown outcome for no good reason."""
+        """With `fresh`, each request gets a new connection. The node may have just closed a keep-alive
+        connection, which would needlessly leave a write without an idempotency key with an unknown outcome.
+        """
         if self._closed:
             raise RuntimeError(CLOSED)
         if fresh not in self._sessions:
@@ -132,8 +133,8 @@ class Connections:
         return self._sessions[fresh]
 
     async def close(self) -> None:
-        """Returns when every connection is closed. The loop can then be closed too."""
-        self._closed = True  # a request that is still on its way must not open another session
+        """Returns once every connection is closed, so that the event loop can be closed too."""
+        self._closed = True  # a request in flight must not open another session
         sessions = list(self._sessions.values())
         self._sessions.clear()
         for session in sessions:
@@ -148,12 +149,11 @@ async def _answer_of(response: aiohttp.ClientResponse) -> Answer:
     return Answer(response.status, {name.lower(): value for name, value in response.headers.items()}, body)
 
 
-# --- did the request leave? --------------------------------------------------------------------------------
+# --- tracking whether a request was sent -------------------------------------------------------------------
 
 
 class _Link:
-    """Whether an attempt got a connection. Before that, no node can have got any of the request, whatever
-    ended the attempt."""
+    """Records whether an attempt got a connection. Until then, no node can have received the request."""
 
     def __init__(self) -> None:
         self.made = False
@@ -169,7 +169,7 @@ def _attempt(method: str, url: URL) -> Iterator[_Link]:
 
 
 def _reason(error: Exception) -> str:
-    """The system's own words if there are any. aiohttp's text adds its settings."""
+    """Prefers the operating system's message, because aiohttp's includes its settings."""
     cause: Exception = error
     if isinstance(error, aiohttp.ClientConnectorError):
         cause = error.os_error
@@ -196,9 +196,9 @@ def _link_tracing() -> aiohttp.TraceConfig:
 class _Connector(aiohttp.TCPConnector):
     """Keeps track of every connection until it is closed.
 
-    aiohttp's `close` waits only for the connections that it still has. Others, such as those with an answer
-    that was cut short, are in TLS's closing handshake, which lasts as long as the node likes. If the loop is
-    closed meanwhile, their sockets stay open.
+    aiohttp's `close` waits only for the connections that it still holds. Others, such as those with an
+    abandoned response, are in the TLS shutdown handshake, which the node can delay indefinitely. If the loop
+    is closed meanwhile, their sockets leak.
     """
 
     _ended = True  # until aiohttp says otherwise
@@ -214,8 +214,8 @@ class _Connector(aiohttp.TCPConnector):
 
     @property
     def _closed(self) -> bool:
-        """Also in a forked process. It shares the selector of the loop with its parent: if aiohttp closed the
-        connections there, which it does when they are collected, the parent would hear no more answers."""
+        """Is also true in a forked child, which shares the loop's selector with its parent. If aiohttp closed
+        the connections there during garbage collection, the parent would receive no more responses."""
         return self._ended or os.getpid() != self._process
 
     @_closed.setter
@@ -225,8 +225,8 @@ class _Connector(aiohttp.TCPConnector):
     async def _create_connection(
         self, req: aiohttp.ClientRequest, traces: list[Trace], timeout: aiohttp.ClientTimeout
     ) -> ResponseHandler:
-        # Only one begins in each turn of the loop. If hundreds did at once, each would wait for the work of
-        # all others: on a slow machine longer than CONNECT_SECONDS. So all failed, and began again together.
+        # Start one connection per loop iteration. If hundreds started at once, each would wait for all the
+        # others, on a slow machine beyond CONNECT_SECONDS. They would all time out and retry together.
         async with self._beginning:
             await asyncio.sleep(0)
         protocol = await super()._create_connection(req, traces, timeout)

@@ -1,9 +1,9 @@
 """Leases, locks and elections.
 
-A lock is held as long as its lease is renewed. The client counts the lease's time from when it sent the
-request, so it gives up the lock before the cluster gives it to another client. This alone doesn't protect
+A lock is held as long as its lease is renewed. The client counts the lease's TTL from when it sent the
+request, so it gives up the lock before the cluster grants it to another client. This alone doesn't protect
 data: a process can be paused between its check and its write. With `client.put(…, lock=lock)` the cluster
-checks.
+fences the write.
 """
 
 from __future__ import annotations
@@ -34,25 +34,22 @@ from raftkv.clock import now_s
 
 log = logging.getLogger("raftkv.client")
 
-WAIT_S: Final = (
-    2.0  # for one request for a lock: less than the time after which a client takes a node for paused
-)
+WAIT_S: Final = 2.0  # the wait per lock request; shorter than the timeout after which the client fails over
 KEEPS_A_TTL: Final = 3
-RETRY_S: Final = 0.1  # between two attempts to keep a lock
-CANCELLED_S: Final = 2.0  # for the end of a lease, if the caller is cancelled: longer than an election takes
+RETRY_S: Final = 0.1  # between two attempts to renew a lock's lease
+CANCELLED_S: Final = 2.0  # to revoke a lease after a cancellation; longer than an election takes
 
 
 class Coordination:
-    """The calls of `Client` for leases, locks and elections."""
+    """The methods of `Client` for leases, locks and elections."""
 
     _requests: Requests
 
     async def grant_lease(
         self, ttl_s: float, *, lease: str | None = None, timeout_s: float | None = None
     ) -> str:
-        """Creates a lease and returns its id, which is random unless you choose one as `lease`. The lease
-        ends after `ttl_s` seconds unless `keep_lease` renews it. Keys that were written with the lease are
-        deleted when it ends.
+        """Creates a lease and returns its id, which is random unless you pass one as `lease`. The lease
+        expires after `ttl_s` seconds unless `keep_lease` renews it. Its keys are deleted with it.
 
         >>> lease = await client.grant_lease(30)
         >>> written = await client.put("workers/7", "here", lease=lease)
@@ -62,8 +59,7 @@ class Coordination:
         return str((await self._requests.write(request, timeout_s=timeout_s)).json()["id"])
 
     async def keep_lease(self, lease: str, *, timeout_s: float | None = None) -> None:
-        """Renews the lease for its whole time, counted from before this call. Raises NotFound if it has
-        ended.
+        """Renews the lease for its full TTL, counted from before this call. Raises NotFound if it is gone.
 
         >>> lease = await client.grant_lease(30)
         >>> await client.keep_lease(lease)
@@ -72,7 +68,7 @@ class Coordination:
         await requests.ask(request, requests.deadline(timeout_s), to_leader=True)
 
     async def end_lease(self, lease: str, *, timeout_s: float | None = None) -> int:
-        """Ends the lease and returns how many keys were deleted with it. Raises NotFound.
+        """Revokes the lease and returns how many keys were deleted with it. Raises NotFound.
 
         >>> lease = await client.grant_lease(30)
         >>> written = await client.put("workers/7", "here", lease=lease)
@@ -83,11 +79,11 @@ class Coordination:
         return integer_of(answer.json(), "deleted")
 
     async def _leave(self, lease: str, ttl_s: float) -> None:
-        """Ends a lease that nobody needs any more, so that others don't wait for its end. Goes on for a while
-        if this task is cancelled meanwhile, or was cancelled before."""
+        """Revokes a lease, so that others need not wait for it to expire. If this task is or gets cancelled,
+        keeps trying for CANCELLED_S."""
 
         async def end() -> None:
-            with suppress(Exception):  # then it ends by itself, if there is one at all
+            with suppress(Exception):  # the lease, if it exists, will expire anyway
                 await self.end_lease(lease, timeout_s=min(ttl_s, TIMEOUT_SECONDS_MAX))
 
         ending = asyncio.create_task(end())
@@ -134,17 +130,15 @@ class Coordination:
     def lock(
         self, name: str, *, ttl_s: float = 10.0, wait_s: float | None = None, value: str | None = None
     ) -> Lock:
-        """Waits for the lock and holds it for the block. Clients get the lock in the order in which they
-        asked.
+        """Acquires the lock and holds it for the block. Waiters get the lock in the order of their requests.
 
         >>> async with client.lock("jobs") as lock:
         ...     written = await client.put("last-run", "now", lock=lock)
 
-        A lock also waits for everything below its name that expires: `shop` waits for the lock `shop/1`.
+        A lock also waits for every expiring key below its name: `shop` waits for the lock `shop/1`.
 
-        With `wait_s` the call raises LockHeld after that many seconds; otherwise it waits for ever. If this
-        process dies, the next client gets the lock after `ttl_s` seconds. `value` is what `lock_holder`
-        shows.
+        With `wait_s`, raises LockHeld after that many seconds; otherwise waits indefinitely. If this process
+        dies, the next client gets the lock after `ttl_s` seconds. `lock_holder` reports `value`.
 
         If the lock is lost during the block, `Client` cancels the block and raises LockLost. `SyncClient`
         can't cancel a block: check `lock.held`. It raises LockLost at the end of the block.
@@ -163,8 +157,8 @@ class Coordination:
     def election(
         self, name: str, value: str | None = None, *, ttl_s: float = 10.0, wait_s: float | None = None
     ) -> Lock:
-        """Waits until this process is the leader, and leads for the block. `value` is what `leader_of`
-        returns. The rest is as with `lock`.
+        """Waits until this process is elected, and holds leadership for the block. `leader_of` reports
+        `value`. Otherwise like `lock`.
 
         >>> async with client.election("db", "node-a"):
         ...     print(await client.leader_of("db"))
@@ -184,15 +178,15 @@ class Coordination:
 
 @dataclass(frozen=True, slots=True)
 class HeldLock:
-    """A lock that another process holds: its name and its fencing token. Any process that knows them can
-    write with `lock=HeldLock("jobs", 57)`, for as long as the lock is held."""
+    """The name and fencing token of a lock that another process holds. Any process that knows them can write
+    with `lock=HeldLock("jobs", 57)` for as long as the lock is held."""
 
     name: str
     token: int
 
 
 def fence(lock: Lock | HeldLock | None) -> dict[str, str | int]:
-    """The parameters that make a write happen only while the lock is held."""
+    """Returns the query parameters that make a write conditional on the lock being held."""
     return {} if lock is None else {"lock": lock.name, "token": lock.token}
 
 
@@ -220,11 +214,11 @@ class Lock:
         self.lease = ""
         self.lost = False
         self._ended = False
-        self._in_use = False  # also while it waits
+        self._in_use = False  # also true while waiting
         self._until = 0.0  # the lock is certainly held until then, by `now_s`
         self._keeping: asyncio.Task[None] | None = None
         self._holder: asyncio.Task[Any] | None = None
-        self._cancelled = 0  # how often the holder was cancelled before
+        self._cancelled = 0  # the holder's `cancelling()` count on entry
 
     @property
     def held(self) -> bool:
@@ -238,7 +232,7 @@ class Lock:
         self.lease = f"{secrets.randbits(62) + 1:x}"
         self.token, self.lost, self._ended = 0, False, False
         give_up = None if self._wait_s is None else now_s() + self._wait_s
-        # The lease's time counts from the request, so an answer that comes later leaves less of it.
+        # The lease's TTL counts from the request, so a late response leaves less of it.
         patience_s = min(WAIT_S, self._ttl_s / KEEPS_A_TTL)
         try:
             while not self.held:
@@ -246,7 +240,7 @@ class Lock:
                 left_s = patience_s if give_up is None else max(0.0, min(patience_s, give_up - asked))
                 try:
                     answer = await self._ask(left_s)
-                except (LockHeld, NotFound):  # or this process was paused for long, and lost its place
+                except (LockHeld, NotFound):  # NotFound: the lease expired while this process was paused
                     if give_up is not None and now_s() >= give_up:
                         raise
                     continue
@@ -269,8 +263,8 @@ class Lock:
             "lease": self.lease,
         }
         requests, request = self._client._requests, json_request("POST", self._path, body)
-        # The lease is the lock's own, so a repeat does no harm. With idempotency keys, waiting for locks
-        # would take the places of other writes.
+        # The lease belongs to this lock alone, so a retry is harmless. With idempotency keys, lock waiters
+        # would use up the in-flight slots of other writes.
         return (await requests.ask(request, requests.deadline(None), to_leader=True)).json()
 
     async def __aexit__(
@@ -290,10 +284,10 @@ class Lock:
         ):
             detail = f"the lock {self.name} was lost while it was in use"
             raise LockLost(Problem(0, "lock_lost", detail, "unknown", False)) from error
-        # Anything else ends the task or the program, and nobody may keep it from that by catching LockLost.
+        # Any other exception ends the task or the program. As LockLost it could be swallowed.
 
     async def _end(self) -> None:
-        """Releases the lock, or the place in the queue."""
+        """Releases the lock, or leaves the queue of waiters."""
         self._ended = True
         try:
             await self._client._leave(self.lease, self._ttl_s)
@@ -305,7 +299,7 @@ class Lock:
         while (left_s := self._until - now_s()) > 0:
             await asyncio.sleep(min(pause_s, left_s))
             asked = now_s()
-            # A node that is paused, or gone with its machine, takes half of that. The rest is for others.
+            # A paused or unreachable node may use up half of the remaining time, leaving the rest for others.
             patience_s = max(0.001, min((self._until - asked) / 2, TIMEOUT_SECONDS_MAX))
             pause_s = min(RETRY_S, patience_s)
             try:

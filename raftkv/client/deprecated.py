@@ -1,4 +1,4 @@
-"""Parts of the client that an earlier release had. They still work, and nothing may be removed from here."""
+"""Deprecated methods of earlier releases. They still work, and must not be removed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ def _warn(name: str, advice: str) -> None:
 
 
 class DeprecatedCalls:
-    """The low-level calls of the first release's `Client`."""
+    """The low-level methods of the first release's `Client`."""
 
     _requests: Requests
 

@@ -1,15 +1,13 @@
-"""Which cluster a client talks to, and as whom. What the caller doesn't say comes from the environment:
+"""Finds the cluster's endpoints and the credentials. What the caller omits comes from the environment:
 
-    RAFTKV_CONTEXT                        a cluster that `raftkv context add` has stored by name
-
-    RAFTKV_ENDPOINTS                      URLs of nodes, or HOST:PORT, with commas between them
+    RAFTKV_CONTEXT                        the name of a cluster stored by `raftkv context add`
+    RAFTKV_ENDPOINTS                      comma-separated node URLs, or HOST:PORT
     RAFTKV_TOKEN, RAFTKV_TOKEN_FILE       the token, or a file that contains it
-    RAFTKV_CA_FILE                        trust the nodes' certificates if they are from this CA
-    RAFTKV_CERT_FILE, RAFTKV_KEY_FILE     the certificate to show to nodes that ask for one
+    RAFTKV_CA_FILE                        the CA that signs the nodes' certificates
+    RAFTKV_CERT_FILE, RAFTKV_KEY_FILE     the client certificate and its key
 
-A context has endpoints and files, which take the place of all other variables: so no token goes to a cluster
-that it isn't for. Without RAFTKV_CONTEXT and RAFTKV_ENDPOINTS, the context of `raftkv context use` applies.
-
+A context's endpoints and files replace all the other variables, so that a token is never sent to the wrong
+cluster. Without RAFTKV_CONTEXT and RAFTKV_ENDPOINTS, the context selected by `raftkv context use` applies.
 The `raftkv` command follows the same rules.
 """
 
@@ -32,11 +30,10 @@ from raftkv.net.tls.contexts import client_context
 from raftkv.text_files import NotText, read_text, strip_comments, strip_json_comments
 
 DEFAULT_ENDPOINTS: Final = ("http://127.0.0.1:8400", "http://127.0.0.1:8410", "http://127.0.0.1:8420")
-# Without a scheme, which depends on whether there are certificates.
+# These have no scheme, because it depends on whether certificates are configured.
 DEFAULT_HOSTS: Final = ",".join(url.removeprefix("http://") for url in DEFAULT_ENDPOINTS)
 
-
-TOKEN_READ_SECONDS: Final = 5.0  # between two looks at a file
+TOKEN_READ_SECONDS: Final = 5.0  # how often a token file is reread
 
 CONTEXT_VARIABLES: Final = (
     "RAFTKV_ENDPOINTS",
@@ -74,8 +71,7 @@ def stored_contexts(variables: Mapping[str, str]) -> Contexts:
 
 
 def in_context(variables: Mapping[str, str]) -> Mapping[str, str]:
-    """The variables, with the context that applies in place of those that name a cluster. Raises
-    ValueError."""
+    """Returns the variables with the active context applied. Raises ValueError."""
     name = variables.get("RAFTKV_CONTEXT", "")
     if not name and variables.get("RAFTKV_ENDPOINTS"):
         return variables
@@ -92,7 +88,7 @@ def in_context(variables: Mapping[str, str]) -> Mapping[str, str]:
 
 
 def tls_of(variables: Mapping[str, str]) -> ssl.SSLContext | None:
-    """None if no file is named. Raises ConfigError."""
+    """Returns None if no TLS file is configured. Raises ConfigError."""
     variables = in_context(variables)
     names = ("RAFTKV_CA_FILE", "RAFTKV_CERT_FILE", "RAFTKV_KEY_FILE")
     files = [Path(variables[name]) if variables.get(name) else None for name in names]
@@ -100,8 +96,7 @@ def tls_of(variables: Mapping[str, str]) -> ssl.SSLContext | None:
 
 
 def token_of(variables: Mapping[str, str], file: Path | None = None) -> str | Path | None:
-    """The token, or the file that has it: that one if given, else as the environment says. Raises
-    ValueError."""
+    """Returns the token or the path of its file. `file` overrides the environment. Raises ValueError."""
     variables = in_context(variables)
     if file is None and variables.get("RAFTKV_TOKEN_FILE"):
         file = Path(variables["RAFTKV_TOKEN_FILE"])
@@ -113,7 +108,7 @@ def token_of(variables: Mapping[str, str], file: Path | None = None) -> str | Pa
 
 
 def read_token(file: Path) -> str:
-    """Raises ValueError."""
+    """Raises ValueError if the file is unreadable or holds no valid token."""
     try:
         return checked_token(strip_comments(read_text(file)), f"token file {file}")
     except NotText as error:
@@ -123,11 +118,11 @@ def read_token(file: Path) -> str:
 
 
 class TokenFile:
-    """The token in a file that others may replace: Kubernetes does so long before a pod's token expires. If
-    the new one can't be read, the old one stays."""
+    """A token file that may be rotated, as Kubernetes does long before a pod's token expires. If the new
+    token can't be read, the old one stays in use."""
 
     def __init__(self, file: Path) -> None:
-        """Raises ValueError."""
+        """Raises ValueError like `read_token`."""
         self._file = file
         self._token = read_token(file)
         self._read_at = time.monotonic()
@@ -142,7 +137,7 @@ class TokenFile:
 
 
 def checked_token(text: str, source: str = "token") -> str:
-    """Without white space around it. The error doesn't show the token."""
+    """Returns the token without surrounding whitespace. The ValueError doesn't reveal the token."""
     token = text.strip()
     if not token or not token.isascii() or not token.isprintable() or " " in token:
         allowed = "allowed: printable ASCII without spaces"
@@ -151,7 +146,7 @@ def checked_token(text: str, source: str = "token") -> str:
 
 
 def endpoints_of(variables: Mapping[str, str], scheme: str) -> tuple[str, ...]:
-    """Raises ValueError."""
+    """Raises ValueError if the endpoints or the context are invalid."""
     text = in_context(variables).get("RAFTKV_ENDPOINTS")
     try:
         return parse_endpoints(text or DEFAULT_HOSTS, scheme)
@@ -160,8 +155,7 @@ def endpoints_of(variables: Mapping[str, str], scheme: str) -> tuple[str, ...]:
 
 
 def parse_endpoints(endpoints: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
-    """URLs, or bare HOST:PORT, which get the scheme; one text may name several with commas. Raises
-    ValueError."""
+    """Parses a list or comma-separated string of URLs. A bare HOST:PORT gets `scheme`. Raises ValueError."""
     texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
     found = []
     for text in (text.strip() for text in texts):
@@ -179,5 +173,5 @@ def _can_be_dialed(url: str) -> bool:
         parts = urlsplit(url)
         named = bool(parts.hostname and parts.hostname.encode("idna")) and parts.port != 0
         return named and url.rstrip("/") == origin_of(url)
-    except ValueError:  # of the port, or of the host's characters
+    except ValueError:  # an invalid port or host name
         return False

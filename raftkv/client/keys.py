@@ -1,6 +1,6 @@
-"""Reads and writes of keys: `get`, `put` and what is like them.
+"""Key operations: `get`, `put`, `delete` and their relatives.
 
-Each method makes one request. What happens to it on its way is in `requests.py`.
+Each method builds a request, which `requests.py` sends and retries.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from raftkv.client.coordination import HeldLock, Lock, fence
 from raftkv.client.requests import Query, Request, Requests
 
 Default = TypeVar("Default")
-RAISE: Final[Any] = NotFound  # where no default is given
+RAISE: Final[Any] = NotFound  # the sentinel for "no default"
 
 PAGE_ITEMS: Final = 1000
 
@@ -42,7 +42,7 @@ _PLAIN_KEY = re.compile(r"[A-Za-z0-9_~-][A-Za-z0-9._~-]*(?:/[A-Za-z0-9_~-][A-Za-
 
 
 class Keys:
-    """The calls of `Client` that read and write keys."""
+    """The methods of `Client` that read and write keys."""
 
     _requests: Requests
 
@@ -66,14 +66,13 @@ class Keys:
         >>> await client.get("nothing", None) is None
         True
 
-        The answer includes every write that was acknowledged before the call. Some reads need less, or more:
-
-        `stale=True` returns at once what one node has. `max_staleness_ms` then limits the time since that
-        node last heard from a leader. `min_revision` waits until the node has that revision. `revision`
+        By default the read is linearizable: it reflects every write that was acknowledged before the call.
+        `stale=True` returns one node's local state at once. `max_staleness_ms` then limits the time since
+        that node last heard from a leader. `min_revision` waits until the node has that revision. `revision`
         returns the value as it was then, and raises Compacted if the history no longer has it.
 
-        If the client has a cache, `max_staleness_ms` without `stale` allows an answer from the cache that is
-        at most so old. `age_ms` in the answer says how old it is.
+        If the client has a cache, `max_staleness_ms` without `stale` allows a cached value up to that age.
+        `age_ms` in the result says how old it is.
         """
         try:
             if stale or revision is not None:
@@ -189,8 +188,7 @@ class Keys:
         PreconditionFailed. `lock` writes only while the lock is held, and otherwise raises LockLost.
 
         The key expires after `ttl_s` seconds, or together with `lease`. `previous=True` returns the item that
-        was replaced. With an `idempotency_key` of your own you can repeat the call yourself: the write
-        happens once.
+        was replaced. With your own `idempotency_key` you can retry the call, and the write is applied once.
         """
         query: dict[str, str | int] = {"prev": "true"} if previous else {}
         query |= _lifetime(ttl_s, lease)
@@ -225,7 +223,7 @@ class Keys:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Written:
-        """Writes the key with a document as JSON. Takes the same options as `put`.
+        """Stores a document as JSON. Takes the same options as `put`.
 
         >>> written = await client.put_json("settings", {"colour": "red"}, if_exists=False)
         """
@@ -254,8 +252,7 @@ class Keys:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Deleted:
-        """Deletes the key. If it doesn't exist, `deleted` in the answer is 0. Takes the same conditions as
-        `put`.
+        """Deletes the key. `deleted` in the result is 0 if it didn't exist. Takes the conditions of `put`.
 
         >>> written = await client.put("hello", "world")
         >>> (await client.delete("hello")).deleted
@@ -320,8 +317,8 @@ class Keys:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Written:
-        """Gives an existing key another time to live, and leaves its value as it is. Without `ttl_s` and
-        `lease` it stays for good. Raises PreconditionFailed if there is no such key.
+        """Sets the TTL or lease of an existing key without changing its value. Without `ttl_s` and `lease`
+        the key no longer expires. Raises PreconditionFailed if there is no such key.
 
         >>> revision = (await client.put("session", "alice", ttl_s=30)).revision
         >>> (await client.touch("session", ttl_s=60)).revision > revision
@@ -350,8 +347,8 @@ class Keys:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Incremented:
-        """Adds to a value that is a whole number in decimal digits. A key that doesn't exist counts as 0.
-        Takes the same conditions as `put`. Raises BadRequest if the value isn't a number.
+        """Increments a value that is a decimal integer. A missing key counts as 0. Takes the same conditions
+        as `put`. Raises BadRequest if the value isn't an integer.
 
         >>> (await client.incr("visits")).value
         1
@@ -382,8 +379,7 @@ class Keys:
         stale: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncIterator[Item]:
-        """Yields the items with the prefix in the order of their keys: from `start` on, below `end`, and at
-        most `limit`.
+        """Yields up to `limit` items with the prefix in key order, from `start` up to but excluding `end`.
 
         >>> written = await client.put("app/colour", "red")
         >>> async for item in client.list("app/"):
@@ -422,8 +418,8 @@ class Keys:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Deleted:
-        """Deletes the keys with the prefix in one step. One call has a limit: if `more` in the answer is
-        true, call again. `all=True` allows an empty prefix.
+        """Atomically deletes the keys with the prefix, up to a limit: if `more` in the result is true, call
+        again. `all=True` allows an empty prefix.
 
         >>> written = await client.put("app/colour", "red")
         >>> (await client.delete_prefix("app/")).deleted
@@ -471,7 +467,7 @@ class Keys:
 
 
 def _at_key(key: str, query: Query) -> tuple[str, Query]:
-    """The path and the query that name the key."""
+    """Returns the path and the query that address the key."""
     if _PLAIN_KEY.fullmatch(key):
         return f"/v1/kv/{key}", query
     return "/v1/kv", {**fields_of_key(key), **query}
@@ -509,6 +505,6 @@ def _deleted(answer: Answer) -> Deleted:
 
 
 def _lifetime(ttl_s: float | None, lease: str | None) -> dict[str, str]:
-    """The parameters that say when a key ends."""
+    """Returns the query parameters for a key's TTL and lease."""
     ttl = {} if ttl_s is None else {"ttl": f"{ttl_s:.3f}s"}
     return ttl if lease is None else {**ttl, "lease": lease}

@@ -1,4 +1,4 @@
-"""Which node to ask next. PURE."""
+"""Chooses the node for the next request. PURE."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ class Nodes:
     """Writes go to the leader if it is one of the endpoints. Everything else goes to one endpoint until that
     fails, and then to the next.
 
-    Requests carry a token, so they go only where the caller said. If the leader has another address, a node
-    forwards the writes.
+    Requests carry a token, so they go only to the configured endpoints. If the leader has another address, a
+    node forwards the writes.
     """
 
     def __init__(self, endpoints: tuple[str, ...]) -> None:
@@ -18,14 +18,13 @@ class Nodes:
 
     @property
     def current(self) -> str:
-        """The endpoint to ask now."""
         return self.endpoints[self._at % len(self.endpoints)]
 
     def choose(self, *, to_leader: bool) -> str:
         return (self.leader if to_leader else None) or self.current
 
     def pass_over(self, origin: str) -> None:
-        """This node could not help. The next attempt goes to another one."""
+        """Fails over from this node, so that the next attempt goes to another one."""
         if self.leader == origin:
             self.leader = None
         if self.current == origin:

@@ -234,7 +234,7 @@ class Queue:
             await self._if_claimed(keys, lease, [Increment(keys.attempts, -1), *_bury(job, keys, reason)])
 
     async def _free_jobs(self) -> list[str]:
-        """A claim without a lease would never end. An import leaves such claims behind, so they are void."""
+        """Ignores claims without a lease, which an import leaves behind and which would never expire."""
         taken = {number async for number, claim in self._list("taken", keys_only=True) if claim.lease}
         first = self._list("jobs", keys_only=True, limit=len(taken) + FIRST_JOBS)
         return [number async for number, _ in first if number not in taken][:FIRST_JOBS]
@@ -296,5 +296,5 @@ def _bury(job: Job, keys: _JobKeys, reason: bytes | str) -> list[Operation | Jso
 
 
 def _put(key: str, value: bytes) -> Json:
-    """In base64, because JSON's escapes could make a job six times as large, too large for a request."""
+    """Uses base64, because JSON escapes could make a job six times as large and exceed the request limit."""
     return {"put": {"key": key, "base64": base64.b64encode(value).decode()}}

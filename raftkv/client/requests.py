@@ -1,14 +1,12 @@
-"""How a request finds a node, and is repeated until there is an answer or its time is up.
+"""Sends a request to a node, and retries it until there is a final response or its deadline passes.
 
-What becomes of `client.put("hello", "world")`:
+The path of `client.put("hello", "world")`:
 
-    1. `keys.py` makes the request: PUT /v1/kv/hello.
-    2. `write` here gives it an idempotency key, `client/n`, under which it happens once however often it is
-       sent.
+    1. `keys.py` builds the request: PUT /v1/kv/hello.
+    2. `write` adds an idempotency key, `client/n`, so that it is applied once however often it is sent.
     3. `nodes.py` chooses the node: the leader if it is known, else one endpoint after another.
-    4. `connections.py` sends it. If that fails, it says whether a node may have got the request.
-    5. `retry.py` decides what to do with the answer or the failure: return it, ask again after a pause, or
-       raise an error.
+    4. `connections.py` sends it. On failure it reports whether a node may have received the request.
+    5. `retry.py` decides whether to return the response, retry after a backoff, or raise an error.
 """
 
 from __future__ import annotations
@@ -34,8 +32,8 @@ from raftkv.client.connections import Connections, NotAnswered
 from raftkv.client.nodes import Nodes
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step, origin_of
 
-TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster keeps the outcome under an idempotency key for 2 minutes
-ATTEMPT_SECONDS_FIRST: Final = 2.5  # a paused node accepts connections and never answers; doubled each time
+TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes
+ATTEMPT_SECONDS_FIRST: Final = 2.5  # doubles after each silence; a paused node connects but never responds
 ATTEMPT_SECONDS_MAX: Final = 20.0
 
 Query = Mapping[str, str | int]
@@ -60,7 +58,7 @@ def json_request(method: str, path: str, document: Json, query: Query | None = N
 
 
 class Requests:
-    """Sends requests of several kinds. Each ends within its `timeout_s`, at most TIMEOUT_SECONDS_MAX."""
+    """Sends requests. Each finishes within its `timeout_s`, which is at most TIMEOUT_SECONDS_MAX."""
 
     def __init__(
         self,
@@ -86,8 +84,8 @@ class Requests:
 
     @property
     def client_id(self) -> str:
-        """Each process has its own. If forked processes shared one, the cluster would take a write of one for
-        a repeat of the other's, and not do it."""
+        """Is unique per process. If forked processes shared one id, the cluster would mistake a write of one
+        for a retry of the other's, and drop it."""
         if self._client_id[0] != os.getpid():
             self._client_id = (os.getpid(), secrets.token_hex(8))
         return self._client_id[1]
@@ -103,7 +101,7 @@ class Requests:
         only: str | None = None,
         timeout_s: float | None = None,
     ) -> Answer:
-        """A GET. Any node may answer, or `only` the one with this URL."""
+        """Sends a GET to any node, or to the node with the URL `only`."""
         attempts = Attempts(write=False, keyed=False, random=self.random, patient=self._patient)
         request = Request("GET", path, query or {}, b"", headers or {})
         return await self._run(attempts, request, self.deadline(timeout_s), only=only)
@@ -111,7 +109,7 @@ class Requests:
     async def ask(
         self, request: Request, deadline: float, *, to_leader: bool = False, only: str | None = None
     ) -> Answer:
-        """A request that can be repeated without harm, though it isn't a GET."""
+        """Sends a request that is safe to retry without an idempotency key."""
         attempts = Attempts(write=False, keyed=False, random=self.random)
         return await self._run(attempts, request, deadline, to_leader=to_leader, only=only)
 
@@ -123,7 +121,7 @@ class Requests:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Answer:
-        """A write of that key, or of several (None)."""
+        """Sends a write of `key`. None stands for several keys."""
         deadline = self.deadline(timeout_s)
         with self.writing(key):
             if idempotency_key is not None:
@@ -134,7 +132,7 @@ class Requests:
                 return await self._write_under(f"{self.client_id}/{number}", request, deadline)
 
     async def write_once(self, request: Request, deadline: float) -> Answer:
-        """A write without an idempotency key. It is repeated only while it certainly did not happen."""
+        """Sends a write without an idempotency key. Retries only if it was certainly not applied."""
         attempts = Attempts(write=True, keyed=False, random=self.random)
         return await self._run(attempts, request, deadline, to_leader=True)
 
@@ -149,7 +147,7 @@ class Requests:
 
     @asynccontextmanager
     async def numbered(self, deadline: float) -> AsyncIterator[int]:
-        """A number for an idempotency key. It is in use until the write has ended."""
+        """Reserves a sequence number for an idempotency key until the block ends."""
         try:
             async with asyncio.timeout_at(deadline), self._number_freed:
                 await self._number_freed.wait_for(self._numbers.free)
@@ -164,7 +162,7 @@ class Requests:
                 self._number_freed.notify_all()
 
     def deadline(self, timeout_s: float | None) -> float:
-        """By the loop's clock."""
+        """Returns the deadline on the event loop's clock."""
         allowed_s = self._timeout_s if timeout_s is None else _checked_timeout(timeout_s)
         return asyncio.get_running_loop().time() + allowed_s
 
@@ -224,7 +222,7 @@ class Requests:
     async def open(
         self, path: str, query: Query, *, accept: str | None = None, deadline: float | None = None
     ) -> tuple[aiohttp.ClientResponse, str]:
-        """Starts a GET whose answer has no known end. Returns the open response and the URL of its node."""
+        """Starts a streaming GET. Returns the open response and the URL of its node."""
         attempts = Attempts(write=False, keyed=False, random=self.random)
         request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
         origin = self.nodes.current
@@ -253,8 +251,8 @@ class Requests:
         *,
         timeout_s: float = math.inf,
     ) -> tuple[aiohttp.ClientResponse | None, Step]:
-        """Makes one attempt at a request whose body or answer has unlimited length. Accept comes with the
-        open response; the caller closes it."""
+        """Makes one attempt at a streaming request. Accept comes with the open response, which the caller
+        must close."""
         url = request.url(origin)
         try:
             answer = await self.connections.open(

@@ -1,13 +1,13 @@
-"""Whether to repeat a request, and under which idempotency key. PURE: no clock, no sockets.
+"""Decides whether to retry a request, and numbers idempotency keys. PURE: no clock, no sockets.
 
-A request that was certainly not applied can be repeated. One that may have been applied is repeated only if
-that does no harm: a read, or a write with an idempotency key.
+A request that was certainly not applied can be retried. One that may have been applied is retried only if
+that is harmless: a read, or a write with an idempotency key.
 
-Doubt stays. If one attempt at a write may have been applied, a later refusal says nothing about that attempt.
-Only an answer of the state machine does, which is marked as `settled`. After any other refusal the write is
-repeated until the deadline, and then its outcome is unknown.
+Once an attempt at a write may have been applied, a later rejection says nothing about that attempt. Only a
+response from the state machine does, and it is marked `settled`. After any other rejection the write is
+retried until the deadline, and then its outcome is unknown.
 
-The client follows this rule, and so does a node that passes a write on to the leader.
+The client follows this rule, and so does a node that forwards a write to the leader.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from raftkv.errors import Outcome
 
 log = logging.getLogger("raftkv.client")
 
-IN_FLIGHT_MAX = 256  # the contract's bound on keyed writes of one client
+IN_FLIGHT_MAX = 256  # the API's limit on one client's concurrent writes with idempotency keys
 SPAN_MAX = 1000  # the cluster keeps a client's last 1,024 outcomes: no write may lag further behind than this
 BACKOFF_SECONDS_FIRST = 0.02
 BACKOFF_SECONDS_MAX = 0.5  # about an election timeout
@@ -41,12 +41,12 @@ RETRY_AFTER_SECONDS_MAX = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Accept:
-    """The answer is the result."""
+    """The response is final and successful."""
 
 
 @dataclass(frozen=True, slots=True)
 class Again:
-    """Ask again after `delay_s`, of another node than the one just asked."""
+    """Retry on another node after `delay_s`."""
 
     delay_s: float
 
@@ -62,8 +62,8 @@ CUT_OFF = "no answer in time"
 
 
 class Attempts:
-    """The attempts at one request. `keyed`: it is a write with an idempotency key. `patient=False`: it is
-    never repeated."""
+    """The retry state of one request. `keyed` marks a write with an idempotency key. With `patient=False` the
+    request is never retried."""
 
     def __init__(self, *, write: bool, keyed: bool, random: Random, patient: bool = True) -> None:
         self._write = write
@@ -75,7 +75,7 @@ class Attempts:
         self._waits = 0
 
     def answered(self, answer: Answer) -> Step:
-        """What an answer means for the request."""
+        """Returns the next step after a response."""
         if answer.status < 300 or answer.status == 304:
             return Accept()
         if answer.status < 400:
@@ -83,21 +83,21 @@ class Attempts:
         return self.refused(problem_of(answer, write=self._write), answer.headers)
 
     def refused(self, problem: Problem, headers: Mapping[str, str]) -> Step:
-        """What a refusal means for the request."""
+        """Returns the next step after a rejection."""
         final = not problem.retryable and (self._doubt is None or problem.outcome == "unknown")
         if problem.settled or final:
             return Fail(error_of(problem, headers))
         return self._retry(problem, _retry_after(problem, headers))
 
     def not_sent(self, detail: str) -> Step:
-        """No connection was made, so no node got the request."""
+        """Handles a failure to connect: no node received the request."""
         last = self._last
         if last is not None and last.code == "unreachable" and detail.endswith(CUT_OFF):
-            return self._retry(last, 0)  # it says more than an attempt that the deadline cut off
+            return self._retry(last, 0)  # the earlier error is more informative than a timeout
         return self._retry(Problem(0, "unreachable", detail, "not_applied", retryable=True), 0)
 
     def lost(self, detail: str) -> Step:
-        """At least a part of the request was sent, and no complete answer came."""
+        """Handles a request that may have been sent, but got no complete response."""
         outcome = Problem(0, "connection_lost", detail, "unknown" if self._write else "not_applied", True)
         return self._retry(outcome, 0)
 
@@ -112,7 +112,7 @@ class Attempts:
         return self._last.outcome if self._last is not None else None
 
     def out_of_time(self) -> ClientError:
-        """The error to raise when the deadline passes."""
+        """Returns the error to raise when the deadline passes."""
         if self._doubt is not None:
             return OutcomeUnknown(self._doubt)
         return Unavailable(
@@ -135,15 +135,15 @@ class Attempts:
 
 
 def _redirected(answer: Answer) -> ClientError:
-    """Nodes redirect only clients that ask for it, and this one doesn't. So the redirect comes from something
-    else, which must not choose who gets the request and its token."""
+    """Nodes redirect only clients that opt in, and this one doesn't. So the redirect comes from another
+    server, which must not choose who receives the request and its token."""
     target = answer.headers.get("location", "nowhere")[:200]
     return not_a_raftkv(f"status {answer.status}, a redirect to {target}, which the client doesn't follow")
 
 
 def _retry_after(problem: Problem, headers: Mapping[str, str]) -> float:
-    """Obeyed if the node is overloaded. If a leader is missing, whole seconds are too coarse: an election
-    takes about one, and another request costs the node nothing."""
+    """Honors Retry-After only if the node is overloaded. During an election, which takes about a second,
+    whole seconds are too coarse, and another request costs the node almost nothing."""
     text = headers.get("retry-after", "")
     if problem.status != 429 or not (text.isascii() and text.isdigit()):
         return 0
@@ -151,7 +151,7 @@ def _retry_after(problem: Problem, headers: Mapping[str, str]) -> float:
 
 
 def origin_of(url: str) -> str | None:
-    """`http://host:port` of an absolute URL, None of anything else."""
+    """Returns `scheme://host:port` for an absolute HTTP URL, and None for anything else."""
     parts = urlsplit(url)
     if parts.scheme not in ("http", "https") or not parts.netloc:
         return None
@@ -159,7 +159,7 @@ def origin_of(url: str) -> str | None:
 
 
 class KeyNumbers:
-    """The numbers n of the idempotency keys `<client>/<n>`, from 1, and which of them are in use.
+    """Allocates the sequence numbers of the idempotency keys `<client>/<n>`, starting at 1.
 
     At most IN_FLIGHT_MAX numbers are in use at once, and the newest is less than SPAN_MAX ahead of the
     oldest. So the cluster still has the outcome of each.

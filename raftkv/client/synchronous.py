@@ -1,7 +1,7 @@
-"""The client for code without an event loop. It runs a `Client` on a thread with a loop.
+"""The blocking client. It runs a `Client` on an event loop in a background thread.
 
-Each call is made from the asynchronous one: `get = _blocking(Client.get)`. The wrappers keep the signature
-for type checkers, and the docstring for `help()`, without its `await`s.
+Each method wraps the asynchronous one: `get = _blocking(Client.get)`. The wrappers keep the signature for
+type checkers, and the docstring for `help()`, without its `await`s.
 """
 
 from __future__ import annotations
@@ -24,38 +24,38 @@ from raftkv.client.connections import CLOSED
 from raftkv.client.mirror import Mirror, Snapshot
 from raftkv.client.queues import Queue
 
-# The garbage collector may end a client in a thread that holds a lock, such as that of a log. Without a
-# deadline, both threads would wait for ever if the client's own needs that lock.
+# The garbage collector may close a client in a thread that holds a lock, such as a logging lock. Without a
+# timeout, the two threads would deadlock if the client's thread needs that lock.
 CLOSE_S: Final = 5.0
-TOGETHER_S: Final = 0.005  # of a list or an export: little to wait, and little to keep in memory
+TOGETHER_S: Final = 0.005  # the batching window for listings and exports; bounds latency and memory
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 
 class _LoopThread:
-    """A thread with an event loop, for calls from other threads.
+    """A thread with an event loop that runs calls from other threads.
 
-    It starts with the first call. So a client that a module makes when it is imported also works in the
-    processes that are forked from there. It ends with `close`, or when nobody has the client any more.
+    It starts with the first call, so a client created at import time also works in forked processes. It stops
+    on `close`, or when the client is garbage collected.
     """
 
     def __init__(self, client: Client) -> None:
         self._client = client
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        self._process = 0  # which has the thread; `is_alive` can be wrong once a signal has interrupted it
+        self._process = 0  # the pid that owns the thread; `is_alive` can be wrong after a signal
         self._end: Callable[[], object] = lambda: None
         self._closed = False
-        # No call may begin after `close`: it would never end. The handler of a signal may make a call, or
-        # close the client, while the thread that it interrupts has the lock.
+        # A call that started after `close` would never finish. The lock is reentrant because a signal handler
+        # may call or close the client while the interrupted thread holds it.
         self._lock = threading.RLock()
 
     def run(self, call: Coroutine[Any, Any, T]) -> T:
-        """The call's result. An interrupt here cancels the call there."""
+        """Runs the coroutine on the loop and returns its result. Interrupting the caller cancels it."""
         begun: list[asyncio.Task[T]] = []
-        # A `Future` has a lock. If the handler of a signal interrupted a thread that has it, and called the
-        # client, the loop would wait for that lock, and the handler for the loop.
+        # A `Future` has a lock. If a signal handler called the client while the interrupted thread held that
+        # lock, the loop would wait for the lock and the handler for the loop.
         ended: SimpleQueue[None] = SimpleQueue()
 
         def begin() -> None:
@@ -70,7 +70,7 @@ class _LoopThread:
         try:
             ended.get()
         except BaseException:
-            with suppress(RuntimeError):  # the loop has ended, and all calls with it
+            with suppress(RuntimeError):  # the loop is closed, and all its calls have ended
                 loop.call_soon_threadsafe(lambda: begun[0].cancel())
             raise
         try:
@@ -79,7 +79,7 @@ class _LoopThread:
             raise RuntimeError(CLOSED) from None
 
     def _call_soon(self, begin: Callable[[], None]) -> asyncio.AbstractEventLoop:
-        """Calls it on the loop, which it returns."""
+        """Schedules `begin` on the loop, starting the thread if necessary. Returns the loop."""
         if self._thread is threading.current_thread():
             raise RuntimeError("the client's own thread would wait for itself; use another client there")
         if self._process not in (0, os.getpid()) and not self._closed:
@@ -94,10 +94,10 @@ class _LoopThread:
                 self._process = os.getpid()
                 self._end = weakref.finalize(self, _end, self._client, loop, thread, self._process)
                 self._thread = thread
-                self._loop = loop  # last: an interrupt before would leave a loop that doesn't run
-            with suppress(RuntimeError):  # it is closed
+                self._loop = loop  # set last, or an interrupt could leave a loop that doesn't run
+            with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(begin)
-            if self._closed:  # by the handler of a signal, just now
+            if self._closed:  # a signal handler has just closed the client
                 raise RuntimeError(CLOSED)
             return self._loop
 
@@ -120,7 +120,7 @@ def _end(client: Client, loop: asyncio.AbstractEventLoop, thread: threading.Thre
 
 
 async def _end_all(client: Client) -> None:
-    """Closes the connections, ends all calls, also those of other threads, and stops the loop."""
+    """Closes the connections, cancels the calls of all threads, and stops the loop."""
     try:
         await client.close()
         others = asyncio.all_tasks() - {asyncio.current_task()}
@@ -132,7 +132,7 @@ async def _end_all(client: Client) -> None:
 
 
 class _Synchronous:
-    """Something asynchronous, and the thread whose loop it runs on."""
+    """Wraps an asynchronous object and the thread that it runs on."""
 
     def __init__(self, asynchronous: Any, thread: _LoopThread) -> None:
         self._asynchronous = asynchronous
@@ -142,8 +142,8 @@ class _Synchronous:
         return self._thread.run(call)
 
     def _iterate(self, items: AsyncIterator[T], together_s: float) -> Iterator[T]:
-        """Fetches an item when it is asked for, and with it those that follow within `together_s`. On a busy
-        machine it takes a millisecond or more to hand anything from one thread to the other."""
+        """Fetches items on demand, batching those that arrive within `together_s`. On a busy machine each
+        handoff between threads takes a millisecond or more."""
 
         async def fetch() -> bool:
             clock = asyncio.get_running_loop().time
@@ -159,14 +159,14 @@ class _Synchronous:
             ready: list[T] = []
             try:
                 more = self.run(fetch())
-            except Exception:  # what came before an error is as good as the rest
+            except Exception:  # the items before an error are still valid
                 yield from ready
                 raise
             yield from ready
 
     @contextmanager
     def _enter(self, block: AbstractAsyncContextManager[T]) -> Iterator[T]:
-        """An asynchronous block around one that is not."""
+        """Adapts an asynchronous context manager to a `with` block."""
         around = _Block(block)
         try:
             yield self.run(around.enter())
@@ -177,9 +177,9 @@ class _Synchronous:
 
 
 class _Block(Generic[T]):
-    """An asynchronous block for code in another thread. Ctrl-C, or another signal's error, can interrupt that
-    thread at any moment. So it may not know that the loop has entered or left the block, and calls `leave`
-    anyway."""
+    """Drives an asynchronous context manager from another thread. A signal such as Ctrl-C can interrupt that
+    thread at any moment, so it may not know whether the loop has entered the block. `leave` is always safe.
+    """
 
     def __init__(self, block: AbstractAsyncContextManager[T]) -> None:
         self._block = block
@@ -205,7 +205,7 @@ class _Block(Generic[T]):
                 )
 
 
-# --- from an asynchronous method to one that waits ---------------------------------------------------------
+# --- blocking wrappers -------------------------------------------------------------------------------------
 
 
 def _blocking(
@@ -245,7 +245,7 @@ def _converting(
 
 
 def _described_as(method: Callable[..., Any], call: Callable[P, T]) -> Callable[P, T]:
-    """With the asynchronous one's name, signature and docstring, whose examples then need no loop."""
+    """Copies the method's name, signature and docstring, removing `async` and `await` from the examples."""
     call = wraps(method)(call)
     signature = inspect.signature(method)
     returned = str(signature.return_annotation).removeprefix("Async")
@@ -309,7 +309,7 @@ class SyncMirror(_Synchronous):
 
 
 class SyncClient(_Synchronous):
-    """A client for code without an event loop. It has the same calls as `Client`. Threads can share it.
+    """A thread-safe client for code without an event loop. It has the same methods as `Client`.
 
     with SyncClient("http://127.0.0.1:8400,http://127.0.0.1:8410") as client:
         client.put("hello", "world")
@@ -339,17 +339,17 @@ class SyncClient(_Synchronous):
 
     @property
     def client_id(self) -> str:
-        """The first part of the idempotency keys of its writes."""
+        """The prefix of this client's idempotency keys."""
         return self._client.client_id
 
     @property
     def leader(self) -> str | None:
-        """The leader's URL as last heard."""
+        """The URL of the last known leader."""
         return self._client.leader
 
     @property
     def node(self) -> str:
-        """The URL of the node that answered the last read, and would be asked next."""
+        """The URL of the node that served the last read and will get the next one."""
         return self._client.node
 
     @property

@@ -1,4 +1,4 @@
-"""Transactions: several operations in one step, on a condition."""
+"""Transactions: several operations that are applied atomically, on a condition."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from raftkv.client.requests import Requests, json_request
 
 @dataclass(frozen=True, slots=True)
 class Compare:
-    """What must hold of a key. `target` says what of it: its `value` (bytes or text), `exists` (bool),
-    `lease` (text), or one of the numbers. An absent key has the numbers 0 and no lease (`"0"`)."""
+    """A condition on a key. `target` selects what is compared: `value` (bytes or str), `exists` (bool),
+    `lease` (str), a revision or the version. A missing key has revisions and version 0, and lease `"0"`."""
 
     key: str
     target: Literal["value", "exists", "mod_revision", "create_revision", "version", "lease"]
@@ -55,7 +55,7 @@ class Increment:
     by: int = 1
 
 
-# How `POST /v1/txn` calls them.
+# The names that `POST /v1/txn` uses.
 _OPERATIONS: Final = {Put: "put", Get: "get", Delete: "delete", Append: "append", Increment: "incr"}
 _MEMBERS: Final = {"previous": "prev", "ttl_s": "ttl"}
 
@@ -63,7 +63,7 @@ Operation = Put | Get | Delete | Append | Increment
 
 
 class Transactions:
-    """The call of `Client` for transactions."""
+    """The method of `Client` for transactions."""
 
     _requests: Requests
 
@@ -77,8 +77,7 @@ class Transactions:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> TransactionResult:
-        """Checks all comparisons, and then runs all of `success` if they are true, or else all of `failure`.
-        The whole is one atomic step.
+        """Atomically runs `success` if all comparisons hold, and `failure` otherwise.
 
         >>> written = await client.put("stock", "5")
         >>> done = await client.txn(
@@ -89,12 +88,12 @@ class Transactions:
         >>> done.succeeded, done.responses[0]["value"]
         (True, 4)
 
-        `responses` in the answer has one dict for each operation that ran, or None for a `Get` of a key that
-        doesn't exist.
+        `responses` in the result has one dict for each operation that ran, or None for a `Get` of a missing
+        key.
 
-        You can also give comparisons and operations as dicts, in the format of `POST /v1/txn`. It has more of
-        them: for ranges of keys, and transactions inside transactions. `lock` runs the transaction only while
-        the lock is held, and otherwise raises LockLost.
+        Comparisons and operations may also be dicts in the format of `POST /v1/txn`, which adds key ranges
+        and nested transactions. `lock` runs the transaction only while the lock is held, and otherwise raises
+        LockLost.
         """
         parts = {"compare": compare, "success": success, "failure": failure}
         document = {name: [to_json(_as_dict(each)) for each in part] for name, part in parts.items()}

@@ -15,13 +15,13 @@ from raftkv.client.answers import Compacted, Item, Problem, fields_of_key, integ
 from raftkv.client.coordination import WAIT_S
 from raftkv.client.requests import Query, Requests
 
-SILENCE_S: Final = 25.0  # a watch says something every 10 s
+SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
-    """One change of one key. A delete has no `item`; its `cause` is "deleted" or "expired". `previous` is
-    there only if you asked for it."""
+    """A change to one key. A delete has no `item`, and its `cause` is "deleted" or "expired". `previous` is
+    set only if the watch requested it."""
 
     revision: int
     type: Literal["put", "delete"]
@@ -46,7 +46,7 @@ class Update:
 
 
 class Watching:
-    """The calls of `Client` that tell what has changed."""
+    """The methods of `Client` that watch for changes."""
 
     _requests: Requests
 
@@ -62,8 +62,8 @@ class Watching:
         previous: bool = False,
         timeout_s: float | None = None,
     ) -> AsyncIterator[Change]:
-        """Yields each change after a revision, or else from the moment when the first one is asked for.
-        Changes come in order, each exactly once. If a node fails, the watch continues on another one.
+        """Yields each change after the revision `after`, by default from the start of the iteration. Changes
+        arrive in order, each exactly once. If a node fails, the watch resumes on another one.
 
         >>> written = await client.put("app/colour", "red")
         >>> async for change in client.watch(prefix="app/", initial=True):
@@ -115,8 +115,8 @@ class Watching:
 
 
 class _Changes:
-    """A generator ends for good when a timeout cancels it, and the next call would look like the end of the
-    watch. So another generator goes on where the first one was."""
+    """Restarts the watch's generator after a cancellation, such as a timeout. A cancelled generator is
+    finished, so the next call would otherwise look like the end of the watch."""
 
     def __init__(self, begin: Callable[[], AsyncGenerator[Change, None]]) -> None:
         self._begin = begin
@@ -138,8 +138,8 @@ class _Changes:
 
 @dataclass(slots=True)
 class _Position:
-    """Everything up to the revision `after` has come. `listed`: the keys of the initial items, until all of
-    them have come. `cut`: those of streams that were cut before. Any that is not listed again is deleted."""
+    """All changes up to `after` have been delivered. `listed` holds the keys of an unfinished initial
+    listing, and `cut` those of interrupted listings. Any of these that is not listed again was deleted."""
 
     after: int | None
     listed: set[str] = field(default_factory=set)
@@ -159,14 +159,14 @@ async def _watch(
             "/v1/watch", asked, accept="application/x-ndjson", deadline=deadline
         )
         if position.after is None and not initial:
-            position.after = int(response.headers["Raftkv-Revision"])  # changes follow from here on
+            position.after = int(response.headers["Raftkv-Revision"])  # the watch starts at this revision
         cut |= listed
         listed.clear()
         async with response:
             async for message in _messages(response):
                 if message.get("code") == "compacted":
                     raise Compacted(_problem(message))
-                if "code" in message:  # such as a token that has expired: the next request shows the new one
+                if "code" in message:  # for example an expired token; the next request sends the new one
                     break
                 for change in _changes(message):
                     yield change
