@@ -1,8 +1,8 @@
-"""A small certificate authority: for `raftkv init`, `raftkv certs dev` and the tests.
+"""A small certificate authority for `raftkv init`, `raftkv certs dev` and the tests.
 
-One CA signs for everybody. A node's certificate is good for both of its ports and for both ends of a
-connection: clients find the hosts in it, other members the member's name. A client's is good for calling
-alone. Keys are ECDSA on P-256.
+One CA signs all certificates. A node's certificate serves both of its ports, as a server and as a client:
+clients verify its hosts, and other members verify its member name. A client certificate is valid only for
+client authentication. Keys are ECDSA on P-256.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from raftkv.net.tls.credentials import PEER_SUFFIX
 LOCAL_HOSTS = ("127.0.0.1", "::1", "localhost")
 DAYS = 365
 RENEW_BEFORE = timedelta(days=30)
-SKEW = timedelta(hours=1)  # clocks differ, so a certificate is valid from a little before it was made
+SKEW = timedelta(hours=1)  # certificates are backdated to allow for clock skew
 
 
 @dataclass(frozen=True, slots=True)
@@ -36,7 +36,7 @@ class Pair:
     key: bytes
 
     def write(self, directory: Path, name: str) -> tuple[Path, Path]:
-        """NAME.pem and NAME.key. Raises FileExistsError."""
+        """Writes NAME.pem and NAME.key. Raises FileExistsError."""
         paths = (directory / f"{name}.pem", directory / f"{name}.key")
         for path, content in zip(paths, (self.certificate, self.key), strict=True):
             write_private(path, content)
@@ -63,7 +63,7 @@ class Authority:
 
     @classmethod
     def read(cls, certificate: Path, key: Path) -> Authority:
-        """Raises OSError, ValueError."""
+        """Raises OSError or ValueError."""
         loaded = serialization.load_pem_private_key(read_pem(key), password=None)
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
             raise ValueError(f"{key} is no ECDSA key")
@@ -84,7 +84,7 @@ class Authority:
     def sign(
         self, name: str, hosts: Iterable[str], uses: list[x509.ObjectIdentifier], *, days: float
     ) -> Pair:
-        """`hosts` are DNS names and addresses; `days` below 0 make one that has expired."""
+        """`hosts` are DNS names and IP addresses. Negative `days` produce an expired certificate."""
         key = ec.generate_private_key(ec.SECP256R1())
         alternatives = [_alternative(host) for host in hosts]
         builder = (
@@ -104,7 +104,7 @@ class Authority:
 
 
 def write_private(path: Path, content: bytes) -> None:
-    """Creates a file that only this user can read, from its first byte on. Raises FileExistsError."""
+    """Creates a file that is readable only by its owner from the start. Raises FileExistsError."""
     with os.fdopen(os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "wb") as file:
         file.write(content)
 
@@ -120,8 +120,8 @@ def replace_private(path: Path, content: bytes) -> None:
 def make_all(
     directory: Path, members: Sequence[tuple[str, Sequence[str]]], *, days: float = DAYS
 ) -> list[Path]:
-    """Writes a CA, and a pair for each member and for a client. Creates the directory if it is missing. If it
-    has a CA already, that one signs. Returns what was written.
+    """Writes a CA, and a key pair for each member and for a client. Creates the directory if it is missing,
+    and reuses an existing CA. Returns the paths written.
 
     Raises FileExistsError before anything is written if a member's files exist.
     """
@@ -145,8 +145,8 @@ def make_all(
 
 
 def renew(directory: Path) -> list[str]:
-    """Replaces what `make_all` has made for nodes on this machine and their clients, if it ends within
-    RENEW_BEFORE. Needs the CA's key: without it, everything stays. Returns whose was replaced."""
+    """Renews the local node and client certificates from `make_all` that expire within RENEW_BEFORE. Does
+    nothing without the CA's key. Returns the names of the renewed certificates."""
     if not (directory / "ca.key").exists():
         return []
     authority = Authority.read(directory / "ca.pem", directory / "ca.key")
@@ -156,7 +156,7 @@ def renew(directory: Path) -> list[str]:
         if path.stem == "ca" or ends > datetime.now(UTC) + RENEW_BEFORE:
             continue
         pair = authority.client() if path.stem == "client" else authority.node(path.stem)
-        # The certificate last: if this is interrupted, the next time begins again.
+        # Write the certificate last, so that an interrupted renewal is repeated next time.
         for target, content in ((path.with_suffix(".key"), pair.key), (path, pair.certificate)):
             replace_private(target, content)
         renewed.append(path.stem)

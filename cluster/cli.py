@@ -1,7 +1,7 @@
-"""The `raftkv` command: its groups and commands, each imported when it is asked for.
+"""The entry point of the `raftkv` command. Subcommands are imported lazily.
 
-`raftkv serve` is a node's whole process, so it must not load the client, tables and progress bars of the
-others: they cost memory on every node and half a second on every start.
+`raftkv serve` runs for a node's whole life, so it must not load the client, tables and progress bars of the
+other commands: they would cost memory on every node and half a second on every start.
 """
 
 from __future__ import annotations
@@ -100,8 +100,8 @@ def cli() -> None:
 
 
 def main(**settings: Any) -> None:
-    """The console script's entry point. What commands write holds keys, values or secrets, so only this user
-    may read it. The context's `obj` is the umask before, for other programs that a command runs."""
+    """The console script's entry point. Files that commands write hold keys, values or secrets, so the umask
+    makes them private. The context's `obj` is the original umask, for the user's subprocesses."""
     _open_standard_files()
     try:
         cli(obj=os.umask(0o077), **settings)
@@ -109,14 +109,14 @@ def main(**settings: Any) -> None:
         if error.errno not in NO_ROOM:
             raise
         what = error.filename or "the output"
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python writes the rest at the exit
+        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes stdout at exit
         click.echo(f"raftkv: can't write {what}: {error.strerror}. What was changed stays changed", err=True)
         sys.exit(1)
 
 
 def _open_standard_files() -> None:
-    """Where the shell has closed one (`>&-`), the next socket or file would get its number, and with it
-    whatever a library writes there."""
+    """Reopens standard streams that the shell has closed (`>&-`). Otherwise the next socket or file would get
+    the descriptor, and receive whatever a library writes to that stream."""
     for name, mode in (("stdin", "r"), ("stdout", "w"), ("stderr", "w")):
         if getattr(sys, name) is None:
             setattr(sys, name, open(os.devnull, mode))  # noqa: SIM115 (it stays open)

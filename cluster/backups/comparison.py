@@ -1,10 +1,10 @@
-"""What differs between two states, and the writes that bring single keys back. PURE.
+"""Compares two states, and plans the writes that revert individual keys. PURE.
 
-A key differs if it has another value or content type. Revisions and versions don't count: a key that comes
-back gets new ones.
+A key differs if its value or content type does. Revisions and versions are ignored, because a reverted key
+gets new ones.
 
-Keys with a lease, then or now, are never put back. They are locks, registrations and sessions, and belong to
-clients that keep them alive. Without its lease such a key would stay for ever.
+Keys with a lease, in either state, are never reverted. They are locks, registrations and sessions, and belong
+to the clients that keep them alive. Without its lease such a key would never expire.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Difference(NamedTuple):
 
 
 def stored(item: ClientItem) -> Item:
-    """What a client was given, as a state has it."""
+    """Converts a client's item to the state machine's representation."""
     return Item(
         key_bytes(item.key),
         item.value or b"",
@@ -65,7 +65,7 @@ def items_of(view: TableView) -> Iterator[Item]:
 
 
 def differences(old: Iterable[Item], new: Iterable[Item]) -> Iterator[Difference]:
-    """In order of key, as both sides must be."""
+    """Yields the differences in key order. Both inputs must be sorted by key."""
     olds, news = iter(old), iter(new)
     before, after = next(olds, None), next(news, None)
     while before is not None or after is not None:
@@ -83,9 +83,8 @@ def differences(old: Iterable[Item], new: Iterable[Item]) -> Iterator[Difference
 
 @dataclass(slots=True)
 class Plan:
-    """The keys to write, each with its revision in the cluster now; 0: it doesn't exist. `leased` counts the
-    keys that are left alone because of a lease. `only_missing`: the plan brings back keys that don't exist
-    now, and leaves all others as they are."""
+    """The keys to write, each with its current revision in the cluster, or 0 if it is missing. `leased`
+    counts the keys skipped because of a lease. With `only_missing`, only missing keys are restored."""
 
     only_missing: bool = False
     writes: list[tuple[Key, int]] = field(default_factory=list)
@@ -94,7 +93,7 @@ class Plan:
     leased: int = 0
 
     def add(self, now: Iterable[Item], then: Iterable[Item]) -> None:
-        """A range of keys, as they are in the cluster and as they shall be again."""
+        """Adds a range of keys, given their current items and the items to revert to."""
         for each in differences(now, then):
             if self.only_missing and each.old is not None:
                 continue
@@ -108,7 +107,7 @@ class Plan:
 
 
 def operations(writes: Iterable[tuple[Key, int]], then: Machine) -> Iterator[Mapping[str, Any]]:
-    """Lines of a batch. Each one writes only if the key still has the revision that the plan saw."""
+    """Yields batch lines, each conditional on the key still having the revision that the plan saw."""
     for key, revision in writes:
         item = then.get(key)
         line = {"key": key_text(key), "if_revision": revision}

@@ -1,12 +1,12 @@
-"""A restore for practice: into scratch processes, whose state is then compared with the backup.
+"""A restore drill: restores a backup into scratch nodes, and compares their state with it.
 
-The files are compared with the manifest: the state's sha256, computed again from the restored pages, the
-counts and the state hash. Every node is compared with the restored state, over HTTP: each key, its value,
-its type and its revisions.
+The restored files are checked against the manifest: the state's SHA-256, recomputed from the pages, the
+counts and the state hash. Every node is then compared with the restored state over HTTP: each key, its value,
+its content type and its revisions.
 
-The nodes' time goes on. Their first log entry already removes outcomes under idempotency keys that were kept
-for long enough, and keys go with their leases. So a node's hash and number of keys are compared with what the
-restored state becomes with the node's own entries, and keys with a lease only in this way.
+Time passes on the nodes: their first log entry already expires old idempotency records, and keys expire with
+their leases. So a node's hash and key count are compared with the restored state after applying the nodes'
+own entries. Keys with a lease are checked only in this way.
 """
 
 from __future__ import annotations
@@ -54,10 +54,10 @@ def drill(
     keys: Sequence[bytes],
     say: Callable[[str], None],
 ) -> list[Check]:
-    """With `keys`, the scratch directories are encrypted too. Raises RaftkvError, NodeFailed."""
+    """With `keys`, the scratch directories are encrypted too. Raises RaftkvError or NodeFailed."""
     began = time.monotonic()
     disk_keys = DiskKeys(tuple(keys), encrypts=bool(keys))
-    # This command may run beside a node, with its settings: TLS, tokens, a store to publish to.
+    # Clear the settings of any node that this command runs beside: TLS, tokens and the backup store.
     environment = dict.fromkeys(("RAFTKV_CONFIG", *(each.environment for each in SETTINGS)), "")
     environment["RAFTKV_BACKUP_KEY"] = " ".join(key.hex() for key in keys)
     with LocalCluster(
@@ -104,8 +104,8 @@ def _checks_of_files(recovered: Recovered, restored: Restored) -> Iterator[Check
 
 @dataclass(frozen=True, slots=True)
 class _Seen:
-    """What a node said of its state after the log entry `index`. `differs`: the first difference in its keys,
-    or empty."""
+    """A node's state after the log entry `index`. `differs` describes the first mismatch in its
+    keys, if any."""
 
     index: int
     keys: int
@@ -123,8 +123,7 @@ def _look(cluster: LocalCluster, name: str, machine: Machine) -> _Seen:
 
 
 def _led_on(machine: Machine, directories: Iterable[Path], keys: DiskKeys) -> Mapping[int, tuple[int, str]]:
-    """Applies what the nodes have added to the log. Returns the number of keys and the state hash after each
-    entry."""
+    """Applies the entries that the nodes appended. Returns the key count and state hash after each one."""
     states = {machine.applied_index: (machine.keys, machine.state_hash.hex())}
     for directory in directories:
         with closing(OsDisk(directory / "journal")) as disk:
@@ -144,7 +143,7 @@ def _checks_of_node(name: str, seen: _Seen, expected: Mapping[int, tuple[int, st
 
 
 def _first_difference(machine: Machine, client: SyncClient) -> str:
-    """Of the keys without a lease."""
+    """Describes the first difference among the keys without a lease, or returns ""."""
     found = (each for each in map(stored, client.export()) if not each.lease)
     with closing(machine.view(b"", None)) as view:
         expected = (each for each in items_of(view) if not each.lease)

@@ -20,7 +20,7 @@ def snapshot_path(source: str) -> Path | None:
 
 
 def read_snapshot(path: Path, target: Target, say: Callable[[str], None]) -> Recovered:
-    """Raises BadRequest, SnapshotMissing, SnapshotDamaged."""
+    """Raises BadRequest, SnapshotMissing or SnapshotDamaged."""
     from raftkv.etcd import snapshot_file  # protobuf is slow to import
 
     if target != Target():

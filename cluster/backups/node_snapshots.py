@@ -1,7 +1,7 @@
-"""A node's snapshots as a `Reader`, so that they can be copied like those of a store.
+"""Exposes a node's snapshots as a `Reader`, so that they can be copied like those of a store.
 
-The errors are those of a store, since whoever copies cleans up after these. Once a manifest has come, its
-chunks are asked of the same node: where nodes share no store, no other has them.
+It raises a store's errors, because those are the ones that callers clean up after. Chunks are requested from
+the node that sent the manifest: without a shared store, no other node has them.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 
 class NodeReader:
-    """See `snapshot.store.Reader`. A node's answers are not trusted: the manifest has to match its checksum,
+    """See `snapshot.store.Reader`. A node's responses are not trusted: the manifest must match its checksum,
     and the caller checks each chunk against the manifest."""
 
     advice = "Try again; if that doesn't help, `raftkv snapshot verify` says what the node reads itself."

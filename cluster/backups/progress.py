@@ -1,4 +1,4 @@
-"""Shows people how far a restore is."""
+"""The progress bar of a restore."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable
 from typing import Final, Self, TextIO
 
-QUIET_SECONDS: Final = 1.0  # a step that is shorter needs no bar
+QUIET_SECONDS: Final = 1.0  # shorter steps get no bar
 REDRAW_SECONDS: Final = 0.1
 WIDTH: Final = 30
 
@@ -39,7 +39,7 @@ class ProgressBar:
         self._say(text)
 
     def show(self, step: str, done: int, total: int) -> None:
-        """`done` of `total`, in any unit."""
+        """`done` and `total` may be in any unit."""
         now = self._clock()
         if step != self._step:
             self._step, self._began, self._drawn_at = step, now, now + QUIET_SECONDS - REDRAW_SECONDS

@@ -32,7 +32,7 @@ CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
 
 @contextmanager
 def open_store(url: str, keys: Sequence[bytes]) -> Iterator[BackupStore]:
-    """`keys` open an encrypted store. Raises RaftkvError."""
+    """`keys` decrypt an encrypted store. Raises RaftkvError."""
     store = BackupStore(open_bucket(url, os.environ, keys))
     try:
         yield store
@@ -54,13 +54,13 @@ def restore_from(
     new_cluster: str = "",
     say: Callable[[str], None],
 ) -> tuple[Recovered, Restored]:
-    """Raises RaftkvError. `keys` open an encrypted store, and say how to write the directories. `say` gets
-    what was read, and how long that took. A terminal shows a bar meanwhile.
+    """`keys` decrypt the store, and determine how the directories are encrypted. `say` receives reports of
+    what was read and how long it took. A terminal also shows a progress bar. Raises RaftkvError.
 
-    With `new_cluster`, other machines may restore other members of that cluster. So the store keeps the plan
-    that all of them follow, and which members were made (`restore_plan`).
+    With `new_cluster`, other machines may restore other members of the same cluster. The store therefore
+    holds a shared plan, and records which members have been restored (`restore_plan`).
     """
-    for directory in directories.values():  # checked before minutes of reading
+    for directory in directories.values():  # fail before spending minutes on reading
         refuse_unless_empty(directory, alone=len(directories) == 1)
     if not directories:
         raise Fatal("no member to restore")
@@ -108,7 +108,7 @@ def _read_as_planned(
 
 
 def _refuse_used_id(remote: BackupStore, cluster: str) -> None:
-    """Two clusters with one id would give the same revisions twice, and mix their backups."""
+    """Two clusters with the same id would issue the same revisions and mix their backups."""
     if cluster in remote.clusters():
         raise BadRequest(
             f"{remote.url} has backups of a cluster {cluster} already: a restore makes a new cluster, so "

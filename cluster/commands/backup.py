@@ -1,4 +1,4 @@
-"""`raftkv backup …`: what can be restored from a store. `past.py` has the commands for single keys."""
+"""`raftkv backup …`: inspects and manages a backup store. The commands for single keys are in `past.py`."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ from raftkv.backup.store import RECORD, BackupStore
 from raftkv.client import SyncClient
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 
-ENDED_MS = 3_600_000  # after that, a cluster has ended, or it sends no log: that goes every second
+ENDED_MS = 3_600_000  # a cluster idle this long has stopped, or doesn't archive its log every second
 ID_DIGITS_MIN = 8
 
 _STORE_ID = re.compile(r"[0-9a-f]{32}")
@@ -236,7 +236,7 @@ def remove_cluster(name: str, url: str, yes: bool) -> None:
 
     ID is the cluster's, or its beginning, as `raftkv backup status` shows it.
     """
-    if len(name) < ID_DIGITS_MIN:  # an empty variable of a script would mean the only one there is
+    if len(name) < ID_DIGITS_MIN:  # an empty script variable would match the only cluster
         raise click.UsageError(f"ID {name!r} is too short; give at least {ID_DIGITS_MIN} digits")
     with opened(url) as store:
         history = History(store, choose_cluster(store, name))
@@ -262,13 +262,13 @@ def remove_cluster(name: str, url: str, yes: bool) -> None:
 
 
 def _names(store: BackupStore) -> set[str]:
-    """Of all objects. While Ceph has trouble, a listing silently lacks some. But the catalogues know them."""
+    """Returns all object names. A degraded Ceph silently omits some, so the catalogues are read too."""
     known = (_names_of(History(store, cluster)) for cluster in store.clusters())
     return {RECORD}.union(store.bucket.names(""), *known)
 
 
 def _names_of(history: History) -> set[str]:
-    """What the cluster's catalogue knows."""
+    """Returns the names of the objects in the cluster's catalogue."""
     cluster = history.cluster
     found = {f"{cluster}.catalogue", f"{cluster}.log"}
     for upload in history.catalogue.snapshots:

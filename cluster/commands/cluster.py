@@ -1,4 +1,4 @@
-"""`raftkv cluster …`: the cluster as a whole."""
+"""`raftkv cluster …`: cluster-wide commands."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`raftkv completion`: completion of commands and options in shells."""
+"""`raftkv completion`: shell completion of commands and options."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import click
 from click.shell_completion import BashComplete, FishComplete, ShellComplete, ZshComplete
 
 PROGRAM = "raftkv"
-VARIABLE = "_RAFTKV_COMPLETE"  # the script calls raftkv with it set, and click answers instead of running
+VARIABLE = "_RAFTKV_COMPLETE"  # when the script sets it, click prints completions instead of running
 _SHELLS: dict[str, type[ShellComplete]] = {"bash": BashComplete, "zsh": ZshComplete, "fish": FishComplete}
 
 
@@ -25,5 +25,5 @@ def completion(shell: str) -> None:
     """Print a script for SHELL (bash, zsh or fish) that completes commands and options on Tab."""
     complete = _SHELLS[shell]
     names = {"complete_func": f"_{PROGRAM}_completion", "complete_var": VARIABLE, "prog_name": PROGRAM}
-    # Not `source()`: that starts a bash to look at its version, and a script may be made elsewhere.
+    # `source()` would start bash to check its version, but the script may be for another machine.
     click.echo(complete.source_template % names)

@@ -1,5 +1,4 @@
-"""What every command that talks to a cluster shares: its options, its client, and how errors become exit
-codes."""
+"""The options, client and exit codes shared by all commands that connect to a cluster."""
 
 from __future__ import annotations
 
@@ -50,7 +49,7 @@ _EXIT_CODES: dict[type[ClientError], int] = {
     Compacted: EXIT_NOT_FOUND,
 }
 
-# What to do about a failure, by what its message contains. The first that fits.
+# Advice for a failure, by a substring of its message. The first match wins.
 _ADVICE = (
     (
         "certificate has expired",
@@ -68,17 +67,17 @@ _ADVICE = (
         "`raftkv up` starts some on this machine",
     ),
 )
-QUIET_RETRIES_S = 0.4  # an election or a full queue is over by then, and needs nobody's attention
-RETRIES_SHOWN_EVERY_S = 5.0  # and after such a pause the next one begins anew
+QUIET_RETRIES_S = 0.4  # an election or a full queue resolves within this time
+RETRIES_SHOWN_EVERY_S = 5.0  # after a gap this long, the quiet period starts again
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
 
 # --- options -----------------------------------------------------------------------------------------------
 
-# Where click's context keeps the security options until `client_settings` reads them.
-_VARIABLES = "raftkv.variables"  # the environment, with the chosen context in place
-_ENDPOINTS = "raftkv.endpoints"  # what `--endpoints` says; "" without it
+# The keys under which click's context holds the security options for `client_settings`.
+_VARIABLES = "raftkv.variables"  # the environment, with the chosen context applied
+_ENDPOINTS = "raftkv.endpoints"  # the value of `--endpoints`, or ""
 _FILES = "raftkv.files"
 _TOKEN = "raftkv.token"
 
@@ -92,7 +91,7 @@ class _Setting(click.Option):
 
 
 class _Context(click.Option):
-    """Notes what `--endpoints` says before the callback runs."""
+    """Records the value of `--endpoints` before the callback runs."""
 
     def handle_parse_result(
         self, ctx: click.Context, opts: Mapping[str, Any], args: list[str]
@@ -102,8 +101,7 @@ class _Context(click.Option):
 
 
 def connection_options(command: _Command) -> _Command:
-    """`--endpoints` and `--timeout`, given to the command as `endpoints` and `timeout_s`, and
-    `security_options`."""
+    """Adds `--endpoints` and `--timeout`, passed as `endpoints` and `timeout_s`, and `security_options`."""
     command = security_options(command)
     command = click.option(
         "--timeout",
@@ -134,8 +132,8 @@ def endpoints_option(*, help: str, default: str | None = None) -> Callable[[_Com
 
 
 def security_options(command: _Command) -> _Command:
-    """`--context`, `--ca-file`, `--cert-file`, `--key-file` and `--token-file`. `client_settings` reads them;
-    the command does not get them."""
+    """Adds `--context`, `--ca-file`, `--cert-file`, `--key-file` and `--token-file`. They are read with
+    `client_settings`, not passed to the command."""
     files = (
         ("--ca-file", _keep, "Trust certificates of this CA. [default: the system's CAs]"),
         ("--cert-file", _keep, "Your certificate, if the nodes ask for one."),
@@ -155,7 +153,7 @@ def security_options(command: _Command) -> _Command:
             metavar="FILE",
             help=help,
         )(command)
-    return click.option(  # the first eager one: the others ask for its variables
+    return click.option(  # the first eager option, because the others read its variables
         "--context",
         cls=_Context,
         envvar="RAFTKV_CONTEXT",
@@ -180,18 +178,18 @@ def output_option(command: _Command) -> _Command:
 
 
 def yes_option(command: _Command) -> _Command:
-    """For a command that calls `confirm`."""
+    """Adds `--yes` to a command that calls `confirm`."""
     return click.option("-y", "--yes", is_flag=True, help="Don't ask for confirmation.")(command)
 
 
 def confirm(question: str, *, yes: bool) -> None:
-    """Asks only on a terminal, because a script can't answer. The answer no ends the process."""
+    """Prompts only on a terminal, because a script can't reply. Exits if the user declines."""
     if not yes and sys.stdin.isatty():
         click.confirm(question, abort=True, err=True)
 
 
 def _choose(ctx: click.Context, option: click.Parameter, name: str | None) -> None:
-    """`--endpoints` counts as the variable does: the token of the cluster in use must not go there."""
+    """Treats `--endpoints` like RAFTKV_ENDPOINTS, so that the current context's token isn't sent there."""
     given = {"RAFTKV_CONTEXT": name, "RAFTKV_ENDPOINTS": ctx.meta[_ENDPOINTS]}
     try:
         ctx.meta[_VARIABLES] = in_context(
@@ -223,8 +221,7 @@ def _keep_token(ctx: click.Context, option: click.Parameter, value: Path | None)
 
 
 def with_client(command: Callable[..., None]) -> Callable[..., None]:
-    """Adds `connection_options`, and gives the command a `client` made of them. A request that fails ends the
-    process with its exit code."""
+    """Adds `connection_options`, and passes the command a `client`. Exits if a request fails."""
 
     @wraps(command)
     def run(*args: Any, endpoints: tuple[str, ...], timeout_s: float, **options: Any) -> None:
@@ -236,7 +233,7 @@ def with_client(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def client_settings() -> dict[str, Any]:
-    """`tls` and `token` for a client, from the running command's options. Raises UsageError."""
+    """Returns a client's `tls` and `token` from the running command's options. Raises UsageError."""
     ctx = click.get_current_context(silent=True)
     meta = {} if ctx is None else ctx.meta
     files: dict[str, Path] = meta.get(_FILES, {})
@@ -257,7 +254,7 @@ def client_settings() -> dict[str, Any]:
 
 @contextmanager
 def exit_on_error() -> Iterator[None]:
-    """A request that fails ends the process with its exit code."""
+    """Exits with the matching code if a request fails."""
     try:
         with retries_shown():
             yield
@@ -274,7 +271,7 @@ def exit_on_error() -> Iterator[None]:
 
 @contextmanager
 def retries_shown() -> Iterator[None]:
-    """While a request is retried, stderr says why."""
+    """Reports on stderr why requests are being retried."""
     log, retries = logging.getLogger("raftkv.client"), _Retries()
     log.addHandler(retries)
     log.setLevel(logging.DEBUG)
@@ -285,7 +282,7 @@ def retries_shown() -> Iterator[None]:
 
 
 class _Retries(logging.Handler):
-    """Shows the client's retries once they last, and then every few seconds."""
+    """Reports the client's retries once they persist, and then every few seconds."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -313,7 +310,7 @@ def fail(error: ClientError) -> NoReturn:
 
 
 def advise(reason: str) -> None:
-    """Says on stderr what to set, if that may be the cause."""
+    """Prints advice on stderr if the failure has a known cause."""
     advice = next((advice for sign, advice in _ADVICE if sign in reason), None)
     if advice is not None:
         click.echo(f"raftkv: {advice}", err=True)
@@ -324,7 +321,7 @@ def exit_code_of(error: ClientError) -> int:
 
 
 def describe(error: ClientError) -> str:
-    """The error in a line. If the write may have happened, the line says so."""
+    """Formats the error as one line, which says whether the write may have been applied."""
     text = str(error)
     if isinstance(error, OutcomeUnknown):
         text += " (outcome unknown: it may have been written)"

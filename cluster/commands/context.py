@@ -1,4 +1,4 @@
-"""`raftkv context …`: clusters that are stored by name."""
+"""`raftkv context …`: named connection settings for clusters."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def stored_context(name: str) -> Mapping[str, str] | None:
 
 
 def store_context(name: str, variables: Mapping[str, str]) -> bool:
-    """Adds or replaces a context, and uses it if no other is in use. Returns whether it is in use."""
+    """Adds or replaces a context, and makes it current if none is. Returns whether it is current."""
     known = _stored()
     _store(Contexts(known.current or name, {**known.by_name, name: variables}))
     return known.current in ("", name)
@@ -130,7 +130,7 @@ def _stored_with(name: str) -> Contexts:
 
 
 def _store(contexts: Contexts) -> None:
-    """Whole or not at all. Only this user may read the file: it says where tokens are."""
+    """Replaces the file atomically. It is private because it names token files."""
     path = contexts_file(os.environ)
     partial = path.with_name(f"{path.name}.{os.getpid()}")
     try:

@@ -98,8 +98,8 @@ def watch(
 
 
 class Running(click.Command):
-    """All words after `--` are the COMMAND, also if an argument before them was left out. Otherwise the first
-    of them would be taken for that argument."""
+    """Treats all words after `--` as the COMMAND. Otherwise click would use the first of them for an omitted
+    optional argument."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         at = args.index("--") if "--" in args else len(args)
@@ -175,8 +175,7 @@ def elect(
 
 
 def _hold(block: AbstractContextManager[Lock], command: tuple[str, ...]) -> int:
-    """Returns the exit code of the command that ran meanwhile. If it lost the lock, nobody knows how far it
-    came."""
+    """Runs the command under the lock and returns its exit code, or EXIT_UNKNOWN if the lock was lost."""
     try:
         with handled(exit_on_signal, signal.SIGTERM, signal.SIGHUP), block as held:
             if command:
@@ -194,8 +193,8 @@ def _hold(block: AbstractContextManager[Lock], command: tuple[str, ...]) -> int:
 def _run(held: Lock, command: tuple[str, ...]) -> int:
     environment = {**os.environ, "RAFTKV_LOCK": held.name, "RAFTKV_LOCK_TOKEN": str(held.token)}
     umask = click.get_current_context().find_object(int)
-    # In a process group of its own, the command and all that it has started get the same signals. With a
-    # terminal it stays in our group, which gets the keys.
+    # In its own process group, the command and its descendants get the same signals. On a terminal it stays
+    # in our group, which receives keyboard input.
     own_group = not _has_terminal()
     try:
         child = subprocess.Popen(
@@ -212,7 +211,7 @@ def _run(held: Lock, command: tuple[str, ...]) -> int:
         if number != signal.SIGINT or own_group or not _has_terminal():
             tell(number)
 
-    with handled(pass_on, *ENDING):  # the child's end is awaited
+    with handled(pass_on, *ENDING):  # keep waiting until the child exits
         while held.held:
             with suppress(subprocess.TimeoutExpired):
                 code = child.wait(LOOK_S)
@@ -230,7 +229,7 @@ def _run(held: Lock, command: tuple[str, ...]) -> int:
 
 
 def _tell_group(group: int, number: int) -> None:
-    with suppress(OSError):  # nobody is left
+    with suppress(OSError):  # the group has already exited
         os.killpg(group, number)
 
 
@@ -243,8 +242,8 @@ def _is_there(group: int) -> bool:
 
 
 def _end_job(child: subprocess.Popen[bytes]) -> None:
-    """Ends what a shell calls a job: the command with all that it has started, and what it is piped into. If
-    a script runs us, the job is the script's, and only the command ends."""
+    """Terminates the shell job: the command, its descendants and the rest of the pipeline. If a script
+    started us, the job is the script's, and only the command is terminated."""
     if os.getpgrp() == os.getpid():
         before = signal.signal(signal.SIGTERM, signal.SIG_IGN)
         os.killpg(0, signal.SIGTERM)
@@ -255,7 +254,7 @@ def _end_job(child: subprocess.Popen[bytes]) -> None:
 
 @contextmanager
 def handled(handler: Callable[[int, FrameType | None], None], *numbers: signal.Signals) -> Iterator[None]:
-    """Except for signals that are ignored, as with nohup."""
+    """Installs the handler for the block, except for signals that are ignored, as with nohup."""
     before = {each: signal.getsignal(each) for each in numbers}
     taken = [each for each in numbers if before[each] != signal.SIG_IGN]
     for each in taken:
@@ -268,12 +267,12 @@ def handled(handler: Callable[[int, FrameType | None], None], *numbers: signal.S
 
 
 def exit_on_signal(number: int, _: FrameType | None) -> None:
-    """Ends all blocks first, so others don't wait for the lock until its lease ends."""
+    """Raises SystemExit, so that locks are released instead of being left to expire."""
     sys.exit(128 + number)
 
 
 def _has_terminal() -> bool:
-    """If so, Ctrl-C reaches our group without our help. Many programs don't clean up when it comes twice."""
+    """Whether Ctrl-C reaches our group directly. Many programs skip their cleanup if it arrives twice."""
     try:
         with Path("/dev/tty").open() as terminal:
             return os.tcgetpgrp(terminal.fileno()) == os.getpgrp()

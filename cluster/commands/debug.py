@@ -1,4 +1,4 @@
-"""`raftkv debug …`: diagnostics for somebody else to look at."""
+"""`raftkv debug …`: collects diagnostics for a bug report."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ async def _gather(
 
 
 def _write(path: Path, data: bytes) -> None:
-    """Only its owner can read the file. Never overwrites one."""
+    """Creates a file that only its owner can read. Never overwrites one."""
     try:
         handle = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
     except OSError as error:

@@ -1,4 +1,4 @@
-"""`raftkv doctor`: finds what keeps a cluster from working well, and says what to do about it."""
+"""`raftkv doctor`: finds problems in a cluster and suggests fixes."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from cluster.diagnosis.survey import Node, survey
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.client import DEFAULT_ENDPOINTS, Client, ClientError
 
-NODE_SECONDS = 5.0  # what a node may take to answer
-WATCHED_SECONDS = 2.0  # for what is slow right now
+NODE_SECONDS = 5.0  # the timeout for each node
+WATCHED_SECONDS = 2.0  # the sampling interval for current latencies
 
 
 @click.command(

@@ -32,7 +32,7 @@ def edit(key: str, client: SyncClient) -> None:
     VISUAL or EDITOR names the editor. What was JSON must be JSON again. If your text can't be saved, it stays
     in a file.
     """
-    (found,) = client.txn([], [{"get": {"key": key}}]).responses  # of all reads, only this one has the lease
+    (found,) = client.txn([], [{"get": {"key": key}}]).responses  # `get` would not return the lease
     stored = found or {"value": b"", "mod_revision": 0, "content_type": None}
     old: bytes = stored["value"]
     try:
@@ -53,7 +53,7 @@ def edit(key: str, client: SyncClient) -> None:
             print_done("table", revision=done.revision, created=done.created)
         else:
             click.echo("nothing was changed", err=True)
-    except BaseException:  # also of an editor that fails, or Ctrl-C
+    except BaseException:  # including a failed editor and Ctrl-C
         if draft.read_bytes() == old:
             draft.unlink()
         else:
@@ -63,7 +63,7 @@ def edit(key: str, client: SyncClient) -> None:
 
 
 def _draft(key: str, value: bytes) -> Path:
-    """A file that only this user can read. Its ending tells the editor what is in it."""
+    """Creates a private temporary file, with a suffix that tells the editor its format."""
     ending = Path(key).suffix or (".json" if _is_json(value) else ".txt")
     descriptor, name = tempfile.mkstemp(prefix="raftkv-", suffix=ending)
     with os.fdopen(descriptor, "wb") as file:
@@ -72,7 +72,7 @@ def _draft(key: str, value: bytes) -> Path:
 
 
 def _edited(draft: Path, old: bytes) -> bytes:
-    """What the user made of it. Editors end the last line; a value without that end stays without."""
+    """Returns the edited value. Removes the final newline that editors add, unless the original had one."""
     while True:
         click.edit(filename=str(draft))
         new = draft.read_bytes()
@@ -85,7 +85,7 @@ def _edited(draft: Path, old: bytes) -> bytes:
 
 
 def _is_json(value: bytes) -> bool:
-    """An object or an array: any number is JSON as well, and may become a word."""
+    """Accepts only objects and arrays. A number is valid JSON too, but the user may change it to a word."""
     try:
         return isinstance(json.loads(value), dict | list)
     except ValueError:

@@ -1,4 +1,4 @@
-"""A group of commands whose options can stand anywhere, and whose commands can have short names."""
+"""A command group that accepts options in any position, and short aliases for its commands."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 import click
 
-# Options that many commands have, and whether a value follows.
+# The options that many commands share, and whether each takes a value.
 ANYWHERE = {
     **dict.fromkeys(("--context", "--endpoints", "--timeout", "--token-file", "--output", "-o"), True),
     **dict.fromkeys(("--ca-file", "--cert-file", "--key-file"), True),

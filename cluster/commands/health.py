@@ -1,4 +1,4 @@
-"""`raftkv cluster health`, and what other commands need to say the same of the cluster."""
+"""`raftkv cluster health`, and the health summary that other commands print."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from cluster.diagnosis.health import EXIT_CODES, Health, document, judge
 from cluster.diagnosis.survey import Node, survey
 from raftkv.client import Client
 
-# For an answer, and again for a read. It is long, because a node on a busy machine may be slow and not away,
-# and the user wants to know which.
+# The timeout for the status request, and again for the read. It is long so that a slow node on a busy machine
+# isn't reported as down.
 NODE_SECONDS = 5.0
 
 _COLUMNS = ("name", "url", "role", "ready", "term", "applied", "alarms")
 
 
 def look(endpoints: tuple[str, ...], timeout_s: float, *, ready: bool = False) -> list[Node]:
-    """All nodes that the endpoints know of. With `ready`, a linearizable read is tried at each."""
+    """Surveys all nodes that the endpoints know of. With `ready`, tries a linearizable read on each."""
 
     async def ask() -> list[Node]:
         async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
@@ -37,8 +37,7 @@ def look(endpoints: tuple[str, ...], timeout_s: float, *, ready: bool = False) -
 
 
 def exit_with(health: Health) -> None:
-    """Prints the verdict on stderr, for a command that showed something else. Ends the process if the cluster
-    is down."""
+    """Prints the health summary on stderr, and exits if the cluster is down."""
     click.echo(f"{health.state}: {health.summary}", err=True)
     for problem in health.problems:
         click.echo(f"problem: {problem}", err=True)
@@ -48,7 +47,7 @@ def exit_with(health: Health) -> None:
 
 
 def _advise(health: Health) -> None:
-    if not health.voters:  # no node has answered
+    if not health.voters:  # no node responded
         advise("\n".join(health.problems))
 
 

@@ -1,4 +1,4 @@
-"""`raftkv kv import --from-etcd`: the keys of a running etcd. `cluster/moving/` does the work."""
+"""`raftkv kv import --from-etcd`: copies the keys of a running etcd, using `cluster/migration/`."""
 
 from __future__ import annotations
 
@@ -73,7 +73,7 @@ async def _copy(
 
 
 def _ask_to_replace(key: str, *, yes: bool) -> None:
-    """Unlike other questions, this one stops a script too: a wrong address costs every key there."""
+    """Unlike other prompts, this one stops a script too: a wrong address would delete every key there."""
     if not yes and not sys.stdin.isatty():
         raise click.UsageError(
             f"raftkv has keys already, such as {key!r}: those that etcd lacks would be deleted. --yes does so"
@@ -82,7 +82,7 @@ def _ask_to_replace(key: str, *, yes: bool) -> None:
 
 
 def _tls() -> ssl.SSLContext | None:
-    """From the variables that etcdctl reads, too."""
+    """Builds a TLS context from etcdctl's environment variables."""
     ca, certificate, key = (
         Path(value) if (value := os.environ.get(name)) else None
         for name in ("ETCDCTL_CACERT", "ETCDCTL_CERT", "ETCDCTL_KEY")

@@ -1,4 +1,4 @@
-"""`raftkv journal`: reads a stopped node's journal. Changes nothing, prints sizes and never values."""
+"""`raftkv journal`: inspects a stopped node's journal. It is read-only, and never prints values."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ def _inspect(directory: Path) -> Inspection:
         ) from error
 
 
-# --- for programs ----------------------------------------------------------------------------------------
+# --- JSON output -----------------------------------------------------------------------------------------
 
 
 def _as_json(inspection: Inspection) -> dict[str, object]:
@@ -98,7 +98,7 @@ def _frame_json(frame: FrameReport) -> dict[str, object]:
     return {"sequence": frame.sequence, "offset": frame.offset, "bytes": frame.bytes, "records": records}
 
 
-# --- for people ------------------------------------------------------------------------------------------
+# --- text output -----------------------------------------------------------------------------------------
 
 
 def _lines(inspection: Inspection) -> Iterator[str]:
@@ -140,7 +140,7 @@ def _segment_line(segment: SegmentReport) -> str:
 
 
 def _sentences(records: tuple[RecordReport, ...]) -> Iterator[str]:
-    """One line a record; a run of entries of one term is one line."""
+    """Yields one line per record, merging consecutive entries of the same term."""
     run: list[dict[str, int | str | None]] = []
     for record in records:
         fields = dict(record.fields)

@@ -412,7 +412,7 @@ for _command in (import_, export, edit, diff, tree):
     kv.add_command(_command)
 
 
-# --- what is printed -----------------------------------------------------------------------------------
+# --- output --------------------------------------------------------------------------------------------
 
 
 def _envelope(item: Item) -> dict[str, object]:

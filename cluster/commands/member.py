@@ -1,4 +1,4 @@
-"""`raftkv member …`: who belongs to the cluster, and who leads it."""
+"""`raftkv member …`: membership changes and leadership transfer."""
 
 from __future__ import annotations
 
@@ -169,7 +169,7 @@ def _confirm_removal(name: str, yes: bool) -> None:
 
 
 def _part(flag: str, parse: Callable[[str], str], **settings: Any) -> Callable[[Any], Any]:
-    """An option for a part of the new member. It is checked before the old one is removed."""
+    """Returns an option for a field of the new member, validated before the old one is removed."""
 
     def parsed(ctx: click.Context, option: click.Parameter, text: str | None) -> str | None:
         try:
@@ -243,7 +243,7 @@ def _members(client: SyncClient) -> dict[str, Member]:
 
 
 def _check_can_be_added(member: Member, others: Sequence[Member]) -> None:
-    """Decides as the leader would once the old member is removed. Then a refusal would come too late."""
+    """Runs the leader's validation in advance. After the removal, a rejection would come too late."""
     try:
         changed(Membership("", tuple(others), ()), Add(member), term=0, index=0)
     except RaftkvError as error:

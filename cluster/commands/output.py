@@ -1,5 +1,5 @@
-"""What commands print. A terminal never gets the control characters of keys and values, which it would obey.
-A pipe gets them unchanged, except where they would be mistaken for the end of a column or a row."""
+"""Output formatting. On a terminal, control characters in keys and values are escaped so that it doesn't
+interpret them. A pipe gets them unchanged, unless they would be mistaken for a column or row separator."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ import msgspec
 from raftkv.client.answers import key_bytes
 
 PREVIEW_CHARACTERS = 60
-# Also those of direction, and bytes of a key that are not UTF-8.
+# This includes bidirectional controls, and the surrogates for key bytes that are not UTF-8.
 _CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2066-\u2069\udc80-\udcff]")
 _NEEDS_QUOTES = re.compile(r"[\t\n\r]|\A\$'")
 _SHORT = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
 
 
 def escaped(text: str, keep: str = "") -> str:
-    """Control characters as JSON writes them, except for those to `keep`."""
+    """Escapes control characters as JSON does, except for those in `keep`."""
 
     def escape(found: re.Match[str]) -> str:
         character = found[0]
@@ -31,12 +31,11 @@ def escaped(text: str, keep: str = "") -> str:
 
 
 def print_text(text: str) -> None:
-    """A line, or several."""
     click.echo(escaped(text, keep="\n\t") if sys.stdout.isatty() else key_bytes(text))
 
 
 def print_bytes(data: bytes) -> None:
-    """As they are. On a terminal, as text that ends its line."""
+    """Writes the bytes unchanged, or on a terminal as escaped text with a final newline."""
     if sys.stdout.isatty():
         print_text(data.decode(errors="backslashreplace").removesuffix("\n"))
     else:
@@ -45,12 +44,12 @@ def print_bytes(data: bytes) -> None:
 
 
 def print_json(document: Any) -> None:
-    """One document, one line."""
+    """Prints the document on one line."""
     print_text(msgspec.json.encode(document).decode())
 
 
 def print_done(output: str, **fields: object) -> None:
-    """What a write did, in the format that `output_option` chose."""
+    """Prints the result of a write in the format that `output_option` selected."""
     if output == "json":
         print_json(fields)
     else:
@@ -70,7 +69,7 @@ def _unambiguous(cell: str) -> str:
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
-    """Aligned on a terminal, with tabs elsewhere. Cells are never wrapped, so that an id can be copied."""
+    """Prints aligned columns on a terminal and tabs elsewhere. Cells never wrap, so ids can be copied."""
     if not sys.stdout.isatty():
         for row in (columns, *rows):
             print_row(row)
@@ -83,7 +82,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Non
 
 
 def preview(value: bytes | None) -> str:
-    """A value in a table's cell: the start of its text, or how many bytes it is."""
+    """Returns a value for a table cell: the start of its text, or its size if it is binary."""
     if value is None:
         return ""
     text = value[: 4 * PREVIEW_CHARACTERS].decode(errors="replace")

@@ -1,7 +1,7 @@
-"""`raftkv backup export|diff|changes|revert`: single keys as they were, out of a backup store.
+"""`raftkv backup export|diff|changes|revert`: reads past versions of keys from a backup store.
 
-They read the store as a restore does, so the answer is right, or a refusal names the nearest moments that
-can be had.
+These commands read the store as a restore does. The result is exact, or the error names the nearest points in
+time that are available.
 """
 
 from __future__ import annotations
@@ -55,15 +55,15 @@ from raftkv.kv.table import TableView
 from raftkv.model import Item, key_fields
 from raftkv.wire.responses import encode_json, envelope
 
-KEYS_TOLD_MAX: Final = 10  # of those that were left alone
+KEYS_TOLD_MAX: Final = 10  # the number of skipped keys that are listed
 
 
-# --- which keys --------------------------------------------------------------------------------------------
+# --- key selection -----------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class Keys:
-    """Those with `start <= key < end`. `words` are the same on a command line."""
+    """The range `start <= key < end`. `words` are the command-line arguments that select it."""
 
     start: Key
     end: Key | None
@@ -74,7 +74,7 @@ class Keys:
 
 
 def _keys_options(command: Callable[..., None]) -> Callable[..., None]:
-    """KEY and `--prefix`, given to the command as `keys`. Without both, all keys."""
+    """Adds KEY and `--prefix`, passed to the command as `keys`. The default is all keys."""
 
     @wraps(command)
     def run(*args: Any, key: str | None, prefix: str | None, **options: Any) -> None:
@@ -100,7 +100,7 @@ def _bar() -> ProgressBar:
 
 
 def _tell_newest(history: History, target: Target, say: Say) -> None:
-    """The store may have been away, so its newest state isn't always that of now."""
+    """Reports how recent the backup is. It lags behind the cluster if the store was unreachable."""
     if target == Target(cluster=target.cluster) and history.as_of_ms:
         say(f"the store has what was written up to {text_of(history.as_of_ms)}")
 
@@ -227,7 +227,7 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
 def _search(
     history: History, keys: Keys, target: Target, count: int, deletes: bool
 ) -> tuple[list[Changed], str]:
-    """The newest first. If there are fewer than `count`, also says why."""
+    """Returns matching revisions, newest first, and the reason if there are fewer than `count`."""
     changes = Changes(keys.start, keys.end, count, deletes=deletes)
     found: list[Changed] = []
     parts = history.search(target, changes)
@@ -256,17 +256,17 @@ def _changed(each: Changed) -> dict[str, Any]:
 
 def _tell_way_back(keys: Keys, last: Changed, url: str, cluster: str) -> None:
     only_deleted = not (last.created or last.changed)
-    if last.revision <= 1 or (only_deleted and not last.deleted):  # keys with a lease don't come back
+    if last.revision <= 1 or (only_deleted and not last.deleted):  # leased keys are not restored
         return
     words = ["raftkv", "backup", "revert", *(keys.words or ("--all",))]
-    words += ["--only-missing"] if only_deleted else []  # what was written since is as it should be
+    words += ["--only-missing"] if only_deleted else []  # keep what was written since
     words += ["--to-revision", str(last.revision - 1), "--from", url]
     words += ["--cluster", cluster] if cluster else []
     purpose = "Bring back what it deleted" if only_deleted else "Go back to what was there before"
     print_text(f"{purpose}:\n  {shlex.join(words)}")
 
 
-# --- back into the cluster ---------------------------------------------------------------------------------
+# --- reverting ---------------------------------------------------------------------------------------------
 
 
 @click.command(
@@ -324,7 +324,7 @@ def revert(
 
 
 def _tell_other_cluster(of_backup: str, here: str, *, yes: bool) -> None:
-    """Stops a script that has the wrong address. `confirm` asks only people."""
+    """Stops a script that has the wrong address, since `confirm` prompts only on a terminal."""
     told = f"the backup is of another cluster, {of_backup}: this is {here}"
     if not yes and not sys.stdin.isatty():
         raise click.UsageError(f"{told}. --yes writes it all the same")
@@ -332,7 +332,7 @@ def _tell_other_cluster(of_backup: str, here: str, *, yes: bool) -> None:
 
 
 async def _compared(connect: Callable[[], Client], keys: Keys, then: Machine, made: Plan) -> tuple[Plan, str]:
-    """Goes through both states side by side. Also returns the id of the cluster."""
+    """Compares the backup with the cluster, page by page. Returns the plan and the cluster's id."""
     start, now = keys.start, list[Item]()
     with Progress("compare", "keys") as progress:
         async with connect() as client:
@@ -372,7 +372,7 @@ def _show(made: Plan) -> None:
 
 @dataclass
 class _Writing:
-    """`left_alone` counts the keys that somebody has written since the plan was made."""
+    """`left_alone` counts the keys that were skipped because they changed after the plan was made."""
 
     plan: Plan
     written: int = 0

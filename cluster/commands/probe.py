@@ -1,4 +1,4 @@
-"""`raftkv probe`: asks the node on this machine. It loads little: health checks run it every few seconds."""
+"""`raftkv probe`: checks the local node. It imports little: health checks run it every few seconds."""
 
 from __future__ import annotations
 
@@ -66,9 +66,11 @@ def probe(what: str, address: str | None, timeout_s: float) -> None:
 
 
 def tls_beside(environment: Mapping[str, str]) -> ssl.SSLContext | None:
-    """For the API of the node that the same environment configures; None if it is asked over plain HTTP. The
-    node's certificate is not verified: the node is the one on this machine, whatever names its certificate
-    has. If it asks for a client's certificate, it gets its own. Raises ConfigError."""
+    """Returns a TLS context for the local node that the environment configures, or None for plain HTTP.
+
+    The node's certificate is not verified, since the node is on this machine whatever names the certificate
+    has. The same certificate is presented as the client's. Raises ConfigError.
+    """
     cert, key = environment.get("RAFTKV_TLS_CERT"), environment.get("RAFTKV_TLS_KEY")
     if environment.get("RAFTKV_OPS_LISTEN") or not cert:
         return None
@@ -80,8 +82,7 @@ def tls_beside(environment: Mapping[str, str]) -> ssl.SSLContext | None:
 
 
 def address_beside(environment: Mapping[str, str]) -> Address:
-    """The address of the node that the same environment configures, for a process beside it. Raises
-    ValueError."""
+    """Returns the address of the local node that the environment configures. Raises ValueError."""
     text = environment.get("RAFTKV_OPS_LISTEN") or environment.get("RAFTKV_API") or "127.0.0.1:8400"
     host, port = parse_address(text)
     return {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host), port

@@ -1,13 +1,12 @@
-"""`raftkv member reconcile`: makes the members of a cluster those of a list, whatever they are now.
+"""`raftkv member reconcile`: changes a cluster's membership to match a list.
 
-It is for tools that decide which nodes there should be. It looks at what the leader says, takes one step,
-and looks again, so it can be stopped and run again at any time. The steps, each only when those before it
-are done:
+It is meant for deployment tools. It reads the leader's view, takes one step and reads again, so it can be
+interrupted and rerun at any time. Each step starts only when the previous ones are complete:
 
     1. Missing members are added. Each becomes a voter once its node runs and has caught up.
-    2. It waits until all members that stay are voters. A list that only grows needs no waiting.
-    3. Leadership moves to a member that stays.
-    4. Surplus members are removed: first those that don't answer, then from the end of the list of names.
+    2. It waits until all remaining members are voters. A list that only grows needs no waiting.
+    3. Leadership moves to a remaining member.
+    4. Surplus members are removed: unreachable ones first, then in reverse order of name.
 """
 
 from __future__ import annotations
@@ -36,8 +35,8 @@ from raftkv.client.answers import Problem
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.model import Member
 
-LOOK_SECONDS = 0.5  # between looks while others catch up, or no leader is known
-UNANSWERED_SECONDS_MAX = 20.0  # for a cluster that may be left as it is: an election takes about a second
+LOOK_SECONDS = 0.5  # the polling interval while members catch up or no leader is known
+UNANSWERED_SECONDS_MAX = 20.0  # when it is safe to change nothing; an election takes about a second
 
 ADVICE = (
     "raftkv: the members are not those of the list yet. Don't stop any node: it may still vote. Bring back "
@@ -52,7 +51,7 @@ class Adding:
 
 @dataclass(frozen=True, slots=True)
 class Waiting:
-    """For members that stay, but can't take over yet."""
+    """Wait for remaining members that can't take over yet."""
 
     names: tuple[str, ...]
 
@@ -71,7 +70,7 @@ Step = Adding | Waiting | HandingOver | Removing
 
 
 def next_step(members: Sequence[dict[str, Any]], wanted: Sequence[Member]) -> Step | None:
-    """`members` as the leader shows them (name, role, reachable). None: they are as wanted."""
+    """Returns the next step, or None if done. `members` is the leader's view (name, role, reachable)."""
     there = {each["name"]: each for each in members}
     staying = [there[member.name] for member in wanted if member.name in there]
     names = {member.name for member in wanted}
@@ -91,14 +90,14 @@ def next_step(members: Sequence[dict[str, Any]], wanted: Sequence[Member]) -> St
 
 
 def _usefulness(member: dict[str, Any]) -> tuple[bool, bool, tuple[int, ...]]:
-    """A sort key: the least useful first; of equals, the last by name."""
+    """Sorts the least useful member first, breaking ties in reverse order of name."""
     return member["reachable"], member["role"] != "learner", tuple(-ord(letter) for letter in member["name"])
 
 
 def may_be_left(shown: Sequence[dict[str, Any]], wanted: Sequence[Member], running: Sequence[Member]) -> bool:
     """Whether no vote is lost if the members stay as they are and unwanted nodes are stopped.
 
-    `shown`: the members according to any node; empty if no node answered.
+    `shown` is the membership according to any node, and is empty if no node responded.
     """
     names = {member.name for member in wanted}
     nobody_goes = all(member.name in names for member in running)
@@ -174,7 +173,7 @@ def reconcile(
         return
     try:
         settings = client_settings()
-    except click.UsageError as error:  # for example, if the token comes only with what runs next
+    except click.UsageError as error:  # for example, if a later deployment step creates the token
         if not (best_effort and may_be_left((), wanted, running)):
             raise
         click.echo(f"raftkv: {error.message}: left as it is", err=True)
@@ -212,14 +211,14 @@ class Reconciliation:
         within_s: float,
         timeout_s: float,
     ) -> None:
-        """`running` None: the members may not be left as they are. `timeout_s` is for each request."""
+        """With `running` None, the membership may not be left unchanged. `timeout_s` is per request."""
         self._client = client
         self._wanted = wanted
         self._running = running
         self._within_s = within_s
         self._timeout_s = timeout_s
         self._began = time.monotonic()
-        self._shown: list[dict[str, Any]] = []  # the members, as a node showed them last
+        self._shown: list[dict[str, Any]] = []  # the last membership that a node reported
         self._said = ""
 
     @property
@@ -227,7 +226,7 @@ class Reconciliation:
         return self._running is not None and may_be_left(self._shown, self._wanted, self._running)
 
     def run(self) -> None:
-        """Raises ClientError: the refusal, or the reason why it took too long."""
+        """Raises ClientError with the rejection, or the reason for the timeout."""
         while True:
             try:
                 members = self._members()
@@ -244,11 +243,11 @@ class Reconciliation:
                 time.sleep(LOOK_SECONDS)
 
     def _left_s(self) -> float:
-        """For the next request: one that nobody answers must not use up the time to say why."""
+        """Returns the next request's timeout, capped so that a silent node can't delay the error report."""
         return max(0.1, min(self._timeout_s, self._began + self._within_s - time.monotonic()))
 
     def _members(self) -> list[dict[str, Any]]:
-        """The members as the leader sees them, since another node's view may be old. Raises ClientError."""
+        """Returns the leader's view of the members, since a follower's may be stale. Raises ClientError."""
         known = self._client.cluster(timeout_s=self._left_s())
         self._shown = known["members"]
         for each in known["members"]:
@@ -292,7 +291,7 @@ class Reconciliation:
                 assert_never(step)
 
     def _say(self, text: str) -> None:
-        """Says the same only once, however often it is tried."""
+        """Prints the text unless it repeats the previous message."""
         if text != self._said:
             click.echo(text)
         self._said = text

@@ -1,4 +1,4 @@
-"""`raftkv cluster recover --unsafe`: a new cluster from what is left, when a majority is lost for good."""
+"""`raftkv cluster recover --unsafe`: builds a new cluster from the surviving disks after quorum is lost."""
 
 from __future__ import annotations
 
@@ -89,7 +89,8 @@ def recover(unsafe: bool, sources: tuple[Path, ...], data_dir: Path, member: tup
 
 
 def _best(disks: list[Salvaged]) -> Salvaged:
-    """The disk that an election would prefer. Raises BadRequest if they are not of one cluster."""
+    """Returns the disk with the most up-to-date log. Raises BadRequest if they are from different
+    clusters."""
     clusters = {each.recovered.cluster for each in disks if each.recovered.cluster}
     if len(clusters) > 1:
         raise BadRequest(f"these are of different clusters: {', '.join(sorted(clusters))}")

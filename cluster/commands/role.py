@@ -1,4 +1,4 @@
-"""`raftkv role …`: what several tokens may do, in one place."""
+"""`raftkv role …`: named sets of grants that tokens share."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def role() -> None:
 
 
 def grant_options(command: _Command) -> _Command:
-    """`--read`, `--write` and `--admin`, given to the command as `reads`, `writes` and `admins`."""
+    """Adds `--read`, `--write` and `--admin`, passed to the command as `reads`, `writes` and `admins`."""
     for flag, help in (
         ("--admin", "Allow both, and tokens for them. '' allows all: members, leadership and snapshots too."),
         ("--write", "Allow writing and deleting them."),
@@ -43,7 +43,7 @@ def grant_options(command: _Command) -> _Command:
 
 
 def grants_of(reads: tuple[str, ...], writes: tuple[str, ...], admins: tuple[str, ...]) -> list[Any]:
-    """As `SyncClient.create_token` takes them."""
+    """Returns the grants in the form that `SyncClient.create_token` takes."""
     pairs = (("read", reads), ("write", writes), ("admin", admins))
     return [(role, prefix) for role, prefixes in pairs for prefix in prefixes]
 
@@ -53,7 +53,7 @@ def described(grants: list[dict[str, str]]) -> str:
 
 
 def _described(grant: dict[str, str]) -> str:
-    """For example "read config/", "write key=a" or "read start=a end=c"."""
+    """Formats a grant, for example as "read config/", "write key=a" or "read start=a end=c"."""
     if "prefix" in grant:
         return f"{grant['role']} {grant['prefix'] or EVERY_KEY}"
     return " ".join([grant["role"], *(f"{name}={key}" for name, key in grant.items() if name != "role")])

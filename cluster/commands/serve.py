@@ -1,4 +1,4 @@
-"""`raftkv serve`: one node in this process. The table in `raftkv/config/settings.py` makes its options."""
+"""`raftkv serve`: runs one node. Its options are generated from the table in `raftkv/config/settings.py`."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ Example, the first of three nodes:
 
 
 def setting_options(command: _Command) -> _Command:
-    """One option for each setting. Values stay text: the settings' own parsers check them, so that a wrong
+    """Adds one option per setting. Values stay strings for the settings' own parsers, so that an invalid
     flag, variable or TOML line gets the same error."""
     for setting in reversed((*SETTINGS, *DEPRECATED)):
         command = click.option(

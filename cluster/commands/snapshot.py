@@ -1,4 +1,4 @@
-"""`raftkv snapshot …`: a cluster's snapshots, through its nodes or straight from the store with `--from`."""
+"""`raftkv snapshot …`: manages snapshots through the nodes, or directly in the store with `--from`."""
 
 from __future__ import annotations
 
@@ -60,22 +60,22 @@ def snapshot() -> None:
     """Create, list, verify, copy and delete snapshots."""
 
 
-# --- where they are ----------------------------------------------------------------------------------------
+# --- snapshot sources --------------------------------------------------------------------------------------
 
 
 class _Snapshots(Protocol):
     def list(self) -> Sequence[Mapping[str, Any]]:
-        """Newest first, as `/v1/snapshots` shows them."""
+        """Returns the snapshots, newest first, in the format of `/v1/snapshots`."""
 
     def inspect(self, name: str) -> Mapping[str, Any]: ...
     def verify(self, name: str) -> Mapping[str, Any]: ...
     def reader(self, name: str) -> tuple[Reader, Manifest]: ...
     def prune(self, keep: int) -> tuple[Sequence[str], int]:
-        """The ids of what was deleted, and how many unfinished ones were removed."""
+        """Returns the deleted ids, and the number of unfinished snapshots that were removed."""
 
 
 class _OfNodes:
-    """Without a store, each node has its own list. Requests after a list go to the node that gave it."""
+    """Without a store, each node has its own snapshots, so later requests go to the node that listed them."""
 
     def __init__(self, client: SyncClient) -> None:
         self._client = client
@@ -100,7 +100,7 @@ class _OfNodes:
         beyond, node = self._beyond(keep), self._client.node
         for each in beyond:
             try:
-                with suppress(NotFound):  # an answer was lost, or the leader deleted it meanwhile
+                with suppress(NotFound):  # a response was lost, or the leader deleted it meanwhile
                     self._client.delete_snapshot(each, node)
                 gone.append(each)
             except BadRequest as error:
@@ -112,8 +112,7 @@ class _OfNodes:
         return str(newest_first[0]["id"]) if name == "latest" and newest_first else name
 
     def _beyond(self, keep: int) -> Sequence[str]:
-        """Ids of the snapshots to delete. First the oldest one that stays is read back. Damaged ones don't
-        count."""
+        """Returns the ids to delete, after verifying the oldest snapshot kept. Damaged ones don't count."""
         sound = [str(each["id"]) for each in self.list() if not each.get("damage")]
         while len(sound) > keep:
             try:
@@ -128,7 +127,7 @@ class _OfNodes:
 
 
 class _OfStore:
-    """`cluster` is the beginning of an id. A list covers all clusters that match; the rest needs one."""
+    """`cluster` is a prefix of an id. `list` covers all matching clusters; other methods need exactly one."""
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
         self._store = store
@@ -166,7 +165,7 @@ class _OfStore:
         return list(pruned.snapshots), len(pruned.unfinished)
 
     def _find(self, name: str) -> Manifest:
-        """Raises SnapshotMissing, SnapshotDamaged."""
+        """Raises SnapshotMissing or SnapshotDamaged."""
         if name != "latest":
             return self._snapshots.manifest(name)
         there = self._snapshots.catalogue().snapshots
@@ -176,7 +175,7 @@ class _OfStore:
 
 
 def _with_snapshots(command: Callable[..., None]) -> Callable[..., None]:
-    """Adds `--from`, `--cluster` and the connection's options, and gives the command `snapshots`."""
+    """Adds `--from`, `--cluster` and the connection options, and passes the command `snapshots`."""
 
     @wraps(command)
     def run(*args: Any, source: str | None, cluster: str, client: SyncClient, **options: Any) -> None:
@@ -202,7 +201,7 @@ def _opened(source: str | None, cluster: str, client: SyncClient) -> Iterator[_S
 
 
 def _described(listed: Listed) -> dict[str, Any]:
-    """As `/v1/snapshots` shows it."""
+    """Returns the snapshot in the format of `/v1/snapshots`."""
     manifest = listed.manifest
     made_at = datetime.fromtimestamp(manifest.time_ms / 1000, UTC).isoformat(timespec="milliseconds")
     return {

@@ -1,4 +1,4 @@
-"""`raftkv status`: what each node says of itself."""
+"""`raftkv status`: shows the status of each node."""
 
 from __future__ import annotations
 

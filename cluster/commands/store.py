@@ -1,4 +1,4 @@
-"""What the commands that read a backup store share: its options, the open store, and exit codes."""
+"""The options, store access and exit codes shared by the commands that read a backup store."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ _Command = TypeVar("_Command", bound=Callable[..., Any])
 # --- options -----------------------------------------------------------------------------------------------
 
 
-# Where click's context keeps them until `backup_keys` and `disk_keys` read them.
+# The keys under which click's context holds the options for `backup_keys` and `disk_keys`.
 _KEY_FILE = "raftkv.backup_key_file"
 _ENCRYPT = "raftkv.encrypt_data_dir"
 
@@ -51,7 +51,7 @@ _ENCRYPT = "raftkv.encrypt_data_dir"
 def store_option(
     command: _Command, flags: Sequence[str] = ("--from", "--store"), *, required: bool = True
 ) -> _Command:
-    """Given to the command as `url`. Also `backup_key_option`."""
+    """Adds the store option, passed to the command as `url`, and `backup_key_option`."""
     return click.option(
         *flags,
         "url",
@@ -64,7 +64,7 @@ def store_option(
 
 
 def backup_key_option(command: _Command) -> _Command:
-    """`--backup-key-file`. `backup_keys` reads it; the command does not get it."""
+    """Adds `--backup-key-file`. It is read with `backup_keys`, not passed to the command."""
     return click.option(
         "--backup-key-file",
         envvar="RAFTKV_BACKUP_KEY_FILE",
@@ -82,7 +82,7 @@ def _keep_key_file(ctx: click.Context, option: click.Parameter, value: Path | No
 
 
 def backup_keys() -> tuple[bytes, ...]:
-    """The store's keys, from the running command's options or the environment. Raises ConfigError."""
+    """Returns the encryption keys from the command's options or the environment. Raises ConfigError."""
     keys, warnings = read_backup_keys(click.get_current_context().meta.get(_KEY_FILE), os.environ)
     for warning in warnings:
         click.echo(f"raftkv: {warning}", err=True)
@@ -90,8 +90,7 @@ def backup_keys() -> tuple[bytes, ...]:
 
 
 def encrypt_option(command: _Command) -> _Command:
-    """`--encrypt-data-dir`, for commands that write data directories. `disk_keys` reads it; the command does
-    not get it."""
+    """Adds `--encrypt-data-dir`. It is read with `disk_keys`, not passed to the command."""
     return click.option(
         "--encrypt-data-dir",
         is_flag=True,
@@ -108,7 +107,7 @@ def _keep_encrypt(ctx: click.Context, option: click.Parameter, value: bool) -> N
 
 
 def disk_keys() -> DiskKeys:
-    """How to read and write data directories, from the running command's options or the environment. Raises
+    """Returns the data directories' encryption settings from the command's options or the environment. Raises
     ConfigError."""
     keys = DiskKeys(backup_keys(), click.get_current_context().meta.get(_ENCRYPT, False))
     if keys.encrypts and not keys.keys:
@@ -126,7 +125,7 @@ def cluster_option(command: _Command) -> _Command:
 
 
 def target_options(command: Callable[..., None]) -> Callable[..., None]:
-    """Which state to restore, given to the command as `target`."""
+    """Adds the options that select the state to restore, passed to the command as `target`."""
 
     @wraps(command)
     def run(
@@ -159,7 +158,7 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
 
 
 def moment(ctx: click.Context, option: click.Parameter, value: str | None) -> Target:
-    """The callback of an option that takes any moment. Without a value, the newest state."""
+    """Parses a time, `revision:N` or `index:N`. Without a value, selects the newest state."""
     if "://" in (value or ""):
         raise click.BadParameter(f"{value} is no moment; --store names the store")
     kind, _, number = (value or "").partition(":")
@@ -169,7 +168,7 @@ def moment(ctx: click.Context, option: click.Parameter, value: str | None) -> Ta
 
 
 def _time(ctx: click.Context, option: click.Parameter, value: str | None) -> int | None:
-    """Unix time in milliseconds."""
+    """Parses ISO 8601 or Unix seconds, and returns Unix time in milliseconds."""
     if value is None:
         return None
     try:
@@ -178,11 +177,11 @@ def _time(ctx: click.Context, option: click.Parameter, value: str | None) -> int
         unix_s = None
     try:
         at = datetime.fromisoformat(value) if unix_s is None else datetime.fromtimestamp(unix_s, UTC)
-    except (ValueError, OverflowError, OSError):  # also for milliseconds, whose year has five digits
+    except (ValueError, OverflowError, OSError):  # including milliseconds, which give a five-digit year
         raise click.BadParameter(
             f"{value!r} is neither ISO 8601, as in 2026-01-02T03:04:05Z, nor Unix seconds"
         ) from None
-    if at.tzinfo is None:  # guessing wrong would give another state, hours away
+    if at.tzinfo is None:  # a wrong guess would select a state hours away
         raise click.BadParameter(f"{value!r} names no time zone: add Z for UTC, or an offset such as +02:00")
     return round(at.timestamp() * 1000)
 
@@ -192,7 +191,7 @@ def _time(ctx: click.Context, option: click.Parameter, value: str | None) -> int
 
 @contextmanager
 def published(url: str, cluster: str) -> Iterator[PublishedSnapshots]:
-    """The snapshots of the cluster whose id begins with `cluster`. Otherwise like `opened`."""
+    """Yields the snapshots of the cluster whose id begins with `cluster`. Otherwise like `opened`."""
     with opened(url) as store:
         yield PublishedSnapshots(store, choose_cluster(store, cluster))
 
@@ -205,7 +204,7 @@ def opened(url: str) -> Iterator[BackupStore]:
 
 @contextmanager
 def exit_on_refusal() -> Iterator[None]:
-    """A refusal ends the process, with a sentence and an exit code."""
+    """On a RaftkvError, prints it and exits with the matching code."""
     try:
         yield
     except RaftkvError as error:

@@ -1,4 +1,4 @@
-"""`raftkv token …`: the tokens that let clients in."""
+"""`raftkv token …`: manages access tokens."""
 
 from __future__ import annotations
 
@@ -50,7 +50,7 @@ def _seconds(ctx: click.Context, option: click.Parameter, text: str | None) -> i
         seconds = 0 if text[-1:].isdigit() else math.ceil(parse_duration(text))  # a unit is required
     except ValueError:
         seconds = 0
-    if not seconds:  # to the node, 0 is never
+    if not seconds:  # the node would read 0 as "never expires"
         raise click.BadParameter(f"{text!r} is not a time; allowed: a number with s, m, h or d, such as 30d")
     return seconds
 

@@ -1,5 +1,5 @@
-"""`raftkv top`: what the nodes do right now, drawn every second. Rates and latencies are of the time
-between two looks at each node's `/metrics`."""
+"""`raftkv top`: a live view of the nodes, redrawn every second. Rates and latencies cover the interval
+between two scrapes of each node's `/metrics`."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ from cluster.diagnosis.health import State, best_informed, judge
 from cluster.diagnosis.survey import NODE_SECONDS, Between, Node, Readings, survey
 from raftkv.client import Client
 
-HISTORY = 40  # looks that the small graphs show
+HISTORY = 40  # the number of samples in the sparklines
 KEY = "/v1/kv/{key}"
 TIMES = "http_request_seconds"
 COLUMNS_WIDE = 90  # a narrower terminal has no room for wide gaps
@@ -89,13 +89,13 @@ async def _top(
                 live.update(drawn(cluster, watch.history), refresh=True)
 
 
-# --- what was measured -----------------------------------------------------------------------------------
+# --- measurements ----------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
 class NodeNow:
-    """A node between two looks. Rates are per second, times in seconds; None if nothing of the kind happened.
-    `error` is why it did not answer; then only `name` and `url` are set."""
+    """A node's activity between two scrapes. Rates are per second. Times are in seconds, or None without
+    samples. If the node did not respond, `error` says why, and only `name` and `url` are set."""
 
     name: str
     url: str
@@ -112,7 +112,7 @@ class NodeNow:
     puts: float = 0.0
     gets: float = 0.0
     others: float = 0.0
-    puts_forwarded: float = 0.0  # of these, to the leader, which counts them too
+    puts_forwarded: float = 0.0  # the part forwarded to the leader, which counts it too
     others_forwarded: float = 0.0
     failures: float = 0.0  # 5xx and 429
     put_p50_s: float | None = None
@@ -135,7 +135,7 @@ class NodeNow:
 
 @dataclass(frozen=True, slots=True)
 class ClusterNow:
-    """`state` and `summary` are those of `raftkv cluster health`. Each client's request counts once."""
+    """`state` and `summary` match `raftkv cluster health`. A forwarded request is counted once."""
 
     state: State
     summary: str
@@ -152,7 +152,7 @@ class ClusterNow:
 
 @dataclass(slots=True)
 class History:
-    """The newest last."""
+    """Recent samples, oldest first."""
 
     puts: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY))
     gets: deque[float] = field(default_factory=lambda: deque(maxlen=HISTORY))
@@ -167,7 +167,7 @@ class History:
 
 
 class Watch:
-    """Looks at all nodes, and remembers what each said last."""
+    """Polls all nodes, and keeps each one's previous readings."""
 
     def __init__(self, client: Client, timeout_s: float) -> None:
         self._client = client
@@ -267,7 +267,7 @@ def node_now(node: Node, before: Readings | None, lag: int | None) -> NodeNow:
     )
 
 
-# Requests of this command and of probes, which are not the clients'.
+# Requests from this command and from probes are not counted as client traffic.
 OWN_ROUTES = ("/v1/status", "/metrics", "/livez", "/readyz", "/startupz")
 
 
@@ -405,7 +405,7 @@ def _time(seconds: float | None, high: float, too_high: float) -> Text:
 
 
 def bars(values: Sequence[float]) -> str:
-    """A line of blocks, the highest value a full one."""
+    """Returns a sparkline, scaled to the highest value."""
     most = max(values, default=0.0)
     if most <= 0:
         return _BARS[0] * len(values)

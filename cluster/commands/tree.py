@@ -28,10 +28,10 @@ def tree(prefix: str, depth: int | None, client: SyncClient) -> None:
 
 
 def drawn(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
-    """A line for each folder and key. Needs the keys in order, and keeps none of them."""
+    """Yields a line for each folder and key. The keys must be sorted, and are streamed."""
 
     def place(key: str) -> tuple[list[str], bool]:
-        """The names down to `depth`, and whether there are more."""
+        """Returns the path segments down to `depth`, and whether there are more."""
         names = key.split("/")
         return names[:depth], depth is not None and len(names) > depth
 

@@ -1,8 +1,8 @@
-"""`raftkv up`: a whole cluster on this machine, in the foreground.
+"""`raftkv up`: runs a local cluster in the foreground.
 
-The nodes are `raftkv serve` processes of `LocalCluster`. One loop watches them, and prints a line when a
-leader changes or a node dies. A node that a signal ended is started again. One that ended with an error
-stays down, since it said why: the end of its log is shown.
+The nodes are `raftkv serve` processes managed by `LocalCluster`. A supervisor loop prints a line when the
+leader changes or a node dies. A node killed by a signal is restarted. One that exits with an error stays
+down, and the end of its log is shown.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ from cluster.local.data_directory import NODES_MAX, claimed, refuse_taken_ports,
 from raftkv.config.settings import SETTING_BY_NAME
 
 WATCH_SECONDS = 0.5
-RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # for each death in a row; the last one repeats
-RESTARTS_MAX = 10  # deaths in a row; the count ends once a node stays up for STEADY_SECONDS
+RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; the last one repeats
+RESTARTS_MAX = 10  # consecutive crashes; the count resets once a node stays up for STEADY_SECONDS
 STEADY_SECONDS = 60.0
-SILENCE_SECONDS = 3.0  # a node that was just started may be silent for this long
+SILENCE_SECONDS = 3.0  # the grace period before a starting node is reported as unresponsive
 _SILENT = "it does not answer yet"
 
 
 @dataclass
 class _Watched:
-    """What the loop knows of one node."""
+    """The supervisor's state for one node."""
 
     started_at: float = 0.0
     deaths: int = 0
@@ -48,7 +48,7 @@ class _Watched:
 
 @dataclass
 class _View:
-    """What was last said of the cluster."""
+    """The cluster state that was last reported."""
 
     leader: str | None = None
     term: int = 0
@@ -147,7 +147,7 @@ def up(
             nodes=shape.nodes,
             base_port=shape.base_port,
             extra_args=serve_arguments,
-            env={"RAFTKV_SNAPSHOTS": ""},  # for `raftkv backup` it may name the store of another cluster
+            env={"RAFTKV_SNAPSHOTS": ""},  # the user's value may name another cluster's store
             tls=shape.tls,
             auth=shape.auth,
         ) as local:
@@ -175,7 +175,7 @@ def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path |
 
     directories = {name: cluster.node_dir(name) for name in cluster.names}
     with exit_on_refusal():
-        keys, _ = read_backup_keys(key_file, os.environ)  # the nodes log what is unwise about the file
+        keys, _ = read_backup_keys(key_file, os.environ)  # the nodes log the warnings
         members = local_members(cluster)
         target = Target(cluster=old_cluster)
         restore_from(url, target, directories, members, keys=DiskKeys(keys), say=say)
@@ -191,7 +191,7 @@ class _Supervisor:
         self._leader_pid = cluster.data_dir / "leader.pid"
 
     def run(self) -> int:
-        """Runs until a signal, or until every node has given up. Returns the exit code."""
+        """Runs until a signal arrives, or every node is permanently down. Returns the exit code."""
         for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):
             signal.signal(number, self._on_signal)
         self._introduce()
@@ -210,13 +210,13 @@ class _Supervisor:
         return 0
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
-        self._interrupts += number == signal.SIGINT  # the others may come twice: `timeout` sends them so
+        self._interrupts += number == signal.SIGINT  # only SIGINT counts: `timeout` sends others twice
         self._stop.set()
-        if self._interrupts > 1:  # without waiting here: the interrupted code may hold the child's lock
+        if self._interrupts > 1:  # don't wait here: the interrupted code may hold the child's lock
             for pid in filter(None, map(self._cluster.pid, self._cluster.names)):
                 os.kill(pid, signal.SIGKILL)
 
-    # --- keeping them alive -------------------------------------------------------------------------
+    # --- supervision --------------------------------------------------------------------------------
 
     def _start(self, name: str) -> None:
         self._cluster.start(name)
@@ -236,7 +236,7 @@ class _Supervisor:
                 self._bury(name, node, now)
 
     def _bury(self, name: str, node: _Watched, now: float) -> None:
-        """Says how a node died, and decides when to start it again."""
+        """Reports how a node died, and decides whether and when to restart it."""
         code = self._cluster.exit_code(name)
         assert code is not None
         node.deaths = 1 if now - node.started_at > STEADY_SECONDS else node.deaths + 1
@@ -263,7 +263,7 @@ class _Supervisor:
                 code = self._cluster.stop(name)
                 say(f"{name} stopped" + ("" if code == 0 else f" ({cause_of(code or 0)})"))
 
-    # --- telling ------------------------------------------------------------------------------------
+    # --- reporting ----------------------------------------------------------------------------------
 
     def _introduce(self) -> None:
         cluster = self._cluster
@@ -291,28 +291,28 @@ class _Supervisor:
         self._tell_waiting()
 
     def _tell_waiting(self) -> None:
-        """Says why nodes are not ready, and later, once, that all are."""
+        """Reports why nodes are not ready, and reports once when all are."""
         if self._view.ready:
             return
         reasons = {name: self._reason(name) for name in self._cluster.names if self._cluster.alive(name)}
         for name, reason in reasons.items():
             if reason == _SILENT and time.monotonic() - self._nodes[name].started_at < SILENCE_SECONDS:
                 continue
-            kind = re.sub(r"[0-9]+ s\b", "", reason)  # a new duration alone is no news
+            kind = re.sub(r"[0-9]+ s\b", "", reason)  # don't report a change in the duration alone
             if kind and kind != self._view.said_waiting.get(name):
                 say(f"{name} waits: {reason}")
             self._view.said_waiting[name] = kind
-        led = self._view.leader is not None  # all may have become ready since that was asked
+        led = self._view.leader is not None  # the nodes may have become ready after the status poll
         if led and len(reasons) == len(self._nodes) and not any(reasons.values()):
             self._view.ready = True
             say(f"ready: {len(self._nodes)} of {len(self._nodes)} nodes")
             self._example()
 
     def _reason(self, name: str) -> str:
-        """Empty if the node is ready."""
+        """Returns why the node is not ready, or "" if it is."""
         code, body = self._cluster.get(name, "/readyz")
         if code == 200:
-            # A node is not ready before there are tokens. A restored cluster has those of the old one.
+            # A ready node already has its tokens. A restored cluster has those of the original.
             locked = self._cluster.auth and self._cluster.get(name, "/v1/status")[0] == 401
             return (
                 f"this cluster has other tokens: put yours into {self._cluster.token_path}" if locked else ""
@@ -326,7 +326,7 @@ class _Supervisor:
         return body.decode(errors="replace").strip().partition("\n")[0][:200] or str(code)
 
     def _environment(self) -> Iterator[str]:
-        """What makes every `raftkv` command and client find this cluster."""
+        """Yields the variables that point commands and clients at this cluster."""
         yield f"RAFTKV_ENDPOINTS={','.join(self._cluster.api_urls())}"
         if self._cluster.tls:
             yield f"RAFTKV_CA_FILE={quoted(self._cluster.tls_dir / 'ca.pem')}"
@@ -337,8 +337,8 @@ class _Supervisor:
         urls = self._cluster.api_urls()
         curl = f"curl --cacert {quoted(self._cluster.tls_dir / 'ca.pem')}" if self._cluster.tls else "curl"
         if self._cluster.auth:
-            # Keeps the token out of curl's command line, which others can see. The shell's own echo is no
-            # process.
+            # This keeps the token out of curl's command line, which other users can see. echo is a shell
+            # builtin, so it starts no process.
             token = quoted(self._cluster.token_path)
             curl += f' --location-trusted -H @<(echo "Authorization: Bearer $(cat {token})")'
         click.echo("  in another shell:")
@@ -351,22 +351,22 @@ class _Supervisor:
             click.echo(f"    kill -9 $(cat {quoted(self._leader_pid)})")
 
 
-# --- words ----------------------------------------------------------------------------------------------
+# --- formatting -----------------------------------------------------------------------------------------
 
 
 def say(text: str) -> None:
-    """Prints an event on a line of its own, with the time, and at once even if stdout is a file."""
+    """Prints a timestamped line, and flushes it in case stdout is a file."""
     click.echo(f"{time.strftime('%H:%M:%S')}  {text}")
     sys.stdout.flush()
 
 
 def quoted(path: Path) -> str:
-    """For a shell: a path may have spaces."""
+    """Quotes a path for a shell."""
     return shlex.quote(str(path))
 
 
 def cause_of(code: int) -> str:
-    """A process's exit code in words."""
+    """Describes a process's exit code."""
     if code < 0:
         with contextlib.suppress(ValueError):
             return f"killed by {signal.Signals(-code).name}"

@@ -1,4 +1,4 @@
-"""The argument VALUE: a text, @FILE, or stdin."""
+"""The VALUE argument: literal text, @FILE, or stdin."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import click
 
 
 def bytes_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -> bytes | None:
-    """The bytes that an argument names; None if it is not given."""
+    """Returns the bytes that the argument stands for, or None if it is omitted."""
     if text is None:
         return None
     if text == "-":
@@ -23,7 +23,7 @@ def bytes_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -
 
 
 def bytes_or_stdin(ctx: click.Context, parameter: click.Parameter, text: str | None) -> bytes:
-    """The same; stdin if the argument is not given. An empty stdin counts as a VALUE that was forgotten."""
+    """Like `bytes_of`, but defaults to stdin. An empty stdin is treated as a forgotten VALUE."""
     given = bytes_of(ctx, parameter, text)
     piped = sys.stdin.buffer.read() if given is None and not sys.stdin.isatty() else b""
     if given is None and not piped:

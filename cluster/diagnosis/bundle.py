@@ -1,9 +1,9 @@
-"""What `raftkv debug bundle` gathers, and what it leaves out. PURE but for `gather`.
+"""Collects and redacts the contents of `raftkv debug bundle`. PURE except for `gather`.
 
-A bundle is for somebody who does not have the cluster: what its nodes say of themselves, their numbers,
-limits, and, where they are named, the end of their logs and their configuration. It never holds a value, a
-key, a token, a secret or a private key. Of configuration only what is known not to be secret goes in; of
-logs, whatever looks like one of those is struck out, and keys in URLs are.
+A bundle is for someone without access to the cluster. It has each node's status, metrics and limits, and
+optionally the end of its log and its configuration. It never holds a value, a key, a token, a secret or a
+private key. Only settings known not to be secret are included. In logs, anything that looks like a secret is
+redacted, as are keys in URLs.
 """
 
 from __future__ import annotations
@@ -42,8 +42,8 @@ PACKAGES = (
 
 
 async def gather(client: Client, logs: Sequence[Path], configs: Sequence[Path]) -> dict[str, bytes]:
-    """The files of a bundle, by name. The environment is that of this process, which in a node's container is
-    the node's. Raises OSError where a named file can't be read."""
+    """Returns the bundle's files by name. The environment is this process's, which in a node's container is
+    also the node's. Raises OSError if a named file can't be read."""
     files: dict[str, bytes] = {}
     nodes = await survey(client, timeout_s=NODE_SECONDS, ready=True)
     for name, about in zip(
@@ -80,7 +80,7 @@ async def _of_node(client: Client, node: Node) -> dict[str, bytes]:
 
 
 def file_names(nodes: Sequence[Node]) -> list[str]:
-    """Each name once, and safe in a path."""
+    """Returns a unique, path-safe name for each node."""
     return [
         f"{at}-{re.sub(r'[^A-Za-z0-9._-]', '_', node.name or 'unknown')}" for at, node in enumerate(nodes)
     ]
@@ -106,7 +106,7 @@ def manifest(nodes: Sequence[Node], files: Sequence[str]) -> dict[str, Any]:
 
 
 def packed(files: Mapping[str, bytes], root: str, now: float) -> bytes:
-    """As a .tar.gz that only its owner may read once it is unpacked."""
+    """Returns a .tar.gz whose files only their owner can read once it is unpacked."""
     out = io.BytesIO()
     with tarfile.open(fileobj=out, mode="w:gz") as archive:
         for name in sorted(files):
@@ -120,9 +120,8 @@ def packed(files: Mapping[str, bytes], root: str, now: float) -> bytes:
 
 
 def settings_told(document: Mapping[str, Any]) -> dict[str, Any]:
-    """A node's settings, from TOML or the environment, without secrets. Hides the values of unknown names,
-    and cuts a store's URL at `?`. No setting is a secret itself: files that hold one are named, and not read.
-    """
+    """Returns settings from TOML or the environment without secrets. Redacts the values of unknown names, and
+    cuts a store's URL at `?`. No setting is itself a secret, and the files that they name are not read."""
     told: dict[str, Any] = {}
     for name, value in document.items():
         if name not in SETTING_BY_NAME:
@@ -184,14 +183,14 @@ _PATTERNS = (
 
 
 def struck(text: str) -> str:
-    """The text without anything that looks like a secret or a key. Rather removes too much."""
+    """Redacts anything that looks like a secret or a key, erring on the side of removing too much."""
     for pattern, instead in _PATTERNS:
         text = pattern.sub(instead, text)
     return text
 
 
 def tail(path: Path) -> str:
-    """The end of a file, from the start of a line."""
+    """Returns the end of a file, starting at a line boundary."""
     with path.open("rb") as file:
         size = file.seek(0, io.SEEK_END)
         file.seek(max(0, size - LOG_BYTES_MAX))

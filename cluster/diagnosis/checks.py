@@ -1,7 +1,7 @@
-"""The checks of `raftkv doctor`: each has a name, a state, and what to do about it.
+"""The checks of `raftkv doctor`. Each has a name, a state and advice.
 
-The checks of nodes are pure: they judge the answers of a survey. Those of this machine read and time small
-writes, and leave nothing behind.
+Node checks are pure functions of a survey. Machine checks read local state and time small writes, and leave
+nothing behind.
 """
 
 from __future__ import annotations
@@ -19,19 +19,19 @@ from cluster.diagnosis.survey import Between, Node, Readings, quantile
 from raftkv.journal.disk import sync_data
 from raftkv.service.resources import memory_limit
 
-SYNCS = 200  # enough for a p99 with two beyond it
+SYNCS = 200  # enough for a p99 with two samples above it
 SYNC_BYTES = 4096
 # Every write waits for such a sync on the leader and on a majority. Above this, elections begin to suffer.
 SYNC_S_P99_MAX = 0.05
-ROUND_TRIP_S_MAX = 0.1  # a fifth of the default election timeout, in which an election needs several
+ROUND_TRIP_S_MAX = 0.1  # a fifth of the default election timeout; an election needs several round trips
 CLOCK_S_MAX = 1.0
 LATE_S_P99_MAX = 0.1
 DISK_BYTES_MIN = 2 << 30
 OPEN_FILES_MIN = 4096
-FILES_BESIDE_CONNECTIONS = 320  # as raftkv/http/app.py reserves them
+FILES_BESIDE_CONNECTIONS = 320  # the descriptors that a node reserves for other uses
 SHARE_MAX = 0.85  # of memory, and of open files
 ROOM_ALARMS = ("no_room", "disk_low", "quota_near")
-# File systems that are not a disk of this machine: a sync there means something else, or nothing.
+# Remote file systems, on which a sync has different semantics or none.
 NOT_LOCAL = {"nfs", "nfs4", "cifs", "smb3", "9p", "fuse.sshfs", "glusterfs"}
 NOT_DURABLE = {"tmpfs", "ramfs"}
 
@@ -91,7 +91,7 @@ def file_system_check(directory: Path, mounts: Path = Path("/proc/self/mounts"))
 
 
 def mounted(directory: Path, mounts: Path) -> tuple[str, str]:
-    """(kind, where) of the file system that a directory lies in; ("", "") if unknown."""
+    """Returns the type and mount point of the directory's file system, or ("", "") if unknown."""
     found = ("", "")
     try:
         lines = mounts.read_text().splitlines()
@@ -132,7 +132,7 @@ def memory_check(limit: int) -> Check:
 
 
 def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Check]:
-    """Checks nodes that were asked for their metrics. `limits` are `/v1/limits` of one of them."""
+    """Checks nodes that were surveyed with metrics. `limits` is the `/v1/limits` of one of them."""
     for node in nodes:
         yield link_check(node)
     there = [node for node in nodes if node.answers]
@@ -153,7 +153,7 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
 
 
 def alarms_of(node: Node) -> Iterator[Mapping[str, Any]]:
-    """The node's alarms, without those that other checks report."""
+    """Returns the node's alarms, except those that other checks report."""
     told = ("no_leader", "certificate_expiring", *ROOM_ALARMS)
     return (each for each in node.status.get("alarms", ()) if each["name"] not in told)
 
@@ -193,7 +193,7 @@ def versions_check(nodes: Sequence[Node]) -> Check:
 
 
 def secret_check(nodes: Sequence[Node]) -> Check:
-    """How far the replacement of the cluster's secret has come."""
+    """Reports the progress of a rotation of the cluster's secret."""
     peers = [peer for node in nodes for peer in node.status["peers"]]
     several = [node.name for node in nodes if node.status.get("cluster_secrets", 1) > 1]
     old = sorted({peer["name"] for peer in peers if peer.get("old_secret")})
@@ -228,7 +228,7 @@ def secret_check(nodes: Sequence[Node]) -> Check:
 
 
 def disk_key_check(nodes: Sequence[Node]) -> Check:
-    """Whether old keys are still needed for data directories."""
+    """Reports whether data directories still need old keys."""
     keys = {node.name: node.status.get("disk_key") for node in nodes}
     if len(set(keys.values())) > 1:
         told = ", ".join(f"{name} {key or 'with none'}" for name, key in keys.items())
@@ -257,7 +257,7 @@ def backup_check(nodes: Sequence[Node]) -> Check:
 
 
 def clocks_check(nodes: Sequence[Node]) -> Check:
-    """No promise of raftkv depends on clocks. But logs, the times of backups, and certificates do."""
+    """No guarantee of raftkv depends on synchronized clocks, but logs, backup times and certificates do."""
     timed = [node for node in nodes if "time" in node.status]
     if not timed:
         return Check("clocks", "ok", "no node says its time")
@@ -274,7 +274,7 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
 
 
 def room_of(node: Node) -> Check:
-    """The node's own verdict on quota, disk and memory."""
+    """Reports the node's own alarms about quota, disk and memory."""
     raised = {each["name"]: each["detail"] for each in node.status["alarms"] if each["name"] in ROOM_ALARMS}
     if raised:
         return Check("room", "fail" if "no_room" in raised else "warn", "; ".join(raised.values()))
@@ -286,7 +286,7 @@ def room_of(node: Node) -> Check:
 def readings_checks(
     now: Readings, limits: Mapping[str, Any], earlier: Readings | None = None
 ) -> Iterator[Check]:
-    """From one node's numbers. `earlier`: those of some seconds before."""
+    """Checks one node's metrics. `earlier` holds its readings from a few seconds before."""
     checks = (
         fsync_of(now, earlier),
         late_of(now, earlier),
@@ -329,7 +329,7 @@ def trips_of(now: Readings) -> Check | None:
 
 
 def memory_of(now: Readings) -> Check | None:
-    """All that uses it counts: worker processes, and others on the machine or in the container."""
+    """Counts all memory use, including worker processes and other programs on the machine or container."""
     left, limit = now.sum("raftkv_memory_available_bytes"), now.sum("raftkv_memory_limit_bytes")
     if left is None or not limit:
         return None
@@ -378,8 +378,8 @@ def certificates_of(now: Readings) -> Check | None:
 
 
 def durations(now: Readings, earlier: Readings | None, name: str) -> tuple[str, float]:
-    """A histogram in words, "" if it is empty, and what to judge: its p99 since the start, or the median of
-    the last seconds if that is longer. After months, a disk that has become slow would not change the p99 for
+    """Returns a histogram's description ("" if it is empty) and the value to judge: its p99 since startup, or
+    the recent median if that is higher. After months, a disk that became slow would not move the p99 for
     hours."""
     buckets = now.buckets(name)
     p99 = quantile(0.99, list(buckets), list(buckets.values()))

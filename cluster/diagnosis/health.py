@@ -1,11 +1,11 @@
-"""Whether a cluster is well, from what its nodes say. PURE.
+"""Derives a cluster's health from the status of its nodes. PURE.
 
-`raftkv status`, `member list`, `cluster health`, `doctor` and `top` all say what `judge` found, so they can't
-contradict each other. Who answers, and how many more may fail, the nodes say themselves (`raft/quorum.py`).
+`raftkv status`, `member list`, `cluster health`, `doctor` and `top` all report the result of `judge`, so they
+can't contradict each other. Reachability and failure tolerance come from the nodes (`raft/quorum.py`).
 
-healthy: every member answers and serves linearizable reads, every link between members stands, and nobody
-raises an alarm. degraded: something of that is missing, and the cluster works. down: nobody serves a
-linearizable read: there is no quorum, or none of its nodes can be reached from here.
+- healthy: every member serves linearizable reads, all peer links are up, and no alarm is raised.
+- degraded: the cluster works, but is not healthy.
+- down: no node serves linearizable reads, because there is no quorum or it is unreachable from here.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ EXIT_CODES: dict[State, int] = {"healthy": 0, "degraded": 1, "down": 2}
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """`reachable` of the `voters` answer, and `failures_tolerated` more of them may fail."""
+    """`reachable` of the `voters` respond, and `failures_tolerated` more of them may fail."""
 
     state: State
     summary: str
@@ -59,7 +59,7 @@ def judge(nodes: Sequence[Node]) -> Health:
 
 
 def best_informed(nodes: Sequence[Node]) -> Node | None:
-    """The leader, or a node of the newest term; None if no node answers."""
+    """Returns the leader or else a node with the highest term, or None if no node responded."""
     answering = (node for node in nodes if node.answers)
     return max(
         answering, key=lambda node: (int(node.status["term"]), node.status["role"] == "leader"), default=None
@@ -79,7 +79,7 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
 
 
 def backup_problem(nodes: Sequence[Node]) -> str:
-    """Empty if all that answer send the backup to one store, or none does."""
+    """Describes a mismatch between the backup stores of the responding nodes, or returns ""."""
     names: dict[str, list[str]] = {}
     for node in nodes:
         if node.answers:

@@ -1,7 +1,7 @@
-"""One look at all nodes of a cluster: from the nodes that were named to all that they know of, at once.
+"""Queries all nodes of a cluster concurrently: the given endpoints, and then the members that they list.
 
-Every command that tells of the cluster as a whole begins with it. Nothing here fails because a node does:
-what it did not say is in `error`.
+Every command that reports on the whole cluster starts with a survey. A node's failure is not raised, but
+recorded in its `error`.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from raftkv.client import Client, ClientError
 
-NODE_SECONDS = 2.0  # a node that is there answers at once, whatever state the cluster is in
+NODE_SECONDS = 2.0  # a live node responds at once, whatever state the cluster is in
 
 Labels = frozenset[tuple[str, str]]
 
@@ -35,13 +35,13 @@ class Readings:
                 )
 
     def sum(self, name: str, **labels: str) -> float | None:
-        """The sum of all samples with that name and these labels; None if there are none."""
+        """Returns the sum of all samples with that name and these labels, or None if there are none."""
         wanted = frozenset(labels.items())
         found = [value for has, value in self._samples.get(name, ()) if wanted <= has]
         return sum(found) if found else None
 
     def by(self, name: str, label: str, **labels: str) -> dict[str, float]:
-        """The same, for each value of one label."""
+        """Like `sum`, but grouped by the values of one label."""
         wanted = frozenset(labels.items())
         found: dict[str, float] = {}
         for has, value in self._samples.get(name, ()):
@@ -51,14 +51,14 @@ class Readings:
         return found
 
     def buckets(self, name: str, **labels: str) -> dict[float, float]:
-        """How many values of a histogram lie at or below each bound."""
+        """Returns a histogram's cumulative count for each upper bound."""
         told = self.by(name + "_bucket", "le", **labels)
         return {float(bound): count for bound, count in sorted(told.items(), key=lambda pair: float(pair[0]))}
 
 
 @dataclass(frozen=True, slots=True)
 class Between:
-    """What happened between two readings of one node."""
+    """The change between two readings of one node."""
 
     before: Readings
     after: Readings
@@ -68,7 +68,7 @@ class Between:
         return self.after.at - self.before.at
 
     def rate(self, name: str, **labels: str) -> float:
-        """The increase a second. A node that was restarted meanwhile counts from 0."""
+        """Returns the increase per second. A node that restarted in between counts from 0."""
         grown = self.grown(name, **labels)
         return grown / self.seconds if self.seconds > 0 else 0.0
 
@@ -78,13 +78,13 @@ class Between:
         return after - before if after >= before else after
 
     def mean(self, name: str, **labels: str) -> float | None:
-        """The mean of a histogram's values; None if there were none."""
+        """Returns the mean of a histogram's new values, or None if there were none."""
         count = self.grown(name + "_count", **labels)
         return self.grown(name + "_sum", **labels) / count if count else None
 
     def quantile(self, share: float, name: str, **labels: str) -> float | None:
-        """A quantile of a histogram's values; None if there were none. As in Prometheus, values are taken to
-        be spread evenly within their bucket."""
+        """Returns a quantile of a histogram's new values, or None if there were none. Like Prometheus, it
+        interpolates linearly within a bucket."""
         before, after = self.before.buckets(name, **labels), self.after.buckets(name, **labels)
         restarted = any(after[bound] < before.get(bound, 0.0) for bound in after)
         bounds = list(after)
@@ -93,7 +93,7 @@ class Between:
 
 
 def quantile(share: float, bounds: Sequence[float], counts: Sequence[float]) -> float | None:
-    """`counts` are cumulated, `bounds` rise and end with infinity."""
+    """`counts` are cumulative. `bounds` ascend and end with infinity."""
     if not counts or not counts[-1]:
         return None
     wanted = share * counts[-1]
@@ -107,11 +107,11 @@ def quantile(share: float, bounds: Sequence[float], counts: Sequence[float]) -> 
 
 @dataclass(slots=True)
 class Node:
-    """What a node answered, or why it did not. `url` is where it was asked; `name` is "" if unknown.
+    """A node's responses, or the error. `url` is where it was queried, and `name` is "" if unknown.
 
     `offset_s` is how far its clock is ahead of this machine's, give or take half of `answered_s`.
-    `ready_error` is None if a linearizable read succeeded there, or if none was tried. `turned_away`: it
-    answered, but requires a token that may ask this. `earlier`: readings from some seconds before.
+    `ready_error` is None if a linearizable read succeeded or none was tried. `turned_away` means that the
+    node rejected the request as unauthorized. `earlier` holds readings from a few seconds before.
     """
 
     url: str
@@ -136,14 +136,14 @@ class Node:
 
     @property
     def why_not_ready(self) -> str:
-        """The reason in the node's words; "" if it serves."""
+        """The reason that the node gave, or "" if it is serving."""
         return self.status.get("ready_reason") or self.ready_error or ""
 
 
 async def survey(
     client: Client, *, timeout_s: float = NODE_SECONDS, ready: bool = False, metrics: bool = False
 ) -> list[Node]:
-    """All nodes that the client's endpoints name or know of, in order of name."""
+    """Returns all nodes that the client's endpoints name or know of, sorted by name."""
 
     async def ask(url: str, name: str = "") -> Node:
         return await look_at(client, Node(url, name), timeout_s=timeout_s, ready=ready, metrics=metrics)
@@ -155,7 +155,7 @@ async def survey(
 
 
 def unasked(nodes: Iterable[Node]) -> dict[str, str]:
-    """Members that a node listed and that were not asked: name to URL."""
+    """Returns the URL, by name, of each listed member that has not been queried."""
     nodes = list(nodes)
     asked = {node.name for node in nodes if node.answers}
     urls = {node.url for node in nodes}
@@ -168,7 +168,7 @@ def unasked(nodes: Iterable[Node]) -> dict[str, str]:
 
 
 def in_order(nodes: Sequence[Node]) -> list[Node]:
-    """By name, each once. A node that did not answer gets the name that another one has for its URL."""
+    """Deduplicates and sorts by name. An unresponsive node gets the name that a peer has for its URL."""
     names = {peer["client_url"]: peer["name"] for node in nodes for peer in node.status.get("peers", ())}
     found: dict[str, Node] = {}
     for node in nodes:
@@ -180,7 +180,7 @@ def in_order(nodes: Sequence[Node]) -> list[Node]:
 
 
 async def look_at(client: Client, node: Node, *, timeout_s: float, ready: bool, metrics: bool) -> Node:
-    """Asks one node, and stores its answers in `node`."""
+    """Queries one node, and stores its responses in `node`."""
     began, began_wall = time.monotonic(), time.time()
     try:
         node.status = await client.status(node.url, timeout_s=timeout_s)

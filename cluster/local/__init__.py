@@ -1,8 +1,8 @@
-"""A whole cluster on this machine, of real `raftkv serve` processes.
+"""A local cluster of real `raftkv serve` processes.
 
-nodes.py            starts, stops, kills, pauses and asks them
-ports.py            free ports, and who has one that is taken
-data_directory.py   what DATA_DIR remembers between two runs of `raftkv up`
+nodes.py            starts, stops, kills, pauses and queries the nodes
+ports.py            finds free ports, and the owners of ports in use
+data_directory.py   saves the cluster's settings between runs of `raftkv up`
 """
 
 from cluster.local.nodes import LocalCluster, NodeFailed, get

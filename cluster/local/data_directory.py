@@ -1,5 +1,4 @@
-"""What the data directory of a local cluster remembers: who runs it, how many nodes it has, and where they
-listen."""
+"""The lock and the saved settings in a local cluster's data directory."""
 
 from __future__ import annotations
 
@@ -42,7 +41,7 @@ def claimed(data_dir: Path) -> Iterator[None]:
 
 
 class Shape(NamedTuple):
-    """What a data directory remembers of its cluster."""
+    """The cluster settings that a data directory saves between runs."""
 
     nodes: int
     base_port: int
@@ -57,7 +56,7 @@ def shape_of(
     tls: bool | None = None,
     auth: bool | None = None,
 ) -> Shape:
-    """As asked for, until a node has begun there. What nobody asks for is as it was."""
+    """Returns the saved settings. The arguments override them only until a node has first started there."""
     record = data_dir / "up.json"
     kept = _recorded(record) or Shape(3, 8400, tls=False, auth=False)
     if not any(data_dir.glob("*/identity.json")):

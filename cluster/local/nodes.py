@@ -1,16 +1,16 @@
-"""Real `raftkv serve` processes on this machine: what `raftkv up`, the tests and the fault campaigns run.
+"""Manages local `raftkv serve` processes for `raftkv up`, the tests and the fault campaigns.
 
 Each node is a plain child process with a directory of its own:
 
-    DATA_DIR/secret              the cluster's secret, made on first use, mode 0600
+    DATA_DIR/secret              the cluster's secret, created on first use, mode 0600
     DATA_DIR/<name>/             the node's data directory: journal/, snapshots/, identity.json …
-    DATA_DIR/<name>/node.log     its stdout and stderr, appended over restarts
-    DATA_DIR/admin-token         with `auth`: the first administrator's token, made on first use, mode 0600
-    DATA_DIR/tls/                with `tls`: ca.pem and the nodes' certificates, made on first use
+    DATA_DIR/<name>/node.log     its stdout and stderr, appended across restarts
+    DATA_DIR/admin-token         with `auth`: the first administrator's token, created on first use, mode 0600
+    DATA_DIR/tls/                with `tls`: ca.pem and the nodes' certificates, created on first use
 
-Node number i (from 0) answers clients on `base_port + 10 i` and members on the port after that. Children
-stand in sessions of their own, so that Ctrl-C in a terminal reaches the parent alone, which stops them in
-order; the kernel kills them when the parent dies, whatever it dies of.
+Node i (from 0) listens for clients on `base_port + 10 i`, and for peers on the next port. Each child has its
+own session, so Ctrl-C in a terminal reaches only the parent, which stops them in order. The kernel kills them
+if the parent dies for any reason.
 """
 
 from __future__ import annotations
@@ -39,9 +39,9 @@ from raftkv.net.tls.contexts import client_context
 from raftkv.text_files import read_text, strip_comments
 
 POLL_SECONDS = 0.05
-STATUS_TIMEOUT_SECONDS = 5.0  # a starved node is slow, and not gone
-STOP_TIMEOUT_SECONDS = 30.0  # a node exits within 10 s of SIGTERM, on a busy machine later; then it is killed
-READY_TIMEOUT_SECONDS = 120.0  # only a guard against hangs: it takes a second or two
+STATUS_TIMEOUT_SECONDS = 5.0  # a starved node is slow, not down
+STOP_TIMEOUT_SECONDS = 30.0  # until SIGKILL; a node exits within 10 s of SIGTERM unless the machine is busy
+READY_TIMEOUT_SECONDS = 120.0  # guards against hangs; startup takes a second or two
 _PR_SET_PDEATHSIG = 1
 _libc = ctypes.CDLL(None, use_errno=True)
 
@@ -51,12 +51,12 @@ class NodeFailed(Exception):
 
 
 class LocalCluster:
-    """Starts, stops, kills, pauses and asks the nodes. Not thread-safe for one node; nodes are independent.
+    """Starts, stops, kills, pauses and queries the nodes. Threads may not act on the same node concurrently.
 
-    `hosts` gives a node another address than 127.0.0.1. `command_prefix` has the words that go before a
-    node's command line; they must exec it (`ip netns exec …`). `extra_args` go to every `raftkv serve`. `tls`
-    applies to clients and between the nodes. `founders`: how many of the nodes form the cluster (default:
-    all). The others join it once they are started and added.
+    `hosts` overrides a node's address, by default 127.0.0.1. `command_prefix` is prepended to a node's
+    command line, and must exec it (`ip netns exec …`). `extra_args` go to every `raftkv serve`. `tls` applies
+    to both client and peer connections. `founders` is the number of nodes that bootstrap the cluster, by
+    default all. The others join once they are started and added.
     """
 
     def __init__(
@@ -84,8 +84,8 @@ class LocalCluster:
         self.tls = tls
         self.auth = auth
         self._context: ssl.SSLContext | None = None
-        # The image sets RAFTKV_OPS_LISTEN for its one node. Here all nodes would have the same port. And each
-        # would take all of the machine's cores for its own.
+        # The image sets RAFTKV_OPS_LISTEN for a single node, so here the ports would collide. And by default
+        # each node would start workers for all of the machine's cores.
         workers = str(workers_for(cores() // nodes))
         self._environment = {
             "RAFTKV_WORKERS": workers,
@@ -105,7 +105,7 @@ class LocalCluster:
     def __exit__(self, *_: object) -> None:
         self.close()
 
-    # --- where things are ---------------------------------------------------------------------------
+    # --- addresses and paths ------------------------------------------------------------------------
 
     def host(self, name: str) -> str:
         return self._hosts.get(name, "127.0.0.1")
@@ -134,7 +134,7 @@ class LocalCluster:
 
     @property
     def client_tls(self) -> ssl.SSLContext | None:
-        """What a client of these nodes needs for TLS; None if they speak plain HTTP."""
+        """The TLS context for clients of these nodes, or None if they use plain HTTP."""
         if self.tls and self._context is None:
             self._make_certificates()
             self._context = client_context(
@@ -149,7 +149,7 @@ class LocalCluster:
 
     @property
     def token(self) -> str | None:
-        """That token; None if the nodes require none, or it is lost."""
+        """The administrator's token, or None if the nodes require none or its file is missing."""
         if not self.auth or not self.token_path.exists():
             return None
         return strip_comments(read_text(self.token_path))
@@ -159,16 +159,16 @@ class LocalCluster:
         return self.data_dir / "secret"
 
     def pid(self, name: str) -> int | None:
-        """None if the node does not run."""
+        """Returns None if the node is not running."""
         return self._processes[name].pid if self.alive(name) else None
 
     def alive(self, name: str) -> bool:
-        """A paused process is alive."""
+        """A paused process counts as alive."""
         process = self._processes.get(name)
         return process is not None and process.poll() is None
 
     def exit_code(self, name: str) -> int | None:
-        """How the node's last process ended (-9: by SIGKILL); None if it runs or never ran."""
+        """Returns the last process's exit code (-9 for SIGKILL), or None if it is running or never ran."""
         process = self._processes.get(name)
         return None if process is None else process.poll()
 
@@ -180,10 +180,9 @@ class LocalCluster:
         except FileNotFoundError:
             return []
 
-    # --- life and death -----------------------------------------------------------------------------
+    # --- starting and stopping ----------------------------------------------------------------------
 
     def command(self, name: str) -> list[str]:
-        """The node's whole command line."""
         known = self.founders if name in self.founders else (*self.founders, name)
         members = (f"{each}={self.raft_address(each)},{self.api_url(each)}" for each in known)
         return [
@@ -209,7 +208,7 @@ class LocalCluster:
         ]
 
     def start(self, name: str) -> None:
-        """Returns when the process exists, which is before it is ready."""
+        """Starts the process without waiting for it to be ready."""
         assert not self.alive(name), f"{name} runs already"
         self._make_directories(name)
         self._processes[name] = self._forker.submit(self._fork, name).result()
@@ -274,10 +273,10 @@ class LocalCluster:
         self.kill_all()
         self._forker.shutdown()
 
-    # --- asking -------------------------------------------------------------------------------------
+    # --- queries ------------------------------------------------------------------------------------
 
     def status(self, name: str) -> dict[str, Any] | None:
-        """The node's /v1/status; None if it does not answer."""
+        """Returns the node's /v1/status, or None if it does not respond."""
         if not self.alive(name) or name in self._paused:
             return None
         code, body = self.get(name, "/v1/status")
@@ -288,14 +287,14 @@ class LocalCluster:
         return document if isinstance(document, dict) else None
 
     def get(self, name: str, path: str) -> tuple[int, bytes]:
-        """A GET that never raises: if the node does not answer, the status is 0."""
+        """Sends a GET and never raises. The status is 0 if the node does not respond."""
         return get(self.api_url(name) + path, tls=self.client_tls, token=self.token)
 
     def statuses(self) -> dict[str, dict[str, Any] | None]:
         return {name: self.status(name) for name in self.names}
 
     def leader(self) -> str | None:
-        """The node that says it leads; if several do, the one in the highest term."""
+        """Returns the node that claims to be leader, and of several the one with the highest term."""
         answers = [(name, status) for name, status in self.statuses().items() if status is not None]
         leading = [
             (status.get("term", 0), name) for name, status in answers if status.get("role") == "leader"
@@ -308,8 +307,8 @@ class LocalCluster:
     def wait_ready(
         self, names: Iterable[str] | None = None, timeout_s: float = READY_TIMEOUT_SECONDS
     ) -> None:
-        """Waits until each of `names` (default: the founders) answers /readyz with 200. Raises NodeFailed
-        with the end of the log if one dies or takes too long."""
+        """Waits until /readyz returns 200 on each of `names`, by default the founders. Raises NodeFailed with
+        the end of the log if one dies or takes too long."""
         deadline = time.monotonic() + timeout_s
         for name in self.founders if names is None else tuple(names):
             while not self.ready(name):
@@ -327,7 +326,7 @@ class LocalCluster:
             time.sleep(POLL_SECONDS)
         return name
 
-    # --- the parts ----------------------------------------------------------------------------------
+    # --- internals ----------------------------------------------------------------------------------
 
     def _make_directories(self, name: str) -> None:
         self.node_dir(name).mkdir(parents=True, exist_ok=True)
@@ -374,9 +373,9 @@ def _make_private(path: Path, line: str) -> None:
 
 
 def _die_with_parent(parent: int) -> Callable[[], None] | None:
-    """Runs in the child between fork and exec. The signal is SIGKILL, because a paused node would never act
-    on SIGTERM, and a node must survive a SIGKILL anyway. None where the system can't do it, as on macOS:
-    there the nodes outlive a parent that was killed."""
+    """Returns a hook that runs in the child between fork and exec. It uses SIGKILL, because a paused node
+    would never act on SIGTERM, and a node must tolerate SIGKILL anyway. Returns None without prctl, as on
+    macOS, where the nodes outlive a killed parent."""
     if not hasattr(_libc, "prctl"):
         return None
 
@@ -395,7 +394,7 @@ def get(
     tls: ssl.SSLContext | None = None,
     token: str | None = None,
 ) -> tuple[int, bytes]:
-    """A GET that never raises: if the node does not answer, the status is 0."""
+    """Sends a GET and never raises. The status is 0 if the node does not respond."""
     parts = urlsplit(url)
     assert parts.hostname is not None
     if parts.scheme == "https":

@@ -1,4 +1,4 @@
-"""Ports of this machine: free ones for the nodes, and who has one that is taken."""
+"""Finds free ports for local nodes, and identifies the process that holds a port."""
 
 from __future__ import annotations
 
@@ -11,8 +11,8 @@ PORTS_A_NODE = 10  # the API and raft ports, and spare ones for later
 
 
 def find_base_port(nodes: int = 3) -> int:
-    """A base port with every port of `nodes` nodes free, below the ranges of ceph-dev.sh and of the kernel.
-    Other callers do not get these ports before this process ends, so a node may stop and start again."""
+    """Returns a base port with free ports for all nodes, below the ranges of ceph-dev.sh and the kernel. The
+    ports are reserved against other callers until this process exits, so a node can be restarted."""
     numbers = random.SystemRandom()
     for _ in range(200):
         base = numbers.randrange(10_000, 26_000, PORTS_A_NODE)
@@ -22,7 +22,7 @@ def find_base_port(nodes: int = 3) -> int:
 
 
 def _reserve(base_port: int, nodes: int) -> bool:
-    """Binds the last spare port of each node: the kernel gives it to one process, until that ends."""
+    """Reserves the ports by binding each node's last spare port until this process exits."""
     with contextlib.ExitStack() as stack:
         spare = [stack.enter_context(socket.socket()) for _ in range(nodes)]
         for number, port in enumerate(spare, start=1):
@@ -50,7 +50,7 @@ def port_is_free(host: str, port: int) -> bool:
 
 
 def port_owner(port: int) -> tuple[int, str] | None:
-    """(pid, command line) of a process that listens on the TCP port, as far as /proc shows it to us."""
+    """Returns the pid and command line of the process that listens on the TCP port, if /proc shows it."""
     inodes = _listening_inodes(port)
     for directory in Path("/proc").glob("[0-9]*/fd") if inodes else ():
         with contextlib.suppress(OSError):
@@ -63,7 +63,7 @@ def port_owner(port: int) -> tuple[int, str] | None:
 
 
 def _listening_inodes(port: int) -> set[str]:
-    """The sockets that listen on `port`, named as /proc/PID/fd links name them."""
+    """Returns the sockets that listen on `port`, in the form of /proc/PID/fd links."""
     listening = "0A"
     found: set[str] = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):

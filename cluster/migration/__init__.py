@@ -1,5 +1,5 @@
-"""Moving in from a running etcd: `raftkv kv import --from-etcd`.
+"""Migration from a running etcd: `raftkv kv import --from-etcd`.
 
-etcd.py   reads an etcd: pages of keys, changes, leases
-copy.py   makes raftkv's keys the same, and keeps them so until the switch
+etcd.py   reads keys, changes and leases from etcd
+copy.py   copies them to raftkv, and keeps them in sync until the switch
 """

@@ -1,11 +1,11 @@
-"""Keeps raftkv's keys the same as etcd's, until the clients have moved.
+"""Mirrors etcd's keys into raftkv until the clients have switched over.
 
-There are two ways to write. `align` goes through both stores side by side, as etcd was at one revision, and
-writes what differs: it is the first copy, and the last look before the switch. `follow` writes etcd's changes
-as they come. If it has missed some, `align` is run again, so nothing depends on a connection that holds.
+`align` compares raftkv with etcd at one revision, and writes the differences. It does both the initial copy
+and the final check before the switch. `follow` applies etcd's changes as they arrive. If it misses any,
+`align` runs again, so correctness doesn't depend on a stable connection.
 
-A lease keeps its id, so whoever holds it can renew it at raftkv after the switch. Until then the lease is
-renewed here for as long as etcd has it.
+A lease keeps its id, so its holder can renew it on raftkv after the switch. Until then it is renewed here for
+as long as etcd has it.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from raftkv.client.answers import key_bytes, key_text
 
 RENEWALS_A_TTL: Final = 4
 LEASES_EVERY_SECONDS: Final = 0.25  # etcd's shortest lease lasts 1 s
-PAUSE_SECONDS: Final = 1.0  # before etcd is asked again
+PAUSE_SECONDS: Final = 1.0  # before reconnecting to etcd
 LEASES_AT_ONCE: Final = 32
 
 
 @dataclass(frozen=True, slots=True)
 class Aligned:
-    """All `keys` are as they were in etcd at the revision; `changed` of them had to be written or deleted."""
+    """The result of `align`: all `keys` match etcd at `revision`, and `changed` were written or deleted."""
 
     revision: int
     keys: int
@@ -38,7 +38,7 @@ class Aligned:
 
 
 class Copy:
-    """Of all keys from `start` on and below `end`. `say` gets what people want to know meanwhile."""
+    """Copies the keys from `start` up to but excluding `end`. `say` receives progress messages."""
 
     def __init__(
         self, etcd: Etcd, client: Client, start: bytes, end: bytes | None, say: Callable[[str], None]
@@ -48,11 +48,11 @@ class Copy:
         self._start = start
         self._end = end
         self._say = say
-        self._leases: dict[int, int] = {}  # those that raftkv has, and their seconds
+        self._leases: dict[int, int] = {}  # the TTL in seconds of each lease that raftkv has
         self._stopping = asyncio.Event()
 
     def stop(self) -> None:
-        """Ends `follow`, once it has written what it has read."""
+        """Stops `follow` once it has written the changes it has read."""
         self._stopping.set()
 
     async def run(self, *, once: bool) -> Aligned:
@@ -65,10 +65,10 @@ class Copy:
         await self._renew(self._leases)
         return aligned
 
-    # --- side by side ------------------------------------------------------------------------------
+    # --- comparing ---------------------------------------------------------------------------------
 
     async def align(self) -> Aligned:
-        while True:  # each time less is left to write, so it is quicker
+        while True:  # each attempt has less to write, so it is faster
             try:
                 return await self._align_once()
             except Compacted:
@@ -85,7 +85,7 @@ class Copy:
         return Aligned(revision, keys, changed)
 
     async def _differences(self, page: Page) -> list[Pair]:
-        """What must be written so that raftkv has this page's keys, and no others between them."""
+        """Returns the writes that make raftkv match this page, including deletions of extra keys."""
         end = None if page.end is None else key_text(page.end)
         there = {
             key_bytes(item.key): (item.value, int(item.lease or "0", 16))
@@ -97,7 +97,7 @@ class Copy:
     # --- changes -----------------------------------------------------------------------------------
 
     async def follow(self, revision: int) -> None:
-        """Until `stop` is called."""
+        """Applies etcd's changes until `stop` is called."""
         while not self._stopping.is_set():
             try:
                 await self._follow_once(revision)
@@ -123,11 +123,11 @@ class Copy:
     # --- writing -----------------------------------------------------------------------------------
 
     async def _write(self, pairs: Sequence[Pair]) -> None:
-        """In this order. Raises ClientError."""
+        """Writes the pairs in order. Raises ClientError."""
         ended = await self._grant({pair.lease for pair in pairs if pair.lease} - self._leases.keys())
         operations = [
             {"op": "delete", "key": key_text(pair.key)}
-            # A key whose lease has ended is gone from etcd by now, and a change says so.
+            # etcd has already deleted the keys of an expired lease, and its watch will report that.
             if pair.value is None or pair.lease in ended
             else {"op": "put", "key": key_text(pair.key), "value": pair.value}
             | ({"lease": f"{pair.lease:x}"} if pair.lease else {})
@@ -165,7 +165,7 @@ class Copy:
             await asyncio.sleep(LEASES_EVERY_SECONDS)
 
     async def _renew(self, leases: Iterable[int]) -> None:
-        """Those that etcd has no more end by themselves."""
+        """Renews the leases that etcd still has, and lets the others expire."""
         limit = asyncio.Semaphore(LEASES_AT_ONCE)
 
         async def renew(lease: int) -> None:
@@ -175,7 +175,7 @@ class Copy:
                     return
                 try:
                     await self._client.keep_lease(f"{lease:x}")
-                except NotFound:  # raftkv was away for longer than the lease lasts
+                except NotFound:  # raftkv was unavailable for longer than the TTL
                     self._leases.pop(lease, None)
 
         async with asyncio.TaskGroup() as group:
@@ -184,7 +184,7 @@ class Copy:
 
 
 async def _first(*awaitables: Awaitable[Any]) -> Any:
-    """Waits for one of them, cancels the others, and returns or raises what the first one does."""
+    """Returns or raises the result of the first awaitable to finish, and cancels the others."""
     tasks = [asyncio.ensure_future(each) for each in awaitables]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)

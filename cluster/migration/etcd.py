@@ -1,6 +1,6 @@
-"""A running etcd, as its JSON gateway shows it. So nobody needs gRPC to move away.
+"""A client for etcd's JSON gateway, so that a migration needs no gRPC library.
 
-The gateway writes whole numbers as text, bytes in base64, and leaves out what has its default value.
+The gateway encodes integers as strings and bytes as base64, and omits fields that have their default value.
 """
 
 from __future__ import annotations
@@ -18,16 +18,16 @@ import msgspec
 
 PAGE_KEYS_FIRST: Final = 100
 PAGE_KEYS_MAX: Final = 1000
-PAGE_BYTES: Final = 4 << 20  # of values, more or less: etcd limits only how many keys there are in a page
+PAGE_BYTES: Final = 4 << 20  # a target for a page's values; etcd limits only the number of keys
 PAUSE_SECONDS: Final = 0.5  # after all endpoints have failed
-MESSAGE_BYTES_MAX: Final = 256 << 20  # of a watch: all changes of one transaction come in one line
-_IDS: Final = 1 << 64  # of leases. etcd reads the highest bit as a sign, raftkv does not
+MESSAGE_BYTES_MAX: Final = 256 << 20  # a watch sends all changes of a transaction in one line
+_IDS: Final = 1 << 64  # lease ids are signed in etcd, and unsigned in raftkv
 
 Json = dict[str, Any]
 
 
 class EtcdFailed(Exception):
-    """etcd refuses, or nobody answers in time."""
+    """etcd rejected the request, or did not respond in time."""
 
 
 class Compacted(Exception):
@@ -45,7 +45,7 @@ class Pair:
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """All keys from `start` on and below `end`; an end of None means that there is no limit."""
+    """The keys from `start` up to but excluding `end`. An `end` of None is unbounded."""
 
     start: bytes
     end: bytes | None
@@ -53,7 +53,7 @@ class Page:
 
 
 class Etcd:
-    """`user` is NAME:PASSWORD. Each request is repeated at the next endpoint for up to `timeout_s`."""
+    """`user` is NAME:PASSWORD. Each request is retried on the next endpoint for up to `timeout_s`."""
 
     def __init__(
         self, endpoints: Sequence[str], *, tls: ssl.SSLContext | None, user: str | None, timeout_s: float
@@ -74,8 +74,8 @@ class Etcd:
     # --- reading -----------------------------------------------------------------------------------
 
     async def revision(self, start: bytes, end: bytes | None) -> int:
-        """The newest one. Any read tells it, and a user may be allowed to read only this range. Raises
-        EtcdFailed if it went back: an etcd that lost its data must not take the copy with it."""
+        """Returns the current revision by reading this range, which may be all that the user can read. Raises
+        EtcdFailed if the revision went backwards: etcd's data loss must not spread to the copy."""
         asked = {**_range(start, end), "limit": "1", "keys_only": True}
         header = (await self._ask("/v3/kv/range", asked))["header"]
         cluster, revision = header["cluster_id"], int(header["revision"])
@@ -89,7 +89,7 @@ class Etcd:
         return revision
 
     async def pages(self, start: bytes, end: bytes | None, revision: int) -> AsyncIterator[Page]:
-        """The whole range, as it was at the revision. Raises Compacted."""
+        """Yields the range page by page, as of the revision. Raises Compacted."""
         limit = PAGE_KEYS_FIRST
         while True:
             asked = {**_range(start, end), "limit": str(limit), "revision": str(revision)}
@@ -105,13 +105,13 @@ class Etcd:
             limit = max(1, min(PAGE_KEYS_MAX, PAGE_BYTES * len(pairs) // max(1, size)))
 
     async def lease_seconds(self, lease: int) -> int:
-        """The whole time of the lease; 0 if it has ended."""
+        """Returns the lease's granted TTL, or 0 if it has expired."""
         signed = lease if lease < 1 << 63 else lease - _IDS
         found = await self._ask("/v3/lease/timetolive", {"ID": str(signed)})
         return int(found.get("grantedTTL", 0)) if int(found.get("TTL", 0)) > 0 else 0
 
     async def changes(self, start: bytes, end: bytes | None, after: int) -> AsyncGenerator[list[Pair]]:
-        """What is written after that revision. Ends with the connection. Raises Compacted."""
+        """Yields the changes after that revision until the connection closes. Raises Compacted."""
         asked = {"create_request": {**_range(start, end), "start_revision": str(after + 1)}}
         async with self._send("/v3/watch", asked, timeout_s=None) as answer:
             if answer.status != 200:
@@ -158,7 +158,7 @@ class Etcd:
         async with self._send(path, asked, timeout_s=attempt_s) as answer:
             if answer.status == 200:
                 return msgspec.json.decode(await answer.read(), type=Json)
-            if answer.status == 401 and self._headers:  # etcd's tokens end after 5 minutes
+            if answer.status == 401 and self._headers:  # etcd's tokens expire after 5 minutes
                 self._headers.clear()
                 raise aiohttp.ClientError("the token has ended")
             if answer.status >= 500:
@@ -184,7 +184,7 @@ class Etcd:
 
 
 def _range(start: bytes, end: bytes | None) -> Json:
-    """In etcd, a zero byte stands for the first key, and as the end for the last one."""
+    """In etcd, a zero byte is the lowest key, and as `range_end` means no upper bound."""
     return {"key": _encoded(start or b"\0"), "range_end": _encoded(end or b"\0")}
 
 
@@ -203,7 +203,7 @@ def _changed(event: Json) -> Pair:
 
 
 async def _lines(answer: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
-    """Lines of any length."""
+    """Yields lines of up to MESSAGE_BYTES_MAX bytes."""
     parts: list[bytes] = []
     size = 0
     async for chunk in answer.content.iter_any():
