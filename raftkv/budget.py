@@ -1,16 +1,15 @@
-"""Places and memory that all callers use, with a share for each of them. PURE.
+"""Shares connection slots and memory fairly among callers. No I/O.
 
-A **caller** is a token, or the address of clients that show none. One caller may take up all of a budget
-that nobody else needs. Once the budget is full, the caller that holds most of it gives way: first with what
-only waits for its client, then also with what is busy if another caller has less. So callers slow down only
-themselves.
+A **caller** is a token, or the address of clients that present none. One caller may use all of a budget
+that nobody else needs. Once the budget is full, the largest caller's holders are evicted: idle ones first,
+then busy ones if the requesting caller holds less. So a caller can only slow itself down.
 
 | budget | its limit |
 |---|---|
 | connections, watches of etcd's API; probes and metrics have a budget of their own | `--connections-max` |
-| bytes of unfinished requests and unread answers | `--buffered-body-bytes-max` |
+| bytes of unfinished requests and unread responses | `--buffered-body-bytes-max` |
 | exports | `--exports-max` |
-| requests and batches that a node passes on to the leader | in `api/forwarding/pool.py` |
+| requests and batches that a node forwards to the leader | in `api/forwarding/pool.py` |
 | secrets of tokens that wait to be verified | in `access/guard.py` |
 """
 
@@ -19,24 +18,24 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final, Protocol
 
-LOOKS_MAX: Final = 256  # at parts of one caller, to find one that gives way; they take 20 µs
+LOOKS_MAX: Final = 256  # eviction candidates examined per caller; this takes 20 µs
 
 
 class Holder(Protocol):
-    """What a part of a budget is used for."""
+    """The user of a part of a budget, such as a connection or a request."""
 
     @property
     def is_idle(self) -> bool:
-        """It only waits for its client."""
+        """Whether it is only waiting for its client."""
         ...
 
     def give_way(self) -> bool:
-        """Ends it soon, for another caller. Returns False if that is impossible now."""
+        """Evicts this holder for another caller. Returns False if that is not possible now."""
         ...
 
 
 class Part:
-    """What one holder takes up. Call `release` at the end; a second time does nothing."""
+    """One holder's allocation. Call `release` when done; releasing twice is harmless."""
 
     __slots__ = ("_budget", "caller", "holder", "size")
 
@@ -47,7 +46,7 @@ class Part:
         self.size = 0
 
     def resize(self, size: int) -> bool:
-        """Returns False if there is no room for more."""
+        """Returns False if there is no room to grow."""
         more = size - self.size
         budget = self._budget
         if more > 0 and budget.taken + more > budget.most and not budget.make_room(self, more):
@@ -56,7 +55,7 @@ class Part:
         return True
 
     def move(self, caller: str) -> None:
-        """It belongs to another caller, as is known by now."""
+        """Reassigns the allocation to another caller."""
         size = self.size
         self.release()
         self.caller = caller
@@ -67,33 +66,33 @@ class Part:
 
 
 class Budget:
-    """`taken` is what all callers hold of the `most` that there is."""
+    """A shared resource with capacity `most`, of which `taken` is in use."""
 
     def __init__(self, most: int) -> None:
         self.most = most
         self.taken = 0
         self._held: dict[str, int] = {}
-        self._parts: dict[str, dict[Part, None]] = {}  # of each caller, the oldest first
+        self._parts: dict[str, dict[Part, None]] = {}  # by caller, oldest first
 
     def take(self, caller: str, holder: Holder, size: int = 1) -> Part | None:
-        """None: there is no room."""
+        """Allocates `size` units. Returns None if there is no room."""
         part = Part(self, caller, holder)
         return part if part.resize(size) else None
 
     @property
     def is_shared(self) -> bool:
-        """Several callers hold something of it."""
+        """Whether several callers hold a part of it."""
         return len(self._held) > 1
 
     def is_filled_by(self, caller: str) -> bool:
-        """Little is left, and this caller holds most of the rest."""
+        """Whether the budget is nearly full and this caller holds most of what is in use."""
         return 4 * self.taken > 3 * self.most and 2 * self.held_by(caller) > self.taken
 
     def held_by(self, caller: str) -> int:
         return self._held.get(caller, 0)
 
     def change(self, part: Part, more: int) -> None:
-        """Only for `Part`."""
+        """Updates the accounting. Only `Part` may call this."""
         if not more:
             return
         caller = part.caller
@@ -108,7 +107,7 @@ class Budget:
             del self._held[caller], self._parts[caller]
 
     def make_room(self, part: Part, more: int) -> bool:
-        """Has others give way until `part` can grow by so much. Returns False if they don't."""
+        """Evicts holders until `part` can grow by `more`. Returns False if that fails."""
         if more > self.most:
             return False
         wanted = self.held_by(part.caller) + more
@@ -121,7 +120,7 @@ class Budget:
         return True
 
     def _gives_way(self, caller: str, but: Part, *, busy: bool) -> bool:
-        """Ends one of the caller's parts, if one can be ended. `busy`: even one that is."""
+        """Tries to evict one of the caller's parts. Busy ones are eligible only if `busy` is set."""
         parts = self._parts.get(caller, {})
         looked_at = [each for each in islice(parts, LOOKS_MAX) if each is not but]
         working = []
@@ -132,7 +131,7 @@ class Budget:
                 return True
         if busy and any(map(_ended, working)):
             return True
-        for each in looked_at:  # the next time, look at others
+        for each in looked_at:  # rotate, so that the next call examines other parts
             parts[each] = parts.pop(each)
         return False
 

@@ -1,8 +1,8 @@
-"""The clock for how long ago something was: it goes on while the machine sleeps.
+"""A monotonic clock that keeps running while the machine is suspended.
 
-CLOCK_MONOTONIC stands still meanwhile, on Linux. To a node that slept for an hour, a request in its sockets
-would look new, its last word from the leader fresh, and its lease for reads valid. Where the system has no
-CLOCK_BOOTTIME, as on macOS, a sleep goes unnoticed. So does a virtual machine that is paused from outside.
+On Linux, CLOCK_MONOTONIC stops during a suspend. After an hour's suspend, a node would consider buffered
+requests new, its last contact with the leader recent, and its read lease valid. A suspend goes unnoticed on
+systems without CLOCK_BOOTTIME, such as macOS. So does the pause of a virtual machine by its host.
 """
 
 from __future__ import annotations
@@ -13,5 +13,5 @@ from functools import partial
 
 now_s: Callable[[], float] = time.monotonic
 if hasattr(time, "CLOCK_BOOTTIME"):
-    # Without a call of Python code, since it is asked often.
+    # `partial` avoids a Python frame on this hot path.
     now_s = partial(time.clock_gettime, time.CLOCK_BOOTTIME)

@@ -1,4 +1,4 @@
-"""Encryption of what is stored: backups, and the journal and snapshots on a node's own disk. PURE.
+"""Encryption at rest for backups, the journal and local snapshots. No I/O.
 
     content = piece*
     piece   = AES-256-GCM of the next 64 KiB | tag (16 bytes)         an empty content has one empty piece
@@ -6,12 +6,12 @@
 
 A `Cipher` has a key of its own: the HMAC-SHA256 of a context under the key from the settings. Every context
 has a random salt, and a cipher encrypts each number once. So no nonce is used twice, even if a directory is
-copied and both copies go on.
+copied and both copies stay in use.
 
     file = "rkv-enc" | format u8 | key's id (8 bytes) | salt (16 bytes) | size of the content u64 | content
 
 The context of a file is everything before its content, and its name. So it can be decrypted only under its
-own name, and with all its pieces in order. A part can be read alone.
+own name, and with all its pieces in order. Each piece can be decrypted independently.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Altered(ValueError):
 
 class Cipher:
     def __init__(self, key: bytes, context: bytes) -> None:
-        """`context` holds a salt that nothing else had."""
+        """`context` must contain a unique salt."""
         # Imported here, so that a journal that isn't encrypted needs no library.
         from cryptography.exceptions import InvalidTag
         from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -52,7 +52,7 @@ class Cipher:
         self._aead = AESGCM(hmac.digest(key, context, "sha256"))
 
     def encrypt(self, data: bytes, number: int = 0, also: bytes | None = None) -> bytes:
-        """Use each `number` once. `also` is authenticated with each piece, and not part of the result."""
+        """Never reuse a `number`. `also` is authenticated with each piece, but not stored."""
         if len(data) <= PIECE_BYTES:
             return self._aead.encrypt(_NONCE.pack(0, number), data, also)
         view = memoryview(data)
@@ -69,7 +69,7 @@ class Cipher:
         number: int = 0,
         also: bytes | None = None,
     ) -> bytes:
-        """The pieces from `first` to `last`, with which `stored` begins. Raises Altered."""
+        """Decrypts pieces `first` to `last`, inclusive. `stored` begins with `first`. Raises Altered."""
         view = memoryview(stored)
         try:
             return b"".join(
@@ -85,22 +85,22 @@ class Cipher:
 
 
 def pieces_in(size: int) -> int:
-    """How many pieces a content of that size has."""
+    """Returns the number of pieces for a plaintext of `size` bytes."""
     return max(1, -(-size // PIECE_BYTES))
 
 
 def encrypted_bytes(size: int) -> int:
-    """The size of such a content once it is encrypted."""
+    """Returns the ciphertext size for a plaintext of `size` bytes."""
     return size + TAG_BYTES * pieces_in(size)
 
 
 def decrypted_bytes(size: int) -> int:
-    """The size of the content that takes `size` bytes."""
+    """Returns the plaintext size for a ciphertext of `size` bytes."""
     return max(0, size - TAG_BYTES * -(-size // STORED_PIECE_BYTES))
 
 
 def key_id(key: bytes) -> bytes:
-    """Names the key and says nothing about it."""
+    """Returns an identifier that reveals nothing about the key."""
     return hmac.digest(key, b"id", "sha256")[:8]
 
 
@@ -117,7 +117,7 @@ def key_id_of_file(header: bytes) -> bytes:
 
 
 class FileContent:
-    """The pieces that belong to one header and one name."""
+    """Decrypts the pieces of the file with the given header and name."""
 
     def __init__(self, key: bytes, header: bytes, name: str) -> None:
         self._cipher = Cipher(key, header + name.encode())
@@ -125,7 +125,7 @@ class FileContent:
         self.pieces = pieces_in(size)
 
     def decrypt(self, first: int, last: int, stored: bytes | memoryview) -> bytes:
-        """The content of the pieces from `first` to `last`. Raises Altered."""
+        """Decrypts pieces `first` to `last`, inclusive. Raises Altered."""
         return self._cipher.decrypt(stored, first, last)
 
 
@@ -134,14 +134,14 @@ class FileContent:
 
 @dataclass(frozen=True, slots=True)
 class DiskKeys:
-    """How a node keeps its data directory. `encrypts`: with the first of `keys`. All of them decrypt."""
+    """The keys of a data directory. Any of them decrypts; if `encrypts` is set, the first one encrypts."""
 
     keys: tuple[bytes, ...] = field(default=(), repr=False)
     encrypts: bool = False
 
     @property
     def newest(self) -> bytes | None:
-        """What is written is encrypted with this key; None: not at all."""
+        """The key for new data, or None if new data is not encrypted."""
         return self.keys[0] if self.encrypts else None
 
     @property
@@ -149,7 +149,7 @@ class DiskKeys:
         return None if self.newest is None else key_id(self.newest).hex()
 
     def find(self, wanted: bytes, what: str) -> bytes:
-        """The key with that id. `what` needs it. Raises ConfigError."""
+        """Returns the key with id `wanted`, or raises a ConfigError that names `what`."""
         for key in self.keys:
             if key_id(key) == wanted:
                 return key

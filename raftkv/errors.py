@@ -1,7 +1,7 @@
 """Every error that raftkv raises, and whether the write may have happened.
 
 Normal results of a command, such as a false condition or a missing key, are values in `model.py`. An error
-here means that something was refused or interrupted, or that the process must stop. Its `outcome` tells the
+here means that something was rejected or interrupted, or that the process must stop. Its `outcome` tells the
 client:
 
 - `NOT_APPLIED`: the write did not happen and never will. Repeating it is safe.
@@ -18,10 +18,10 @@ Outcome = Literal["not_applied", "unknown"]
 
 
 class RaftkvError(Exception):
-    """The base of all errors. `code` is a stable name for programs. `retryable`: trying again can help.
+    """The base of all errors. `code` is a stable name for programs, and `retryable` says if a retry can help.
 
-    `settled`: the state machine gave this answer, so it holds for every attempt under the same idempotency
-    key. Any other refusal concerns only its own attempt.
+    `settled` means that the state machine produced the error, so it holds for every attempt with the same
+    idempotency key. Any other rejection applies only to its own attempt.
     """
 
     code: ClassVar[str] = "internal"
@@ -30,13 +30,14 @@ class RaftkvError(Exception):
     settled = False
 
     def bare(self) -> Self:
-        """Call it before you keep the error. It forgets the functions that it went through. Otherwise these,
-        and the error that they keep, stay in memory with all they know until the garbage collector runs."""
+        """Drops the traceback and chained exceptions. Call this before storing the error, or a reference
+        cycle keeps its frames and their locals alive until the garbage collector runs.
+        """
         self.__traceback__ = self.__cause__ = self.__context__ = None
         return self
 
 
-# --- requests that were refused or interrupted -----------------------------------------------------
+# --- requests that were rejected or interrupted ----------------------------------------------------
 
 
 class BadRequest(RaftkvError):
@@ -46,7 +47,7 @@ class BadRequest(RaftkvError):
 
 
 class LimitExceeded(RaftkvError):
-    """Something is larger than a limit; names the limit, the size and the flag that sets it."""
+    """A size limit was exceeded. The error names the limit, the size and the flag that sets it."""
 
     def __init__(self, message: str, *, limit: int, size: int | None, flag: str) -> None:
         super().__init__(message)
@@ -97,8 +98,7 @@ class TooManyLeases(RaftkvError):
 
 
 class LockHeld(RaftkvError):
-    """Somebody else still holds the lock when the time is up. `token` is the holder's, `holder` what it says
-    about itself."""
+    """The lock was still held at the timeout. `token` and `holder` identify its current holder."""
 
     code = "lock_held"
 
@@ -109,8 +109,7 @@ class LockHeld(RaftkvError):
 
 
 class LockLost(RaftkvError):
-    """The write was only for the holder of a lock, and its token no longer holds it. `token` is the present
-    holder's, or 0."""
+    """A fenced write's token no longer holds the lock. `token` is the current holder's, or 0."""
 
     code = "lock_lost"
 
@@ -120,19 +119,19 @@ class LockLost(RaftkvError):
 
 
 class Unavailable(RaftkvError):
-    """This node can't take the request now; nothing was done with it. Try again, perhaps elsewhere."""
+    """This node can't serve the request now, and did not start it. Retry, perhaps on another node."""
 
     retryable = True
 
 
 class NoLeader(Unavailable):
-    """No leader is known. A write is never queued for a leader to come."""
+    """No leader is known. Writes are never queued until one is elected."""
 
     code = "no_leader"
 
 
 class NotLeader(Unavailable):
-    """Another node leads. `leader_url` is its advertised client URL."""
+    """Another node is the leader. `leader_url` is its advertised client URL."""
 
     code = "not_leader"
 
@@ -189,7 +188,7 @@ class MemoryLow(NoRoom):
 
 
 class RateLimited(Unavailable):
-    """The token has reached its limit of operations a second."""
+    """The token has exceeded its limit of operations per second."""
 
     code = "rate_limited"
 
@@ -199,7 +198,7 @@ class RateLimited(Unavailable):
 
 
 class Unauthenticated(RaftkvError):
-    """There is no valid token. `presented`: the request had something that looked like one."""
+    """The request has no valid token. `presented` says whether it carried an invalid one."""
 
     code = "unauthenticated"
 
@@ -209,7 +208,7 @@ class Unauthenticated(RaftkvError):
 
 
 class Forbidden(RaftkvError):
-    """The token does not permit it."""
+    """The token does not permit the request."""
 
     code = "forbidden"
 
@@ -219,7 +218,7 @@ class NoSuchToken(RaftkvError):
 
 
 class LastAdmin(RaftkvError):
-    """Without this token, nobody could create tokens."""
+    """This is the last token that can create tokens."""
 
     code = "last_admin"
 
@@ -247,13 +246,13 @@ class ChangeInFlight(Unavailable):
 
 
 class QuorumAtRisk(RaftkvError):
-    """After this change, too few voters would answer to commit anything."""
+    """After this change, too few voters would be reachable to form a quorum."""
 
     code = "quorum_at_risk"
 
 
 class NotCaughtUp(RaftkvError):
-    """The learner lacks too much of the log to become a voter."""
+    """The learner is too far behind to become a voter."""
 
     code = "not_caught_up"
     retryable = True
@@ -274,8 +273,9 @@ class TransferFailed(RaftkvError):
 
 
 class StoreUnavailable(Unavailable):
-    """The backup store is away, slow, full, or refuses. `reason` is one word for programs; the message says
-    what to do. After `timed_out`, the operation may have happened, or may still happen."""
+    """The backup store is unreachable, slow or full, or rejected the request. `reason` is a code for
+    programs. After `timed_out`, the operation may have happened, or may still happen.
+    """
 
     code = "store_unavailable"
 
@@ -307,7 +307,7 @@ class CommitTimeout(RaftkvError):
 
 
 class LeaderChanged(RaftkvError):
-    """Leadership changed during the write, and this node can't find out what became of it."""
+    """Leadership changed during the write, and this node can't determine its outcome."""
 
     code = "leader_changed"
     outcome = "unknown"
@@ -324,7 +324,7 @@ class InternalErrorOnWrite(InternalError):
     outcome = "unknown"
 
 
-# --- what a node can't go on with ------------------------------------------------------------------
+# --- fatal errors --------------- ------------------------------------------------------------------
 
 
 class Fatal(RaftkvError):
@@ -333,7 +333,7 @@ class Fatal(RaftkvError):
 
 
 class ConfigError(Fatal):
-    """The configuration is wrong; says which setting, which value, and what is allowed."""
+    """The configuration is invalid. The message names the setting, its value, and what is allowed."""
 
     code = "config"
 
@@ -345,7 +345,7 @@ class JournalDamaged(Fatal):
 
 
 class JournalLocked(Fatal):
-    """Another process holds the journal's directory. Says which directory."""
+    """Another process has locked the journal's directory."""
 
     code = "journal_locked"
 
@@ -369,11 +369,11 @@ class SnapshotDamaged(RaftkvError):
 
 
 class SnapshotTooNew(SnapshotDamaged):
-    """A newer release wrote it. Nothing is wrong with it."""
+    """The snapshot is intact, but was written by a newer release."""
 
 
 class SnapshotMissing(RaftkvError):
-    """No snapshot by that id."""
+    """There is no snapshot with this id."""
 
     code = "snapshot_missing"
 
@@ -385,7 +385,7 @@ class ReleaseTooOld(Fatal):
 
 
 class IdentityRefused(Fatal):
-    """The peers refuse this node (another cluster, an unknown name, an empty disk under a known name)."""
+    """The peers reject this node: wrong cluster, unknown name, or an empty disk under a known name."""
 
     code = "identity_refused"
 

@@ -12,8 +12,9 @@ T = TypeVar("T")
 
 
 def callback_for(future: asyncio.Future[Any]) -> Callable[[Any], None]:
-    """A callback that gives the future its result, or raises there the exception that it is called with.
-    Does nothing if the caller is gone."""
+    """Returns a callback that resolves the future with its argument, which is raised if it is an exception.
+    The callback does nothing if the future is already done.
+    """
 
     def done(result: Any) -> None:
         if future.done():

@@ -1,4 +1,4 @@
-"""What a node counts, and how Prometheus reads it.
+"""A node's metrics, and their export in the Prometheus text format.
 
 Counting happens in every request, so it only adds to plain numbers. Expensive work happens at scrape
 time. Labels are routes and fixed words, never keys, so their number is limited. Every name begins with
@@ -23,7 +23,7 @@ from prometheus_client.core import (
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
-# Seconds. From an answer out of memory to the 5 s after which a write is given up.
+# In seconds, from a read served from memory to beyond the 5 s write timeout.
 BUCKETS = (
     0.0001,
     0.00025,
@@ -44,7 +44,7 @@ BUCKETS = (
 )
 
 
-# Seconds, of what takes far less than a request: a sync, a batch applied, a late timer.
+# In seconds, for work much shorter than a request: a sync, applying a batch, or a timer's lag.
 SHORT_BUCKETS = (
     *(0.00005, 0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01),
     *(0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5),
@@ -54,7 +54,7 @@ COUNT_BUCKETS = tuple(float(1 << power) for power in range(12))  # 1 to 2,048 in
 
 @dataclass(frozen=True, slots=True)
 class Sample:
-    """One number that the node tells when it is asked. Samples of one name have the same label names."""
+    """A value collected at scrape time. Samples with the same name must have the same label names."""
 
     name: str
     help: str
@@ -64,7 +64,7 @@ class Sample:
 
 
 class Histogram:
-    """Counts values between bounds, upper bounds included, and their sum."""
+    """Counts values in buckets with inclusive upper bounds, and tracks their sum."""
 
     __slots__ = ("bounds", "counts", "sum")
 
@@ -80,7 +80,7 @@ class Histogram:
 
 @dataclass(frozen=True, slots=True)
 class Distribution:
-    """A histogram that the node tells when it is asked."""
+    """A histogram collected at scrape time."""
 
     name: str
     help: str
@@ -88,11 +88,11 @@ class Distribution:
 
 
 Source = Callable[[], Iterable[Sample | Distribution]]
-Derive = Callable[[Mapping[str, list[Metric]]], Iterable[Metric]]  # more metrics from ours, by name
+Derive = Callable[[Mapping[str, list[Metric]]], Iterable[Metric]]  # derives metrics from ours, given by name
 
 
 class RequestTimes:
-    """Requests of one route and method: how many took how long, and with which status they ended."""
+    """The latency histogram and status counts of one route and method."""
 
     __slots__ = ("buckets", "seconds", "statuses")
 
@@ -118,7 +118,7 @@ Requests = Mapping[tuple[str, str], RequestTimes]  # by route and method
 
 @dataclass(frozen=True, slots=True)
 class _Collected:
-    """For `generate_latest`."""
+    """Adapts a tuple of metrics to the collector interface of `generate_latest`."""
 
     metrics: tuple[Metric, ...]
 
@@ -127,14 +127,14 @@ class _Collected:
 
 
 class Metrics:
-    """`source` adds numbers that somebody else keeps; equal samples of several sources are added up.
-    `process`: this process's own are among them.
+    """The metrics registry. Samples with the same name and labels from several sources are summed.
 
-    Other processes of this node may count as well: `gather` asks them, and `requests_elsewhere` has what they
-    said."""
+    `process` adds the standard process metrics. If the node has worker processes, `gather` fetches their
+    counts and `requests_elsewhere` returns them.
+    """
 
     def __init__(self, *, process: bool = True) -> None:
-        self.requests: dict[tuple[str, str], RequestTimes] = {}  # those of this process
+        self.requests: dict[tuple[str, str], RequestTimes] = {}  # this process only
         self._sources: list[Source] = []
         self._registry = CollectorRegistry(auto_describe=False)
         self._registry.register(self)
@@ -151,23 +151,23 @@ class Metrics:
         self.times(template, method).add(status, seconds)
 
     def times(self, template: str, method: str) -> RequestTimes:
-        """For who adds to the same one again and again."""
+        """Returns the route's counters, which a frequent caller can cache."""
         times = self.requests.get((template, method))
         if times is None:
             times = self.requests[template, method] = RequestTimes()
         return times
 
     def text(self) -> bytes:
-        """The Prometheus text format. Call `gather` before, if there is one."""
+        """Renders the Prometheus text format. Await `gather` first, if it is set."""
         return b"".join(self.parts())
 
     def parts(self) -> Iterator[bytes]:
-        """The text in short parts, which take 10 ms together. Counting may go on in between."""
+        """Renders the text in short parts, 10 ms in total. Counters may change between parts."""
         name = ""
         for metric in self._with_derived():
             text = generate_latest(_Collected((metric,)))
             if metric.name == name:
-                text = text.split(b"\n", 2)[2]  # a metric has its help and its type once
+                text = text.split(b"\n", 2)[2]  # HELP and TYPE may appear only once per metric
             name = metric.name
             yield text
 
@@ -180,7 +180,7 @@ class Metrics:
             yield from self.derive(own)
 
     def collect(self) -> Iterable[Metric]:
-        """For the registry. Several in a row may have the same name."""
+        """Implements the collector interface. Consecutive metrics may have the same name."""
         yield from self._request_families()
         families: dict[str, dict[tuple[str, ...], Sample]] = {}
         for source in self._sources:
@@ -221,7 +221,7 @@ class Metrics:
 
 
 def _family(samples: Mapping[tuple[str, ...], Sample]) -> Metric:
-    """Samples of one name, by their labels."""
+    """Builds a metric family from samples of one name, keyed by their labels."""
     first = next(iter(samples.values()))
     kind = CounterMetricFamily if first.counter else GaugeMetricFamily
     family = kind("raftkv_" + first.name, first.help, labels=list(first.labels))
@@ -238,7 +238,7 @@ def _histogram_family(name: str, told: Distribution) -> Metric:
 
 
 def cumulated(bounds: Iterable[float], counts: Iterable[int]) -> list[tuple[str, float]]:
-    """As Prometheus has buckets: each with all that is below it."""
+    """Converts bucket counts to the cumulative form that Prometheus uses."""
     total = 0
     buckets: list[tuple[str, float]] = []
     for bound, count in zip((*map(str, bounds), "+Inf"), counts, strict=True):

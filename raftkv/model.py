@@ -1,6 +1,6 @@
 """The values that the layers pass to each other: items, results of commands, members, identities.
 
-All of them are frozen. Keys are bytes, mostly UTF-8, and the store is in the order of these bytes.
+All of them are frozen. Keys are bytes, mostly UTF-8, and the store sorts them bytewise.
 """
 
 from __future__ import annotations
@@ -15,8 +15,7 @@ DEFAULT_CONTENT_TYPE = "application/octet-stream"
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """One key at one revision. `version` counts the writes since its creation, from 1. `lease`: its lease, or
-    0."""
+    """A key at one revision. `version` counts its writes since creation, from 1. `lease` is 0 for none."""
 
     key: bytes
     value: bytes
@@ -28,24 +27,26 @@ class Item:
 
 
 def key_fields(key: bytes, name: str = "key") -> dict[str, str]:
-    """A key, or the beginning of one, as JSON and queries have it. Keys that came through etcd's API may be
-    any bytes. One that is not UTF-8 is in base64, and called `key_base64`."""
+    """Encodes a key or prefix for JSON and query strings. Keys written through etcd's API may be any bytes,
+    so one that is not UTF-8 is encoded in base64, under `<name>_base64`.
+    """
     try:
         return {name: key.decode()}
     except UnicodeDecodeError:
         return {f"{name}_base64": base64.b64encode(key).decode()}
 
 
-# --- results: what `Machine.apply` answers for each command. Values, never exceptions. ------------------
+# --- results: what `Machine.apply` returns for each command. Values, never exceptions. ------------------
 
 
 class Result(msgspec.Struct, frozen=True, gc=False):
-    """What a command is answered with. A struct costs a fifth of a frozen dataclass: each node makes two for
-    each write. The `tag` of each kind names it among the outcomes that are kept, so it never changes."""
+    """The result of a command. Each node creates two per write, and a struct costs a fifth of a frozen
+    dataclass. Stored outcomes identify their type by its `tag`, so a tag must never change.
+    """
 
 
 class Refused(Result, frozen=True, gc=False):
-    """Nothing has changed."""
+    """The command was rejected, and nothing has changed."""
 
 
 class IdempotencyMismatch(Result, frozen=True, gc=False):
@@ -53,26 +54,26 @@ class IdempotencyMismatch(Result, frozen=True, gc=False):
 
 
 class IdempotencyExpired(Result, frozen=True, gc=False):
-    """n lies below the window of its client's last outcomes. `lowest` is the lowest n still accepted."""
+    """The sequence number is below the client's window of stored outcomes, which starts at `lowest`."""
 
     lowest: int
 
 
 class Reconfigured(Result, frozen=True, gc=False):
-    """The log entry with this membership was committed. No command's result, but told in the same way."""
+    """This membership was committed. It is delivered like a command's result, although it is not one."""
 
     membership: Membership
 
 
 class Applied(msgspec.Struct, frozen=True, gc=False):
-    """A command's result as applied at log `index`. `replayed`: the stored outcome of an earlier attempt."""
+    """A command's result at log `index`. If `replayed`, it is the stored outcome of an earlier attempt."""
 
     index: int
     result: Result
     replayed: bool = False
 
 
-# --- who is who ----------------------------------------------------------------------------------------
+# --- membership ----------------------------------------------------------------------------------------
 
 
 @dataclass(frozen=True, slots=True)
@@ -91,7 +92,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """Who this node is. `instance` is drawn once for an empty disk; `cluster` is empty until formed."""
+    """A node's identity. `instance` is generated once, when the disk is empty."""
 
     name: str
     instance: str  # 32 hex digits
@@ -100,7 +101,7 @@ class Identity:
 
 @dataclass(frozen=True, slots=True)
 class StoreIdentity:
-    """The store of a cluster's backups: where it is, and the id that it must show."""
+    """The URL of a cluster's backup store, and the id that the store must have."""
 
     url: str
     id: str  # 32 hex digits
@@ -145,5 +146,5 @@ class Membership(msgspec.Struct, frozen=True, omit_defaults=True):
         return next((member for member in self.members if member.name == name), None)
 
     def instance(self, name: str) -> str | None:
-        """ "" for a member that has not connected yet, None for a stranger."""
+        """Returns "" for a member that has not connected yet, and None for an unknown name."""
         return dict(self.instances).get(name)

@@ -1,7 +1,7 @@
-"""Files that a node reads again when they change: certificates, and the keys that must stay secret.
+"""Files that a node reloads when they change: certificates and secret keys.
 
-A thread reads them, because a file system can hang. What it read is put to use on the event loop. New files
-that are wrong change nothing: the old content stays in use, and `problem` says why.
+A thread reads them, because a file system can hang, and the event loop applies the result. If a new file is
+invalid, the old content stays in use and `problem` says why.
 """
 
 from __future__ import annotations
@@ -24,28 +24,30 @@ class Watched(Protocol):
     """What a `Watcher` keeps up to date."""
 
     def look(self, *, at_once: bool = False) -> Any:
-        """What the files have now, or ConfigError; None if they haven't changed. Runs on a thread, so it
-        changes nothing that others read."""
+        """Returns the new content, a ConfigError, or None if nothing changed. It runs on a thread, so it must
+        not modify shared state.
+        """
 
     def take(self, outcome: Any) -> None:
-        """Uses what `look` returned. Runs on the loop."""
+        """Applies the result of `look`. Runs on the event loop."""
 
     def remind(self, now_s: float) -> None:
         """Runs on the loop after each check."""
 
 
 class Changes:
-    """Whether files have changed since they were last read. Several files are rarely written together, so a
-    change must look the same in two checks, unless `at_once`."""
+    """Detects whether files have changed since they were last read. Related files are rarely written
+    atomically, so a change must be stable across two checks, unless `at_once` is set.
+    """
 
     def __init__(self, paths: Sequence[Path], *, read: bool = True) -> None:
-        """`read`: they are read right after this. Otherwise the next two checks find a change."""
+        """Set `read` if the caller reads the files next. Otherwise they start out as changed."""
         self._paths = paths
         self._seen = self._stamps()
         self._read: object = self._seen if read else None
 
     def due(self, *, at_once: bool) -> bool:
-        """If so, the files count as read."""
+        """Returns whether the files should be read now, and if so marks them as read."""
         stamps = self._stamps()
         settled = stamps == self._seen
         self._seen = stamps
@@ -59,7 +61,7 @@ class Changes:
 
 
 def _stamp(path: Path) -> tuple[int, int, int, int] | None:
-    """Changes with the file's content, and with its rights: these may be what kept it from being read."""
+    """Returns a value that changes with the content or the permissions, which may have blocked a read."""
     try:
         found = path.stat()
     except OSError:
@@ -68,15 +70,15 @@ def _stamp(path: Path) -> tuple[int, int, int, int] | None:
 
 
 class Keys:
-    """The keys in one file. The first is the newest, which is used for everything new; all are accepted."""
+    """The keys in one file. All are accepted, and the first, the newest, is used for new data."""
 
     def __init__(
         self, use: str, path: Path, current: tuple[bytes, ...], read: Callable[[Path], tuple[bytes, ...]]
     ) -> None:
-        """`current`: what was read from it at the start. `read` raises ConfigError."""
+        """`current` holds the keys read at startup. `read` may raise ConfigError."""
         self.use = use
         self.current = current
-        self.problem = ""  # with the file as it is now
+        self.problem = ""  # why the latest reload failed
         self.on_change: list[Callable[[tuple[bytes, ...]], None]] = []
         self._path = path
         self._read = read
@@ -156,8 +158,9 @@ class Watcher:
 
 
 def _look(watched: Watched, *, at_once: bool) -> Any:
-    """As `Watched.look`. A file may vanish while it is read, and libraries have many ways to refuse one. The
-    thread must outlive that, or later files would never be read."""
+    """Calls `Watched.look` and converts any exception to a ConfigError. A file may vanish during the read,
+    and libraries raise many types of errors. The thread must survive them, or reloading would stop.
+    """
     try:
         return watched.look(at_once=at_once)
     except Exception as error:  # noqa: BLE001  # the edge: whatever it is, the operator is told

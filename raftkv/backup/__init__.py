@@ -1,37 +1,37 @@
-"""Backups: what a cluster keeps in a store outside its own disks, and how it gets it back.
+"""Backups: copies of a cluster's data in an external store, and restores from them.
 
-**The problem.** A backup is needed on the worst day, when nobody can check it. A directory that isn't mounted
-looks empty, a missing object looks like the end, and clocks lie. Each of these could turn a loss into a wrong
-answer that looks right. Hence the one rule: **a restore returns everything up to the requested moment, or it
-refuses and names the moments that it can return.** Nothing here takes an absence for an answer.
+**The problem.** A backup is needed when nothing is left to check it against. An unmounted directory looks
+empty, a missing object looks like the end of the log, and clocks can be wrong. Each of these could turn data
+loss into a plausible but wrong restore. Hence the one rule: **a restore returns everything up to the
+requested point, or it fails and names the points that it can restore.** Absence is never taken as evidence.
 
 **Where to start.**
 
-    bucket.py        what a store has to do; `directory.py`, `rados.py` and `s3.py` do it
-    encrypted.py     encrypts for a store that isn't trusted
+    bucket.py        the storage interface, implemented by `directory.py`, `rados.py` and `s3.py`
+    encrypted.py     encryption for an untrusted store
     store.py         the store's identity, and a catalogue for each cluster in it
-    catalogue.py     which snapshots there are, and every decision about them
-    snapshots.py     copies snapshots there and removes old ones
-    stored_log.py    the committed log between the snapshots; `ranges.py` has its bytes
+    catalogue.py     the list of snapshots, and every decision about them
+    snapshots.py     uploads snapshots and removes old ones
+    stored_log.py    the committed log between snapshots; `ranges.py` has its format
     format_1.py      the first release's format, which clusters at level 1 still write; also `format_1_log.py`
-    backup.py        what a node does for all this, while it leads
-    recovery.py      from the store to the data of one moment
-    changes.py       which revisions changed certain keys
+    backup.py        runs all of this on the leader
+    recovery.py      restores the state at a point in time
+    changes.py       finds the revisions that changed given keys
 
 **Concepts.**
 
-- An **object** is written once. A **register** can change, but only from the content that the writer has
-  read. So a late write or a deposed leader does no harm.
-- The cluster remembers the **identity** of its store. A place that doesn't show it gets nothing.
-- A **range** is a piece of the log. It has the hash of the range before it, so gaps and foreign histories are
-  noticed.
-- **Log time** advances only with the leaders' monotonic clocks, and decides what is old enough to delete. A
-  wrong wall clock can't delete a backup. If one was set back, some times exist twice, and a restore asks
-  which one you mean.
-- Snapshots **share** the chunks that did not change, but never with the snapshot before them. `catalogue.py`
-  says how long a chunk stays.
-- A large snapshot is **rare**: the log behind the last one has the same changes, and costs less.
-- A snapshot is deleted only after the one that replaces it was read back completely.
+- An **object** is immutable. A **register** changes only by compare-and-swap, so a delayed write or a deposed
+  leader does no harm.
+- The cluster records the **identity** of its store, and writes nothing to a location that lacks it.
+- A **range** is a segment of the log. It has the hash of the previous range, which reveals gaps and divergent
+  histories.
+- **Log time** advances only with the leaders' monotonic clocks, and decides what is old enough to delete, so
+  a wrong wall clock can't delete a backup. If a wall clock was set back, some times are ambiguous, and a
+  restore asks which one you mean.
+- Snapshots **share** unchanged chunks, but never with their immediate predecessor. `catalogue.py` decides
+  when a chunk can be removed.
+- Large snapshots are **rare**, because the log after the last one has the same changes and costs less.
+- A snapshot is deleted only after its replacement has been read back completely.
 
 `docs/backup-and-restore.md` describes the objects in a store and the commands.
 """

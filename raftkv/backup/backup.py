@@ -1,10 +1,10 @@
-"""Everything that a node does for the store, as one object. Sans-IO.
+"""Coordinates a node's uploads of snapshots and the log. Sans-IO.
 
-Nothing is sent until the cluster remembers the store. The leader finds or creates it, and its `identity`
-becomes part of the membership. Each job then checks that the place still shows this identity. So a file
-system that is not mounted gets nothing.
+Nothing is uploaded until the cluster has recorded the store. The leader finds or creates it, and its
+`identity` becomes part of the membership. Each job then verifies that identity, so nothing is written to the
+mount point of an unmounted file system.
 
-Protocol level 1 is the exception. The first release knows no identities and only store format 1, so a cluster
+Protocol level 1 is the exception. The first release has no identities and only store format 1, so a cluster
 at that level keeps using format 1.
 """
 
@@ -34,13 +34,13 @@ LEVEL_WAIT_S: Final = 5.0
 
 Job = Callable[[], Any]
 Done = Callable[[Any], None]
-Run = Callable[[str, Job, Done], None]  # a worker's name, a blocking job, the callback for its result
+Run = Callable[[str, Job, Done], None]  # (thread name, blocking job, callback for its result)
 
 
 class Backup:
-    """`run` has two workers, "archive" and "log-archive". Each does its jobs in order, and neither waits for
-    the other. With `interval_s` 0 the log is not archived. `lease_s` is an election timeout. `clock` is
-    monotonic, `wall_clock` Unix time."""
+    """`run` uses two independent executor threads, "archive" and "log-archive". An `interval_s` of 0 disables
+    log archiving. `lease_s` is an election timeout. `clock` is monotonic, and `wall_clock` is Unix time.
+    """
 
     def __init__(
         self,
@@ -89,7 +89,7 @@ class Backup:
             )
 
     def archived(self) -> int:
-        """The store has the log up to this index, so the journal may drop it."""
+        """Returns the index up to which the store has the log, so that the journal may drop it."""
         return EVERYTHING if self._log is None else self._log.archived
 
     def request(self, manifest: Manifest, done: Done) -> None:
@@ -109,7 +109,7 @@ class Backup:
         *,
         level_1: bool = False,
     ) -> bool:
-        """Call it every tick. Returns True if a new local snapshot is needed. `remembered` and `level_1`
+        """Call this on every tick. Returns True if a new local snapshot is needed. `remembered` and `level_1`
         describe the committed membership: its store, and whether its protocol level is 1."""
         if self._uses_format_1 and not level_1:
             self._uses_format_1 = False
@@ -126,8 +126,10 @@ class Backup:
         return self._archiver.advance(Situation(now.term, newest, now.revision, now.log_time_ms, gap))
 
     def _prepare(self) -> bool:
-        """Runs on a worker thread. False until the cluster remembers the store. Raises StoreUnavailable if
-        the store's log is of another history: a restore would mix it with our snapshots."""
+        """Returns False until the cluster has recorded the store. Runs on an executor thread.
+
+        Raises StoreUnavailable if the store's log has diverged: a restore would mix it with our snapshots.
+        """
         error = None if self._log is None else self._log.error
         if isinstance(error, StoreUnavailable) and error.reason == OTHER_HISTORY:
             raise error

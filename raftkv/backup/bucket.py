@@ -1,10 +1,7 @@
-"""What a place has to do to serve as a store. `directory.py`, `rados.py` and `s3.py` do it.
+"""The storage interface of a backup store, implemented by `directory.py`, `rados.py` and `s3.py`.
 
-`encrypted.py` wraps them for a store that isn't trusted.
-
-A bucket keeps bytes under names. An *object* is written once and never changes. A *register* can change, but
-only from the content that the writer has read. So two writers can't undo each other's work, and a late write
-is refused.
+A bucket maps names to bytes. An *object* is immutable. A *register* changes only by compare-and-swap, so
+writers can't undo each other's work, and a delayed write is rejected. `encrypted.py` adds encryption.
 
 After StoreUnavailable with the reason "timed_out", a write may have happened, or may still happen. Every
 write is safe to repeat.
@@ -20,50 +17,56 @@ from typing import Protocol
 
 @dataclass(frozen=True, slots=True)
 class Register:
-    """What a register holds, and the version that a `swap` has to name."""
+    """A register's content, and the version to pass to `swap`."""
 
     version: str
     data: bytes
 
 
 class Bucket(Protocol):
-    """Every method blocks, and raises StoreUnavailable if the place doesn't answer. A place that hangs may
-    block a method for ever, so use threads that nothing waits for."""
+    """Every method blocks, and raises StoreUnavailable if the backend does not respond. A hung backend may
+    block a call forever, so use daemon threads.
+    """
 
     @property
     def url(self) -> str:
-        """For messages and status; without secrets."""
+        """The URL for messages and status. It contains no secrets."""
 
     def prepare(self) -> None:
-        """Creates the place itself, if it is missing. Only for a new store."""
+        """Creates the storage location if it is missing. Called only for a new store."""
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        """Writes all, several at once, and returns when they are durable. Overwrites. Reads the iterable as
-        it goes, so that memory is limited."""
+        """Writes the objects, overwriting any that exist, and returns once they are durable. Writes may run
+        concurrently. The iterable is consumed lazily, to bound memory.
+        """
 
     def create(self, name: str, data: bytes) -> None:
-        """Durable when it returns. Raises FileExistsError where the name is taken."""
+        """Durably creates an object. Raises FileExistsError if the name is taken."""
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
-        """Raises SnapshotMissing, and SnapshotDamaged where an encrypted store was altered."""
+        """Raises SnapshotMissing, or SnapshotDamaged if an encrypted object was altered."""
 
     def remove(self, names: Iterable[str]) -> None:
         """Ignores names that don't exist."""
 
     def names(self, prefix: str) -> list[str]:
-        """Names of objects and registers, in order. Some stores silently leave names out, so a missing name
-        proves nothing."""
+        """Lists objects and registers in sorted order. Some backends silently omit names, so a missing name
+        proves nothing.
+        """
 
     def load(self, name: str) -> Register | None: ...
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
-        """Replaces a register, atomically and durably, if it still has this version (None: it doesn't exist).
-        Returns the new version, or None if the version was another one. Both methods work on objects too, for
-        `EncryptedBucket.rekey`."""
+        """Atomically and durably replaces a register if it still has `version` (None: if it doesn't exist).
+
+        Returns the new version, or None on a mismatch. `load` and `swap` also work on objects, which
+        `EncryptedBucket.rekey` relies on.
+        """
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
-        """The index that the first release kept instead of registers (`format_1.py`); empty if there is none.
-        Raises SnapshotDamaged."""
+        """Returns the index that the first release kept instead of registers (`format_1.py`), or an empty
+        one. Raises SnapshotDamaged.
+        """
 
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
         """Replaces that index, atomically and durably, if it still equals `expected`. Returns False if it
@@ -73,5 +76,5 @@ class Bucket(Protocol):
 
 
 def version_of(data: bytes) -> str:
-    """For kinds of store that have no versions of their own. Equal contents have equal versions."""
+    """Derives a version from the content, for backends that have no versions of their own."""
     return hashlib.sha256(data).hexdigest()[:32]

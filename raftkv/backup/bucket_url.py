@@ -1,4 +1,4 @@
-"""Which kind of store a URL names."""
+"""Chooses the `Bucket` implementation for a URL."""
 
 from __future__ import annotations
 
@@ -12,8 +12,9 @@ from raftkv.errors import ConfigError
 
 
 def open_bucket(url: str, environment: Mapping[str, str], keys: Sequence[bytes] = ()) -> Bucket:
-    """`file:///PATH`, `s3://BUCKET/PREFIX`, or `rados://…` as `rados.Location` reads it. With `keys`, the
-    store is encrypted (`encrypted.py`). Touches nothing yet. Raises ConfigError."""
+    """Opens `file:///PATH`, `s3://BUCKET/PREFIX` or `rados://…` (see `rados.Location`), without any I/O. With
+    `keys`, the store is encrypted. Raises ConfigError.
+    """
     bucket = _bucket(url, environment)
     return EncryptedBucket(bucket, keys) if keys else UnencryptedBucket(bucket)
 
@@ -32,7 +33,7 @@ def _bucket(url: str, environment: Mapping[str, str]) -> Bucket:
 
 
 def _open_s3(url: str) -> Bucket:
-    """Loads boto3 only here: it takes 33 MB of memory."""
+    """Imports boto3 on demand, because it takes 33 MB of memory."""
     try:
         from raftkv.backup.s3 import S3Bucket
     except ImportError as error:

@@ -1,28 +1,27 @@
-"""What a store has of one cluster, and every decision about it. PURE.
+"""The catalogue of one cluster's backups, and every decision about them. No I/O.
 
 A `Catalogue` is the content of the register `<cluster>.catalogue`. A decision takes a catalogue and returns
-the next one. `store.change` writes it, or decides again if somebody else has changed the register.
+the next one. `store.change` writes it, and decides again if another writer has changed the register.
 
 A snapshot is published in three steps:
 
-    1  claim      refused if a later leader publishes. Ends unfinished uploads, whose leader is gone
-    2             chunks, several at once, each verified while it is read; then the manifest
-    3  commit     refused if the upload was ended meanwhile. From now on the snapshot is listed
+    1  claim      rejected if a later leader has published; aborts earlier leaders' unfinished uploads
+    2  upload     the chunks, concurrently, each verified as it is read; then the manifest
+    3  commit     rejected if the upload was aborted meanwhile; from now on the snapshot is listed
 
-An upload is in the catalogue before its first object is written, and until its last one is removed. So no
-object is ever forgotten. A write that timed out may still arrive after its upload was ended; leftovers are
-removed once more after an hour.
+An upload is in the catalogue from before its first object is written until its last one is removed, so no
+object leaks. A write that timed out may arrive after its upload was aborted, so the cleanup is repeated after
+an hour.
 
-**Shared chunks.** A chunk that an earlier snapshot has already is not sent again: the new upload names the
-object of the earlier one. Only `claim` adds such names, and only those that a complete snapshot has at that
-moment. So once an upload is gone, no new upload can name its objects. An object is removed when no other
-upload names it.
+**Shared chunks.** A new upload references chunks that an earlier snapshot has, instead of sending them again.
+Only `claim` adds such references, and only to chunks of a complete snapshot, so a deleted upload gains no new
+ones. An object is removed when no upload references it.
 
-A snapshot never shares an object with the snapshot before it. So one damaged object can't cost both, and a
-restore falls back to the other one and the log. The store thus has two copies of what never changes.
+A snapshot never shares an object with its immediate predecessor. One damaged object therefore can't destroy
+both, and a restore falls back to the other one and the log. The store thus has two copies of unchanged data.
 
-**Rare snapshots.** The log after a snapshot has every later change, and costs less than another snapshot. So
-large ones are rare: `is_worth_sending` decides.
+**Rare snapshots.** The log after a snapshot has every later change, and costs less than another snapshot, so
+large snapshots are uploaded rarely. See `is_worth_sending`.
 """
 
 from __future__ import annotations
@@ -55,32 +54,32 @@ ABANDONED_MS: Final = 600_000  # an upload by an unknown publisher counts as aba
 # snapshots then cover a week, and a restore of any moment reads less of the log than an eighth of that
 # moment's age.
 SPACING_SHARE: Final = 1 / 8
-# A snapshot shares the chunks of at most so many uploads, those with the most of them. What the others have
-# is sent again. Without this bound the catalogue, which names them all, would be twice as large.
+# A snapshot shares chunks with at most this many uploads, those that have the most in common with it. Other
+# chunks are sent again. Without this bound, the catalogue would be twice as large.
 SHARED_UPLOADS_MAX: Final = 16
 # A snapshot is sent once the log after the last one has grown to this share of what would be sent. Replaying
 # that takes about half as long as loading the snapshot.
 LOG_SHARE: Final = 1 / 2
-SMALL_BYTES: Final = 16 << 20  # is always worth sending
-OLD_MS: Final = 86_400_000  # or one lost range of the log could cost more than a day
+SMALL_BYTES: Final = 16 << 20  # a snapshot this small is always worth sending
+OLD_MS: Final = 86_400_000  # send one daily, so that a lost log range costs at most a day
 
 
 class Run(msgspec.Struct, frozen=True, array_like=True):
-    """`count` chunks from number `first` on are those that another upload has from number `there` on."""
+    """`count` chunks starting at `first`, which another upload stores starting at its chunk `there`."""
 
     first: int
     count: int
     there: int
 
 
-Place = tuple[str, int]  # a chunk's objects: the upload that sent them, and the chunk's number there
+Place = tuple[str, int]  # a chunk's location: (the upload that sent it, its number in that upload)
 Shared = dict[str, tuple[Run, ...]]  # by the name of the upload that sent these chunks
 
 
 class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """One attempt to publish a snapshot. `parts`: number of objects of each chunk that has several."""
+    """One attempt to publish a snapshot. `parts` has the number of objects of each multi-object chunk."""
 
-    name: str  # its objects' names begin with it
+    name: str  # the prefix of its objects' names
     snapshot: str
     term: int
     publisher: str
@@ -93,13 +92,13 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     shared: Shared = {}
     shared_bytes: int = 0
     state: Literal["uploading", "whole", "gone"] = "uploading"
-    verified: bool = False  # read back, with every hash right
-    damage: str = ""  # what was wrong when it was read
+    verified: bool = False  # it was read back, and every hash matched
+    damage: str = ""  # the error from reading it back
     pinned: str = ""  # why it must be kept
-    since_ms: int = 0  # when it was given up or deleted; Unix time
-    finished: bool = False  # it was whole, so none of its writes can still arrive
+    since_ms: int = 0  # when it was aborted or deleted; Unix time
+    finished: bool = False  # no delayed write can still arrive
     swept: bool = False
-    lent: int = 0  # once swept: how many of its chunks are still there, because other uploads name them
+    lent: int = 0  # after the sweep, how many of its chunks remain because other uploads reference them
 
     @property
     def index(self) -> int:
@@ -111,7 +110,7 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     @property
     def sent_bytes(self) -> int:
-        """What its own chunks take in the store."""
+        """The stored size of the chunks that it does not share."""
         return self.bytes - self.shared_bytes
 
     @property
@@ -127,7 +126,7 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         return chain.from_iterable(self.shared.values())
 
     def places(self) -> list[Place]:
-        """Of each chunk."""
+        """Returns the location of each chunk."""
         found = [(self.name, number) for number in range(self.chunks)]
         for name, runs in self.shared.items():
             for run in runs:
@@ -144,20 +143,20 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
         return [f"{name}.{there:05d}.{part}" for part in range(parts)]
 
     def objects(self) -> Iterator[str]:
-        """All that the snapshot needs. The manifest first: without it the other objects are useless."""
+        """Yields the names of all its objects. The manifest is first: the others are useless without it."""
         yield self.manifest_object
         yield self.pin_object
         for number in range(self.chunks):
             yield from self.chunk_objects(number)
 
     def own_chunks(self) -> list[int]:
-        """Numbers of the chunks that this upload sent."""
+        """Returns the numbers of the chunks that this upload sent."""
         return [number for number, (name, _) in enumerate(self.places()) if name == self.name]
 
 
 class Section(msgspec.Struct, frozen=True, array_like=True):
-    """A run of sealed ranges, so that a search needn't read all of them. `revision` is the one after `last`,
-    or 0 if unknown. The times are the smallest and the largest. `raw_bytes` is the size before compression.
+    """Summarizes consecutive sealed ranges, so that a search need not read them all. `revision` is the
+    revision after entry `last`, or 0 if unknown. `raw_bytes` is the size before compression.
     """
 
     first: int
@@ -169,7 +168,7 @@ class Section(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Stretch(msgspec.Struct, frozen=True, omit_defaults=True):
-    """A part of the log without a gap. `last` is 0 while the log grows here."""
+    """A contiguous part of the log. `last` is 0 while it is still growing."""
 
     first: int
     sections: tuple[Section, ...] = ()
@@ -177,14 +176,14 @@ class Stretch(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def unsectioned(self) -> int:
-        """Where the first range begins that is in no section yet. The end of each range tells where the next
-        one begins."""
+        """The first index that is in no section yet. From there, each range's end leads to the next range."""
         return self.sections[-1].last + 1 if self.sections else self.first
 
 
 class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
-    """`term` and `publisher` are those of the latest leader that published or tried to. Uploads are in order
-    of their ids, stretches in order of the log."""
+    """`term` and `publisher` identify the latest leader that tried to publish. Uploads are sorted by snapshot
+    id, and stretches by log index.
+    """
 
     cluster: str
     term: int = 0
@@ -192,7 +191,7 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     uploads: tuple[Upload, ...] = ()
     log: tuple[Stretch, ...] = ()
     written_by_format: int = 2  # 1: the end of the log was not recorded
-    rebuilt: bool = False  # from the objects that are left, and nothing was published since
+    rebuilt: bool = False  # it was rebuilt from the remaining objects, and nothing was published since
 
     @property
     def snapshots(self) -> tuple[Upload, ...]:
@@ -215,19 +214,20 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
 
 def restorable_since_ms(catalogue: Catalogue) -> int:
-    """Every moment since then can be restored, as far as the catalogue knows: that of the first sound
-    snapshot that the log goes on from without a gap. Unix time; 0: none."""
+    """Returns the Unix time since which every point can be restored, or 0. That is the time of the first
+    undamaged snapshot from which the log continues without a gap.
+    """
     for each in catalogue.snapshots if catalogue.log else ():
         if each.index >= catalogue.log[-1].first - 1 and not each.damage:
             return time_of(each.snapshot)
     return 0
 
 
-# --- as bytes ----------------------------------------------------------------------------------------------
+# --- encoding ----------------------------------------------------------------------------------------------
 
 
 def encode(document: msgspec.Struct | Shared) -> bytes:
-    """JSON, a line end, and the sha256 of that JSON in hex."""
+    """Encodes the document as JSON, followed by a newline and the JSON's SHA-256 in hex."""
     text = msgspec.json.encode(document)
     return text + b"\n" + hashlib.sha256(text).hexdigest().encode()
 
@@ -247,7 +247,7 @@ def decode(data: bytes) -> Catalogue:
 
 
 def checked(data: bytes, kind: type[T]) -> T:
-    """The document that `encode` was given. Raises SnapshotDamaged."""
+    """Verifies and decodes the output of `encode`. Raises SnapshotDamaged."""
     text, _, digest = data.partition(b"\n")
     if digest != hashlib.sha256(text).hexdigest().encode():
         raise SnapshotDamaged("it doesn't match the checksum at its end")
@@ -258,8 +258,7 @@ def checked(data: bytes, kind: type[T]) -> T:
 
 
 def encode_with_places(manifest: Manifest, shared: Shared) -> bytes:
-    """The manifest's object: the manifest as every snapshot has it, then `encode(shared)` if it shares
-    chunks."""
+    """Encodes the manifest object: the usual manifest, then `encode(shared)` if any chunks are shared."""
     return encode_manifest(manifest) + (encode(shared) if shared else b"")
 
 
@@ -270,7 +269,7 @@ def decode_with_places(data: bytes) -> tuple[Manifest, Shared]:
 
 
 def with_places(upload: Upload, manifest: Manifest, shared: Shared) -> Upload:
-    """The upload, with all that follows from these two."""
+    """Returns the upload with the fields that derive from `manifest` and `shared` filled in."""
     data = encode_with_places(manifest, shared)
     upload = replace(upload, shared=shared, manifest_sha256=hashlib.sha256(data).hexdigest())
     sent_bytes = sum(manifest.chunks[number].bytes for number in upload.own_chunks())
@@ -281,7 +280,7 @@ def with_places(upload: Upload, manifest: Manifest, shared: Shared) -> Upload:
 
 
 def is_worth_sending(catalogue: Catalogue, upload: Upload, log_index: int) -> bool:
-    """Whether the store needs this snapshot. `log_index`: it has the log up to there."""
+    """Whether the store needs this snapshot, given that it has the log up to `log_index`."""
     before = catalogue.snapshots[-1] if catalogue.snapshots else None
     if before is None or before.damage or upload.sent_bytes <= SMALL_BYTES:
         return True
@@ -289,14 +288,15 @@ def is_worth_sending(catalogue: Catalogue, upload: Upload, log_index: int) -> bo
         return True
     stretch = catalogue.log[-1] if catalogue.log else None
     if stretch is None or stretch.first > before.index + 1 or log_index < upload.index:
-        return True  # the log doesn't lead from one to the other
+        return True  # the log does not connect the two snapshots
     log_bytes = sum(section.raw_bytes for section in stretch.sections if section.first > before.index)
     return log_bytes >= upload.sent_bytes * LOG_SHARE
 
 
 def claim(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
-    """Raises StoreFenced. The upload in the result shares nothing if a snapshot that it shares with was
-    deleted meanwhile."""
+    """Registers the upload. It shares nothing if a snapshot that it depends on was deleted meanwhile. Raises
+    StoreFenced.
+    """
     check_leads(catalogue, upload.term, upload.publisher)
     there = {place for each in catalogue.snapshots for place in each.places()}
     if any(place not in there for place in upload.places() if place[0] != upload.name):
@@ -319,7 +319,7 @@ def check_leads(catalogue: Catalogue, term: int, publisher: str) -> None:
 
 
 def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
-    """Raises StoreFenced."""
+    """Marks the upload as complete. Raises StoreFenced."""
     known = next((each for each in catalogue.uploads if each.name == upload.name), None)
     if known is not None and known.state == "whole":
         return catalogue  # an earlier commit timed out, but did happen
@@ -339,9 +339,9 @@ def give_up(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
 
 
 def give_up_abandoned(catalogue: Catalogue, term: int | None, now_ms: int) -> Catalogue:
-    """Ends uploads that nobody continues. With `term`, the caller leads in that term and has no upload in
-    progress, so all are abandoned. Without it, an upload has ten minutes, unless a later leader has
-    published."""
+    """Aborts abandoned uploads. With `term`, the caller is the leader and has no upload in progress, so all
+    are abandoned. Otherwise an upload is abandoned after ten minutes, or once a later leader has published.
+    """
     dead = [
         each
         for each in catalogue.uploads
@@ -352,7 +352,7 @@ def give_up_abandoned(catalogue: Catalogue, term: int | None, now_ms: int) -> Ca
 
 
 def delete(catalogue: Catalogue, names: Sequence[str], now_ms: int) -> Catalogue:
-    """Snapshots by their ids. Raises SnapshotMissing, and BadRequest for a pinned one."""
+    """Deletes snapshots by id. Raises SnapshotMissing, or BadRequest if one is pinned."""
     for each in map(catalogue.snapshot, names):
         if each.pinned:
             raise BadRequest(
@@ -382,7 +382,7 @@ def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
 
 
 def swept(catalogue: Catalogue, gone: Mapping[str, int], now_ms: int) -> Catalogue:
-    """`gone`: the uploads whose objects were removed, and how many chunks of each were left to others."""
+    """Records a sweep. `gone` maps each swept upload to the number of its chunks that are still shared."""
     after = []
     for each in catalogue.uploads:
         if each.name not in gone:
@@ -402,7 +402,7 @@ def _is_over(upload: Upload, now_ms: int) -> bool:
 
 
 def named_chunks(catalogue: Catalogue) -> dict[str, set[int]]:
-    """The chunks that must stay: by the upload that sent them, their numbers there."""
+    """Returns the numbers of the chunks that are still referenced, by the upload that sent them."""
     found: dict[str, set[int]] = {}
     for each in catalogue.uploads:
         if each.state != "gone":
@@ -412,7 +412,7 @@ def named_chunks(catalogue: Catalogue) -> dict[str, set[int]]:
 
 
 def to_share_with(catalogue: Catalogue) -> Upload | None:
-    """The newest snapshot that has no object in common with the newest one, nor with a damaged one."""
+    """Returns the newest snapshot that shares no object with the latest one or with a damaged one."""
     avoided = [*catalogue.snapshots[-1:], *(each for each in catalogue.snapshots if each.damage)]
     places = {place for each in avoided for place in each.places()}
     return next(
@@ -426,7 +426,7 @@ def to_share_with(catalogue: Catalogue) -> Upload | None:
 
 
 def shared_chunks(chunks: Sequence[Chunk], other: Upload, of_other: Sequence[Chunk]) -> Shared:
-    """The chunks that `other` has too, but see `SHARED_UPLOADS_MAX`."""
+    """Returns the chunks that `other` also has, from at most `SHARED_UPLOADS_MAX` uploads."""
     places = {(each.sha256, each.bytes): place for each, place in zip(of_other, other.places(), strict=True)}
     found: dict[str, list[Run]] = {}
     for number, chunk in enumerate(chunks):
@@ -449,7 +449,7 @@ def shared_chunks(chunks: Sequence[Chunk], other: Upload, of_other: Sequence[Chu
 
 @dataclass(frozen=True, slots=True)
 class Window:
-    """Every moment of the last `seconds` of log time can be restored. Older data is removed."""
+    """Keeps every point in the last `seconds` of log time restorable, and removes older data."""
 
     seconds: float
 
@@ -474,8 +474,9 @@ class Doomed:
 def doomed(
     catalogue: Catalogue, keep: Window | Newest, now_log_ms: int, now_ms: int = 0
 ) -> tuple[list[Doomed], int]:
-    """The snapshots that may be removed, and the index up to which the log may be. Damaged snapshots don't
-    count as backups; they are removed together with older ones."""
+    """Returns the snapshots that may be removed, and the index up to which the log may be removed. Damaged
+    snapshots don't count as backups, and are removed together with older ones.
+    """
     good = [each for each in catalogue.snapshots if not each.damage]
     if not good:
         return [], 0
@@ -500,7 +501,7 @@ def doomed(
 
 
 def _thinned(catalogue: Catalogue, good: Sequence[Upload], now_log_ms: int) -> list[Doomed]:
-    """Keeps the first of `good` and the newest one."""
+    """Returns the snapshots to thin out. The first and the last of `good` are always kept."""
     found: list[Doomed] = []
     before = good[0]
     for each, after in pairwise(good[1:]):
@@ -514,8 +515,9 @@ def _thinned(catalogue: Catalogue, good: Sequence[Upload], now_log_ms: int) -> l
 
 
 def _log_leads(catalogue: Catalogue, index: int, to: int) -> bool:
-    """Whether the log has every entry after `index` up to `to`. Also true if no log is kept at all: then each
-    snapshot stands only for itself, and may be thinned out too."""
+    """Whether the log has every entry after `index` up to `to`. Also true if no log is kept, because
+    snapshots are then independent and may be thinned out too.
+    """
     return not catalogue.log or any(
         each.first <= index + 1 and (each.last == 0 or each.last >= to) for each in catalogue.log
     )
@@ -525,8 +527,7 @@ def _log_leads(catalogue: Catalogue, index: int, to: int) -> bool:
 
 
 def begin_stretch(catalogue: Catalogue, first: int, ended: int) -> Catalogue:
-    """The log continues at `first`, after a gap or for the first time. Forgets an earlier stretch that has no
-    range."""
+    """Starts a stretch at `first`, initially or after a gap. Drops an earlier stretch that has no range."""
     kept = [each for each in catalogue.log if each.first <= ended]
     if kept and kept[-1].last == 0:
         kept[-1] = replace(kept[-1], last=ended)
@@ -545,7 +546,7 @@ def add_section(catalogue: Catalogue, section: Section) -> Catalogue:
 
 
 def drop_log(catalogue: Catalogue, first: int) -> Catalogue:
-    """The log now begins at `first`, the beginning of a section or a stretch."""
+    """Drops the log before `first`, which must begin a section or a stretch."""
     kept = []
     for each in catalogue.log:
         sections = tuple(section for section in each.sections if section.first >= first)

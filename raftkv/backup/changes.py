@@ -1,6 +1,6 @@
-"""Collects which revisions changed certain keys, while a log is replayed. It finds a bad delete.
+"""Collects the revisions that changed given keys while a log is replayed, to find an accidental delete.
 
-The machine has the changes of the entry that was applied last in `History.new`, so nothing is compared.
+No states are compared, because `History.new` has the changes of the last applied entry.
 """
 
 from __future__ import annotations
@@ -17,8 +17,7 @@ from raftkv.kv.record import Key
 
 @dataclass(frozen=True, slots=True)
 class Changed:
-    """What one revision did to the keys: how many it created, changed and deleted, and how many ended with
-    their lease. `key` is the first one."""
+    """How many keys one revision created, changed, deleted and expired. `key` is the first of them."""
 
     revision: int
     time_ms: int
@@ -30,8 +29,7 @@ class Changed:
 
 
 class Changes:
-    """The last `count` revisions that changed a key with `start <= key < end`. `deletes`: only those that
-    deleted one."""
+    """The last `count` revisions that changed a key in [start, end). With `deletes`, only deletions count."""
 
     def __init__(self, start: Key, end: Key | None, count: int, *, deletes: bool = False) -> None:
         self._start = start
@@ -40,15 +38,15 @@ class Changes:
         self.found: deque[Changed] = deque(maxlen=count)
 
     def begin(self, machine: Machine) -> None:
-        """A replay begins with this machine, perhaps after another one has failed."""
+        """Resets the results for a new replay on `machine`."""
         self.found.clear()
-        if machine.open_history.window is None:  # its log is of a release that kept none
+        if machine.open_history.window is None:  # the log is from a release without a history
             revision = machine.revision
             machine.keep_history(Window(1, 1, 1), 0)
             machine.revision = revision  # a log that begins the history itself would raise it from 0
 
     def add(self, machine: Machine, time_ms: int) -> None:
-        """Call it after each entry. `time_ms`: when that was made."""
+        """Call this after each entry, with the time at which the entry was written."""
         for revision, changes in groupby(machine.open_history.new, itemgetter(0)):
             keys: list[Key] = []
             created = changed = deleted = expired = 0

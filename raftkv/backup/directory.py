@@ -1,13 +1,13 @@
 """A `Bucket` in a directory that all members can write, such as a shared file system: `file:///path`.
 
-    objects/<name>     one file for each object and register: written aside, synced, renamed or linked
+    objects/<name>     one file for each object and register: a synced temporary file, renamed or linked
     lock               flock: held while a name is taken or a register changes; released when its process ends
     index, index.lock  format 1, which has no registers
 
 Only `prepare` creates the directory. A file system that is not mounted must not become a store.
 
-An administrator may run `raftkv backup …` as root. What root makes here belongs to the owner of the directory
-above it, so that the nodes, which run as another user, can still read and write it.
+An administrator may run `raftkv backup …` as root. Files that root creates are given to the owner of their
+parent directory, so that the nodes, which run as another user, can still read and write them.
 """
 
 from __future__ import annotations
@@ -71,7 +71,7 @@ class DirectoryBucket:
                 locks.enter_context(self._locked("index.lock"))
             aside = _write_aside(path, data)
             try:
-                os.link(aside, path)  # unlike a rename, refuses a name that is taken
+                os.link(aside, path)  # unlike a rename, this fails if the name exists
             finally:
                 os.unlink(aside)
             _sync_directory(self._objects)
@@ -177,8 +177,7 @@ class DirectoryBucket:
 
     @contextlib.contextmanager
     def _told(self) -> Iterator[None]:
-        """Turns the file system's errors into StoreUnavailable, with advice. `FileExistsError` passes: it is
-        an answer."""
+        """Converts OSError to StoreUnavailable, with advice. FileExistsError is a result, and propagates."""
         try:
             yield
         except FileExistsError:
@@ -212,10 +211,10 @@ def _replace(path: Path, data: bytes) -> None:
 
 
 def _give_to_owner(path: Path) -> None:
-    """If root made it. See the top of this file."""
+    """When running as root, gives the path to the owner of its parent directory."""
     if os.geteuid() == 0:
         above = path.parent.stat()
-        with contextlib.suppress(PermissionError):  # NFS may take root for nobody
+        with contextlib.suppress(PermissionError):  # NFS may squash root
             os.chown(path, above.st_uid, above.st_gid, follow_symlinks=False)
 
 

@@ -1,10 +1,10 @@
-"""A `Bucket` around another one, for a store that isn't trusted. Without a key, nobody can read its content
-or change it unnoticed. `raftkv/encryption.py` draws the format: an object is a file there.
+"""An encrypting wrapper around a `Bucket`, for untrusted stores.
 
-Names and sizes are not hidden. A store can still delete an object, or show an older one of the same name:
-`docs/backup-and-restore.md` says what that means for a restore.
+Without a key, objects can't be read or modified undetected. Each is a file in the format of
+`raftkv/encryption.py`. Names and sizes are not hidden, and the store can still delete an object or serve an
+older version. `docs/backup-and-restore.md` explains what that means for a restore.
 
-The first key encrypts, all of them decrypt. So keys can be changed while the cluster runs.
+The first key encrypts and any key decrypts, so keys can be rotated while the cluster runs.
 """
 
 from __future__ import annotations
@@ -27,13 +27,12 @@ from raftkv.encryption import (
 )
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
-REKEYS_MAX: Final = 20  # tries; each further one means that somebody else has changed the register meanwhile
+REKEYS_MAX: Final = 20  # attempts; each retry means that another writer changed the register
 _WHAT_TO_SET: Final = "--backup-key-file FILE or RAFTKV_BACKUP_KEY"
 
 
 class UnencryptedBucket:
-    """Without a key: passes everything on. But it refuses an encrypted store, which would look damaged, with
-    StoreUnavailable."""
+    """Delegates to `bucket`, but raises StoreUnavailable for encrypted data, which would look damaged."""
 
     def __init__(self, bucket: Bucket) -> None:
         self._bucket = bucket
@@ -89,9 +88,10 @@ class UnencryptedBucket:
 
 
 class EncryptedBucket(UnencryptedBucket):
-    """`keys` have 32 bytes each. An object that was altered raises SnapshotDamaged. A register that was
-    altered is empty, so that it can be replaced like any damaged one. A store that isn't encrypted, or not
-    with one of `keys`, raises StoreUnavailable before anything is written."""
+    """Encrypts with 32-byte `keys`. An altered object raises SnapshotDamaged. An altered register reads as
+    empty, so that it can be replaced like any damaged one. A store that is unencrypted, or needs another key,
+    raises StoreUnavailable before anything is written.
+    """
 
     def __init__(self, bucket: Bucket, keys: Sequence[bytes]) -> None:
         super().__init__(bucket)
@@ -109,10 +109,10 @@ class EncryptedBucket(UnencryptedBucket):
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
         if size is None:
             return self._decrypted(name, self._bucket.read(name))[offset:]
-        # Most parts that are read are small and at the beginning, so the first piece comes with the header.
+        # Most partial reads are small and near the start, so fetch the first piece with the header.
         start = self._bucket.read(name, 0, FILE_HEADER.size + STORED_PIECE_BYTES)
         content = self._content(name, start)
-        # An offset behind the end gets the last piece, which proves that the content ends there.
+        # An offset past the end reads the last piece, which proves that the content ends there.
         first, last = (
             min(at // PIECE_BYTES, content.pieces - 1) for at in (offset, offset + max(size, 1) - 1)
         )
@@ -150,8 +150,9 @@ class EncryptedBucket(UnencryptedBucket):
     # --- changing the key --------------------------------------------------------------------------
 
     def rekey(self, name: str) -> bool:
-        """Encrypts an object or a register with the first key. False if it has that key already, or is gone.
-        Raises SnapshotDamaged."""
+        """Re-encrypts an object or register with the first key. Returns False if it already uses that key or
+        does not exist. Raises SnapshotDamaged.
+        """
         for _ in range(REKEYS_MAX):
             try:
                 header = self._bucket.read(name, 0, FILE_HEADER.size)
@@ -162,7 +163,7 @@ class EncryptedBucket(UnencryptedBucket):
             found = self._bucket.load(name)
             if found is None:
                 return False
-            # A `swap` never brings back what was removed meanwhile, as a `write` would.
+            # Unlike `write`, `swap` can't recreate an object that was removed meanwhile.
             again = self._encrypted(name, self._decrypted(name, found.data))
             if self._bucket.swap(name, again, found.version) is not None:
                 return True
@@ -179,7 +180,7 @@ class EncryptedBucket(UnencryptedBucket):
         return self._decrypted_pieces(name, content, 0, content.pieces - 1, pieces)
 
     def _content(self, name: str, stored: bytes) -> FileContent:
-        """Takes at least the header. Raises SnapshotDamaged, StoreUnavailable."""
+        """Parses the header at the start of `stored`. Raises SnapshotDamaged or StoreUnavailable."""
         header = stored[: FILE_HEADER.size]
         if len(header) < FILE_HEADER.size or not header.startswith(MAGIC):
             raise SnapshotDamaged(f"{name} in {self.url} is not encrypted: it was replaced, or is damaged")

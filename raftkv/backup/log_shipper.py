@@ -1,16 +1,16 @@
 """Decides when the leader sends the committed log to the store. Sans-IO.
 
-The leader sends new entries every `interval_s`, so the loss of all disks costs about that much. It sends one
-job at a time, on its own worker, so that uploads of snapshots don't delay it. If the store is away or slow,
+The leader sends new entries every `interval_s`, which is about what losing all disks would cost. It runs one
+job at a time on a dedicated thread, so snapshot uploads don't delay it. If the store is unreachable or slow,
 the archive lags and later catches up; nothing else waits. Compaction keeps entries in the journal until the
-store has them, up to a limit. Beyond the limit there is a gap, which raises an alarm until a newer snapshot
-is in the store.
+store has them, up to a limit. Beyond that limit the archive has a gap, which raises an alarm until a newer
+snapshot is in the store.
 
-A new leader reads how far the store is, and continues. Two leaders at once do no harm (`stored_log.py`).
-Followers ask every `LOOK_S`, because their journals must not drop missing entries either.
+A new leader reads where the stored log ends, and continues from there. Two concurrent leaders do no harm
+(`stored_log.py`). Followers poll every `LOOK_S`, because they must not drop unarchived entries either.
 
-Each job states up to which time nothing more was committed. This time is one election timeout ago: before
-that, no other leader can have committed anything that this one doesn't know.
+Each job also records a time up to which the stored log is complete. That time is one election timeout ago:
+before it, no other leader can have committed anything that this one doesn't know.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
 
 log = logging.getLogger("raftkv.backup")
 
-SLICE_BYTES_MAX: Final = 8 << 20  # of payloads in one job; a larger entry gets a job of its own
+SLICE_BYTES_MAX: Final = 8 << 20  # payload bytes per job; a larger entry gets a job of its own
 SLICE_ENTRIES_MAX: Final = 4_000  # so that collecting them blocks any thread for at most 2 ms
-RETRY_S: Final = (0.5, 10.0)  # the first pause, and the longest
-STATEMENT_S: Final = 10.0  # without new entries, the end of the log is stated again this often
-LOOK_S: Final = 10.0  # how often a follower asks up to where the store has the log
-CLOCK_STEP_MS: Final = 20  # a larger move of the wall clock against log time is recorded
+RETRY_S: Final = (0.5, 10.0)  # the initial and the maximum backoff
+STATEMENT_S: Final = 10.0  # how often an idle leader confirms that the stored log is complete
+LOOK_S: Final = 10.0  # how often a follower reads the end of the stored log
+CLOCK_STEP_MS: Final = 20  # a larger step of the wall clock relative to log time is recorded
 UNKNOWN_MS: Final = -(1 << 52)  # the lower bound of an unknown clock
 NOTED_MAX: Final = 10_000
 LEADERS_MAX: Final = 8
@@ -48,7 +48,7 @@ Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
 
 
 class Journal(Protocol):
-    """The log in memory: (payload, index, term) without a gap. The first entry only marks the beginning."""
+    """The in-memory log: consecutive (payload, index, term) tuples. The first only marks the start."""
 
     def __len__(self) -> int: ...
     def __getitem__(self, item: Any) -> Any: ...
@@ -56,8 +56,9 @@ class Journal(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Position:
-    """Where the node's log is. `term`: the term in which it leads and has applied its no-op, or None. Only a
-    leader knows `log_time_ms`."""
+    """The node's position in the log. `term` is None unless the node is the leader and has applied its no-op.
+    Only a leader knows `log_time_ms`.
+    """
 
     term: int | None
     journal: Journal
@@ -67,7 +68,7 @@ class Position:
 
 
 class LogArchive:
-    """`clock` is monotonic, `wall_clock` Unix time; both in seconds. `lease_s`: an election timeout."""
+    """`clock` is monotonic and `wall_clock` is Unix time, in seconds. `lease_s` is an election timeout."""
 
     def __init__(
         self,
@@ -88,19 +89,19 @@ class LogArchive:
         self._clock = clock
         self._wall_clock = wall_clock
         self._revisions: deque[tuple[int, int]] = deque(maxlen=NOTED_MAX)  # (index, revision after it)
-        self._clocks: list[Clock] = []  # of the term that we lead in
+        self._clocks: list[Clock] = []  # for this node's current term as leader
         self._leaders: dict[int, tuple[int, int]] = {}  # by term: the bounds of `Head.leaders`
         self._term: int | None = None
         self._looked_term: int | None = None  # the term in which `_newest` was read from the store
         self._newest: Newest | None = None
         self._applied = 0
-        self._behind_since: float | None = None  # also as a follower, which may lead before the store is back
+        self._behind_since: float | None = None  # tracked on followers too: one may be elected mid-outage
         self._due_at = float("-inf")
         self._stated_at = float("-inf")
         self._began_at: float | None = None  # when the running job began
         self._stopped = False
         self.archived = 0  # the store has the log up to this index, as far as this node knows
-        self.gap = 0  # the store's log begins after this entry, so it needs a snapshot; 0: it has all
+        self.gap = 0  # a snapshot at or after this index is needed to cover a gap; 0 if there is none
         self.gaps = 0
         self.ranges = 0
         self.bytes = 0
@@ -112,7 +113,7 @@ class LogArchive:
         self._stopped = True
 
     def advance(self, now: Position, *, may_send: bool = True) -> None:
-        """Call it every tick. Starts what is due, if anything may be sent yet."""
+        """Starts any job that is due, if `may_send`. Call this on every tick."""
         self._note(now)
         if not may_send or self._began_at is not None or self._stopped or self._clock() < self._due_at:
             return
@@ -137,7 +138,7 @@ class LogArchive:
             self._looked_term = self._newest = None
         else:
             if self._term is None:
-                self._due_at = float("-inf")  # as a follower it was in no hurry
+                self._due_at = float("-inf")  # a new leader sends at once
             self._note_clock(now)
         if now.applied <= (self.archived if self._newest is None else self._newest.last):
             self._behind_since = None
@@ -152,8 +153,8 @@ class LogArchive:
             return
         before_ms = self._clocks[-1].latest_ms
         if abs(distance_ms - before_ms) > CLOCK_STEP_MS:
-            # An entry in flight may have been made before the clock moved or after. It may be in flight while
-            # the clock moves several times, so its bounds get wider each time.
+            # An entry in flight may have been created before or after the step. The clock may step several
+            # times while it is in flight, so its bounds widen each time.
             first, end = self._applied + 1, now.journal[-1][1] + 1
             in_flight = [
                 Clock(each.index, min(each.earliest_ms, distance_ms), max(each.latest_ms, distance_ms))
@@ -188,7 +189,7 @@ class LogArchive:
             self.archived = max(self.archived, 0 if newest is None else newest.last)
 
     def _begin(self, newest: Newest | None, now: Position) -> None:
-        """Starts after the journal's first entry, also if the store had a log and lost it."""
+        """Starts the stored log after the journal's first entry, even if the store lost an earlier log."""
         term, (_, index, index_term) = now.term or 0, now.journal[0]
         archived = self.archived if newest is None else newest.last
 
@@ -251,23 +252,23 @@ class LogArchive:
         return entries[: last - after], last
 
     def _leaders_now(self, term: int, last: int) -> tuple[tuple[int, int], ...]:
-        """As `ranges.Head` has them, if this leader can send nothing after `last`."""
+        """Returns `Head.leaders` for the case that this leader sends nothing after `last`."""
         clocks = clocks_from(self._clocks, last + 1)
         self._leaders[term] = min(each.earliest_ms for each in clocks), max(each.latest_ms for each in clocks)
         known = sorted(self._leaders.items())[-LEADERS_MAX:]
         return tuple((term, offset) for term, bounds in known for offset in sorted(set(bounds)))
 
     def _clocks_of(self, newest: Newest, entries: Sequence[Entry]) -> tuple[Clock, ...]:
-        """The clock for each entry: ours for entries of our term, the earlier leader's for older ones."""
+        """Returns the entries' clocks: this leader's for its own term, and earlier leaders' for theirs."""
         first = newest.last + 1
         terms = [term for term, _ in entries]
-        earlier = bisect_left(terms, self._term or 0)  # terms never fall in a log
+        earlier = bisect_left(terms, self._term or 0)  # terms never decrease in a log
         found = [self._clock_of(term, first + terms.index(term)) for term in dict.fromkeys(terms[:earlier])]
         own = clocks_from(self._clocks, first + earlier) if earlier < len(entries) else ()
         return (*found, *(each for each in own if each.index < first + len(entries)))
 
     def _clock_of(self, term: int, index: int) -> Clock:
-        """The clock of an earlier term. If its leader never wrote to the store, its clock is assumed to lie
+        """Returns the clock of an earlier term. If its leader never wrote to the store, it is assumed to lie
         between those of the leaders before and after it."""
         before = max((each for each in self._leaders if each <= term), default=None)
         after = min(each for each in (*self._leaders, self._term or term) if each >= term)
@@ -303,9 +304,9 @@ class LogArchive:
         self._run(job, done)
 
     def _failed(self, error: BaseException) -> None:
-        """Logs a failure when it is new or different, and counts every one. Reads the store's state again,
-        because a write that timed out may be there. A full store can still be read, so only the next write
-        says that all is well."""
+        """Counts the failure, and logs it if it is new. The store's state is then read again, because a write
+        that timed out may have succeeded. A full store is still readable, so only a write clears the error.
+        """
         self._looked_term, self._stated_at = None, float("-inf")
         if isinstance(error, StoreFenced):  # another leader has written, so we may be deposed
             self._due_at = self._clock() + self._interval_s
@@ -361,8 +362,7 @@ def _bounds(leaders: Sequence[tuple[int, int]]) -> dict[int, tuple[int, int]]:
 
 
 def _is_own(newest: Newest, entry: tuple[bytes, int, int], *, payload_too: bool) -> bool:
-    """Whether the store's last entry is in this log. The log's first entry may stand only for an index and a
-    term."""
+    """Whether the store's last entry is in this log, whose first entry may be only a placeholder."""
     payload, _, term = entry
     entries = newest.range.entries
     same = not entries or not payload_too or entries[-1][1] == payload

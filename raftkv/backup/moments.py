@@ -1,9 +1,9 @@
-"""Finds the place in the log that belongs to a time. PURE.
+"""Maps a wall-clock time to a log index. No I/O.
 
-The log is given as blocks in order: sections and single ranges, each with the smallest and largest wall time
-of its entries. "The state at T" ends with an entry made at or before T, where every later entry was made
-after T. Since clocks can be set back, and some entries' times are known only roughly, there may be no such
-place, or several.
+The log is given as ordered blocks (sections and single ranges), each with the earliest and latest time of its
+entries. The state at time T ends with an entry written at or before T, such that every later entry was
+written after T. Clocks can be set back and some times are approximate, so there may be no such entry, or
+several.
 """
 
 from __future__ import annotations
@@ -17,8 +17,7 @@ from raftkv.errors import BadRequest
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """A state that can be restored, named by its last log entry. `revision` and `time_ms` are 0 if only the
-    log knows them."""
+    """A restorable state, identified by its last log index. `revision` and `time_ms` are 0 if unknown."""
 
     index: int
     revision: int = 0
@@ -31,7 +30,7 @@ class Moment:
 
 
 class NotRestorable(BadRequest):
-    """The store can't give the requested state. `nearest` are the closest ones that it can."""
+    """The requested state can't be restored. `nearest` lists the closest ones that can."""
 
     def __init__(self, reason: str, nearest: Sequence[Moment]) -> None:
         self.reason = reason
@@ -42,8 +41,9 @@ class NotRestorable(BadRequest):
 
 @dataclass(frozen=True, slots=True)
 class Block:
-    """A run of entries. `revision` is the one after `last`. `after` is the last entry before the block; if it
-    isn't `first - 1`, entries are missing."""
+    """Consecutive entries. `revision` is the revision after entry `last`. `after` is the last stored index
+    before the block; if it isn't `first - 1`, entries are missing.
+    """
 
     first: int
     last: int
@@ -63,8 +63,9 @@ class Span:
 
 
 def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int) -> list[Span]:
-    """What can be restored, oldest first: parts of the log without a gap that begin with a snapshot or with
-    the log's first entry, and single snapshots."""
+    """Returns the restorable spans, oldest first: contiguous parts of the log that begin at a snapshot or at
+    the log's first entry, and isolated snapshots.
+    """
     runs: list[list[Block]] = []
     for each in blocks:
         if runs and runs[-1][-1].last == each.first - 1:
@@ -84,15 +85,17 @@ def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int) ->
     return sorted((*found, *(Span(each, each) for each in alone)), key=lambda span: span.begin.index)
 
 
-# The (earliest, latest) of each entry in a block, with its index.
+# Yields (index, (earliest_ms, latest_ms)) for each entry of a block.
 Times = Callable[[Block], Iterable[tuple[int, tuple[int, int]]]]
 
 
 def index_at(
     time_ms: int, blocks: Sequence[Block], as_of_ms: int, times: Times, snapshots: Mapping[int, int]
 ) -> int:
-    """The last entry of the state at that time. `as_of_ms`: nothing after the last block had been committed
-    by then. `snapshots`: when each was made, by its index. Raises NotRestorable."""
+    """Returns the last index of the state at `time_ms`. Raises NotRestorable.
+
+    `blocks` has everything committed by `as_of_ms`. `snapshots` maps each snapshot's index to its time.
+    """
     at = max((place for place, each in enumerate(blocks) if each.earliest_ms <= time_ms), default=-1)
     following = blocks[at + 1] if at + 1 < len(blocks) else None
     last = 0
@@ -126,8 +129,9 @@ def index_at(
 
 
 def _place_in(time_ms: int, blocks: Sequence[Block], at: int, times: Times) -> int:
-    """The last entry made by then, which is in block `at`. Raises NotRestorable if an earlier entry may have
-    been made later."""
+    """Returns the last entry written by `time_ms`, which is in block `at`. Raises NotRestorable if an earlier
+    entry may have been written after that time.
+    """
     last = sure = blocks[at].first - 1
     for index, (earliest_ms, latest_ms) in times(blocks[at]):
         if earliest_ms <= time_ms:
@@ -147,7 +151,7 @@ def _place_in(time_ms: int, blocks: Sequence[Block], at: int, times: Times) -> i
 
 
 def _last_before(time_ms: int, block: Block, times: Times) -> int:
-    """The entry before the first that may have been made later."""
+    """Returns the index before the first entry that may have been written after `time_ms`."""
     return next((index - 1 for index, (_, latest_ms) in times(block) if latest_ms > time_ms), block.last)
 
 

@@ -4,10 +4,10 @@
                      write operation compares the version, sets the next one and writes the data
     raftkv.index     format 1: an object without data, with an omap instead of registers
 
-The binding is Debian's `python3-rados`, tested with 16.2 and 18.2. Surprises in it, and what this file does:
+The binding is Debian's `python3-rados`, tested with 16.2 and 18.2. Its pitfalls, and the workarounds:
 
 - `list_objects` hides errors and returns nothing. No decision depends on a listing.
-- `aio_flush` doesn't report failed writes. Each completion is asked for its own result.
+- `aio_flush` doesn't report failed writes. The result of each completion is checked.
 - `read` returns 8192 bytes unless it gets a length.
 - An omap read returns at most `osd_max_omap_entries_per_request` entries, and does not say that there are
   more. Only an empty page marks the end.
@@ -15,8 +15,8 @@ The binding is Debian's `python3-rados`, tested with 16.2 and 18.2. Surprises in
 - A handle hangs in a forked child. It is used only in the process that made it.
 - `open_ioctx` on a missing pool hangs while the monitor is down, despite every timeout. Connecting has its
   own thread, which is abandoned after a while.
-- A write that timed out may happen later. Objects have names of one attempt, and registers change only from
-  the version that was read, so late writes do no harm.
+- A write that timed out may happen later. Object names are unique to an attempt, and registers use
+  compare-and-swap, so late writes do no harm.
 """
 
 from __future__ import annotations
@@ -40,17 +40,17 @@ log = logging.getLogger("raftkv.snapshot")
 
 PACKAGE: Final = "python3-rados"
 VERSION: Final = "version"
-LOADS_MAX: Final = 5  # tries to read a register that changes between reading its version and its data
+LOADS_MAX: Final = 5  # attempts to read a register whose version and data change between the two reads
 INDEX_OBJECT_OF_FORMAT_1: Final = "raftkv.index"
 OMAP_PAGE_ENTRIES: Final = 1024
 
-# Limits for operations in flight. Four fill the line to one OSD. 32 MiB bounds the memory; the library itself
-# blocks only at 100 MB.
+# Limits for operations in flight. Four saturate the link to one OSD. 32 MiB bounds the memory; the library
+# itself blocks only at 100 MB.
 IN_FLIGHT_MAX: Final = 6
 IN_FLIGHT_BYTES_MAX: Final = 32 << 20
-READ_BYTES: Final = (8 << 20) + 1  # more than any object of ours has
+READ_BYTES: Final = (8 << 20) + 1  # larger than any object that raftkv writes
 
-# Ceph's defaults for the first three are 300 s, for ever and for ever. With objecter_timeout at its default
+# Ceph's defaults for the first three are 300 s, infinite and infinite. With objecter_timeout at its default
 # of 10 s, a handle never recovered after an OSD was killed and came back; with these values it took 1.1 to
 # 1.5 s.
 OPTIONS: Final = {
@@ -63,11 +63,10 @@ OPTIONS: Final = {
     "log_to_stderr": "false",
     "err_to_stderr": "false",
 }
-CONNECT_S: Final = 12.0  # the first two timeouts above, which a connect can run into, and a little
+CONNECT_S: Final = 12.0  # the sum of the first two timeouts above, plus a margin
 
-# After these errors the handle still works. After any other, timeouts included, a new one is made: if all
-# monitors and OSDs have new addresses, as containers may after a restart, an old handle asks the old ones for
-# ever.
+# The handle survives these errors. After any other, including a timeout, it is replaced: if all monitors and
+# OSDs have new addresses, as containers may after a restart, an old handle retries the old ones forever.
 _HANDLE_IS_WELL = frozenset({errno.ENOENT, errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.ECANCELED})
 
 Job = tuple[str, int, Callable[..., Any], tuple[Any, ...]]  # object, bytes, method, arguments
@@ -75,8 +74,7 @@ Job = tuple[str, int, Callable[..., Any], tuple[Any, ...]]  # object, bytes, met
 
 @dataclass(frozen=True, slots=True)
 class Location:
-    """The pool, and the Ceph user. `conf` None: /etc/ceph/ceph.conf; `keyring` None: the one that the conf
-    names."""
+    """A pool and a Ceph user. `conf` defaults to /etc/ceph/ceph.conf, and `keyring` to the one it names."""
 
     pool: str
     namespace: str = ""
@@ -86,8 +84,9 @@ class Location:
 
     @classmethod
     def parse(cls, url: str, environment: Mapping[str, str]) -> Location:
-        """`rados://POOL[/NAMESPACE][?conf=…&keyring=…&user=…]`; missing parts come from RAFTKV_CEPH_CONF,
-        RAFTKV_CEPH_KEYRING, RAFTKV_CEPH_USER. Raises ConfigError."""
+        """Parses `rados://POOL[/NAMESPACE][?conf=…&keyring=…&user=…]`. Missing options come from
+        RAFTKV_CEPH_CONF, RAFTKV_CEPH_KEYRING and RAFTKV_CEPH_USER. Raises ConfigError.
+        """
         parts = urlsplit(url)
         query = parse_qs(parts.query)
         namespace = unquote(parts.path.strip("/"))
@@ -109,7 +108,7 @@ class Location:
 
 
 def load_binding() -> Any:
-    """The module `rados`. Raises ConfigError, with the package's name."""
+    """Imports `rados`, or raises a ConfigError that names the package to install."""
     try:
         import rados
     except ImportError as error:
@@ -122,7 +121,7 @@ def load_binding() -> Any:
 
 
 class RadosBucket:
-    """Connects at the first use, and again after an error that may have broken the handle."""
+    """Connects on first use, and reconnects after an error that may have broken the handle."""
 
     def __init__(self, location: Location) -> None:
         self._rados = load_binding()
@@ -304,7 +303,7 @@ class RadosBucket:
 
     @contextlib.contextmanager
     def _io(self) -> Iterator[Any]:
-        """The ioctx; errors of the binding come out as StoreUnavailable."""
+        """Yields the ioctx, and converts the binding's errors to StoreUnavailable."""
         assert self._process == os.getpid(), "a rados handle hangs in a child of fork"
         handle = self._take()
         try:
@@ -332,8 +331,7 @@ class RadosBucket:
             return self._handle
 
     def _give_back(self, handle: _Handle) -> None:
-        """The last user closes a handle that was dropped meanwhile. This runs on a thread, as closing may
-        wait for Ceph."""
+        """Releases the handle. The last user of a dropped handle closes it in a thread, as that may block."""
         with self._lock:
             handle.users -= 1
             over = handle.users == 0 and handle is not self._handle
@@ -394,16 +392,17 @@ class _Failed(Exception):
 
 
 class _Handle:
-    """A connection and its ioctx. `users` counts the operations that are using it. Blocks for seconds. Raises
-    rados.Error, StoreUnavailable."""
+    """A connection and its ioctx. `users` counts the operations in progress. The constructor may block for
+    seconds, and raises rados.Error or StoreUnavailable.
+    """
 
     def __init__(self, rados: Any, location: Location) -> None:
         self.users = 0
         options = dict(OPTIONS)
         _check_readable("conf", location.conf)
         if location.keyring is not None:
-            # If the keyring is missing, the library turns authentication off, and Ceph refuses the connection
-            # for that.
+            # If the keyring is missing, the library disables authentication, and Ceph's rejection hides the
+            # real cause.
             _check_readable("keyring", location.keyring)
             options["keyring"] = location.keyring
         self._cluster = rados.Rados(
@@ -438,7 +437,7 @@ def _check_readable(name: str, path: str | None) -> None:
 
 
 def explain(error: Exception, location: Location) -> tuple[str, str]:
-    """One word for programs, and a sentence that says what is wrong and what to do."""
+    """Returns a reason code, and a message that says what is wrong and how to fix it."""
     code = getattr(error, "errno", None)
     conf = location.conf or "/etc/ceph/ceph.conf"
     keyring = location.keyring or f"as {conf} says"

@@ -1,4 +1,4 @@
-"""A range of the committed log, as bytes. PURE, except for the two functions at the end that read one.
+"""The stored format of a range of the committed log. Only `read_range` and `read_head` do I/O.
 
     range = head length u32 | head | body | sha256 of all before (32 bytes)       little endian
     head  = JSON of `Head`: which entries, what came before them, when they were made
@@ -10,8 +10,8 @@ every leader that writes "from index 100 on" writes the same ones, and since a n
 there is a single chain.
 
 An entry's time is its log time plus a value from `clocks`. Log time advances only with a leader's monotonic
-clock. A `Clock` is the difference to that leader's wall clock. If the leader never reported it, only two
-limits are known.
+clock. A `Clock` is the difference to that leader's wall clock. If the leader never reported it, only
+bounds are known.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import log_time_of
 
 FORMAT: Final = 2
-RAW_BYTES_MAX: Final = 1 << 30  # the most that a reader unpacks
-HEAD_BYTES: Final = 4096  # read at first; few heads are longer
+RAW_BYTES_MAX: Final = 1 << 30  # the most that a reader decompresses
+HEAD_BYTES: Final = 4096  # the size of the first read; few heads are longer
 COMMANDS: Final = b"\x00"  # the first byte of an entry that is a batch of commands
 _COMPRESSION_LEVEL: Final = 1
 
@@ -43,7 +43,7 @@ Entry = tuple[int, bytes]  # term, payload
 
 
 class Clock(msgspec.Struct, frozen=True, array_like=True):
-    """From entry `index` on, wall time in ms is log time plus at least `earliest_ms`, at most `latest_ms`."""
+    """From entry `index` on, wall time is log time plus an offset between `earliest_ms` and `latest_ms`."""
 
     index: int
     earliest_ms: int
@@ -51,17 +51,16 @@ class Clock(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Head(msgspec.Struct, frozen=True, kw_only=True):
-    """`base_term`: the term of the entry before `first`, and `log_time_ms` the newest log time up to there.
-    `previous`: sha256 of the range before in hex; "" at the beginning of a stretch. Only the newest range may
-    be empty; its `last` is then `first - 1`.
+    """The header of a range. Only the newest range may be empty; its `last` is then `first - 1`.
 
-    `revision`: the one after `last`, 0 if unknown. `earliest_ms`, `latest_ms`: the smallest and largest wall
-    time at which its entries may have been made. `as_of_ms`, only in the newest range: nothing after `last`
-    had been committed by then.
-
-    `leaders`: the latest leaders that wrote to the store, each with its term and the offset of its clock from
-    log time. If the clock has moved, the term stands there twice, with the lowest and the highest offset. A
-    later leader needs them for entries that those leaders could no longer send.
+    - `base_term` and `log_time_ms` are the term and the log time as of the entry before `first`.
+    - `previous` is the hex SHA-256 of the previous range, or "" at the start of a stretch.
+    - `revision` is the revision after entry `last`, or 0 if unknown.
+    - `earliest_ms` and `latest_ms` bound the wall times at which the entries were written.
+    - `as_of_ms`, only in the newest range, is a time by which nothing after `last` had been committed.
+    - `leaders` has (term, clock offset from log time) for the latest leaders that wrote to the store. A term
+      whose clock stepped appears twice, with its lowest and highest offset. A later leader needs these for
+      entries that its predecessors never sent.
     """
 
     cluster: str
@@ -82,7 +81,7 @@ class Head(msgspec.Struct, frozen=True, kw_only=True):
 
     @property
     def bounds_ms(self) -> tuple[int, int]:
-        """The smallest and largest wall time at which its entries may have been made."""
+        """The earliest and latest wall time at which its entries may have been written."""
         if self.times:
             return self.times[0][1], self.times[-1][1]
         return self.earliest_ms, self.latest_ms
@@ -100,13 +99,13 @@ class Range:
         return self.entries[-1][0] if self.entries else self.head.base_term
 
     def term_at(self, index: int) -> int:
-        """The term of an entry, or of the one before the first."""
+        """Returns the term of an entry in this range, or of the entry just before it."""
         if index == self.head.first - 1:
             return self.head.base_term
         return self.entries[index - self.head.first][0]
 
     def times(self) -> Iterator[tuple[int, int]]:
-        """For each entry, two wall times in ms; its leader received it between them."""
+        """Yields, for each entry, bounds on the wall time in ms at which its leader received it."""
         return _times(self.head, self.entries)
 
 
@@ -130,7 +129,7 @@ def _times(head: Head, entries: Sequence[Entry]) -> Iterator[tuple[int, int]]:
         yield log_time_ms + clock.earliest_ms, log_time_ms + clock.latest_ms
 
 
-# --- as bytes ----------------------------------------------------------------------------------------------
+# --- encoding ----------------------------------------------------------------------------------------------
 
 
 def object_name(cluster: str, first: int) -> str:
@@ -138,7 +137,7 @@ def object_name(cluster: str, first: int) -> str:
 
 
 def encode_range(head: Head, entries: Sequence[Entry]) -> tuple[Range, bytes]:
-    """Fills in `last`, `raw_bytes` and the bounds of time."""
+    """Encodes a range, filling in `last`, `raw_bytes` and the time bounds."""
     raw = b"".join(part for term, payload in entries for part in (_ENTRY.pack(term, len(payload)), payload))
     times = list(_times(head, entries))
     head = msgspec.structs.replace(
@@ -159,7 +158,7 @@ def encode_range(head: Head, entries: Sequence[Entry]) -> tuple[Range, bytes]:
 
 
 def decode_range(data: bytes) -> Range:
-    """Raises SnapshotDamaged for anything but one whole range that agrees with itself."""
+    """Raises SnapshotDamaged unless `data` is exactly one complete, consistent range."""
     text, digest = data[:-_DIGEST_BYTES], data[-_DIGEST_BYTES:]
     if len(text) < _LENGTH.size or hashlib.sha256(text).digest() != digest:
         raise SnapshotDamaged("it doesn't match the checksum at its end")
@@ -183,7 +182,7 @@ def decode_range(data: bytes) -> Range:
 
 
 def _decode_head(data: bytes) -> tuple[Head, bytes]:
-    """The head, and the bytes after it. Raises SnapshotDamaged."""
+    """Returns the head and the bytes after it. Raises SnapshotDamaged."""
     try:
         (length,) = _LENGTH.unpack_from(data)
         text = data[_LENGTH.size : _LENGTH.size + length]

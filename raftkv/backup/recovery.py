@@ -1,14 +1,14 @@
-"""From a store to a state in memory: the requested state, or an error with the nearest ones.
+"""Restores a state from a backup store into memory, or fails and names the nearest restorable states.
 
     a snapshot  ──►  every range of the log after it, in order  ──►  an entry, a revision or a time
 
-Every request ends at one log entry. The newest snapshot before it is loaded; if that one is damaged, an older
+Every target is a log entry. The newest snapshot before it is loaded; if that one is damaged, an older
 one takes longer and gives the same result. The normal state machine replays the log, one command at a time,
 so that a restore can stop at a revision inside an entry. If a part of the log is missing before the requested
-entry, there is no result.
+entry, the restore fails.
 
-Tokens are always the newest ones in the store. Otherwise, those that were revoked since would be valid again,
-and the newest administrator's would not.
+Tokens always come from the latest state in the store. Otherwise, revoked tokens would become valid again,
+and a recently created administrator token would not work.
 """
 
 from __future__ import annotations
@@ -37,16 +37,17 @@ from raftkv.snapshot.loader import load_machine, read_section
 
 LATEST: Final = "latest"
 FOUNDED_INDEX: Final = 1  # where a log begins: the membership entry
-READS_MAX: Final = 3  # tries, if retention removes data while it is being read
+READS_MAX: Final = 3  # attempts, in case retention removes data while it is being read
 
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """The requested state: a snapshot's (LATEST: the newest one's), or the one at a revision, a time or a log
-    entry. `tokens_index`: the log entry whose tokens it gets; by default the last one in the store."""
+    """The state to restore: a snapshot, a revision, a time or a log index. The default is the latest state.
+    `tokens_index` is the log index to take the tokens from, by default the last one in the store.
+    """
 
     snapshot: str = LATEST
-    cluster: str = ""  # the old one's id or its beginning; needed where the store has several
+    cluster: str = ""  # the source cluster's id or a prefix of it; required if the store has several
     to_revision: int | None = None
     to_time_ms: int | None = None
     to_index: int | None = None
@@ -55,9 +56,10 @@ class Target:
 
 @dataclass(frozen=True, slots=True)
 class Recovered:
-    """A state in memory. `entries` is the number of entries replayed from `ranges` after `snapshot`. The last
-    of them was made by `time_ms`; 0 if none was replayed. `target` gives the same state again, even after the
-    store has grown."""
+    """A restored state. `entries` entries from `ranges` ranges were replayed after `snapshot`. The last was
+    written by `time_ms`, which is 0 if there were none. `target` reproduces this state even after the store
+    has grown.
+    """
 
     machine: Machine
     term: int
@@ -70,7 +72,7 @@ class Recovered:
 
 
 Say = Callable[[str], None]
-Progress = Callable[[str, int, int], None]  # the current step, how much of it is done, and the whole
+Progress = Callable[[str, int, int], None]  # (current step, amount done, total)
 _Found = TypeVar("_Found")
 
 
@@ -88,8 +90,9 @@ def read_history(
     say: Say = lambda _: None,
     progress: Progress = lambda *_: None,
 ) -> _Found:
-    """What `read` returns. It is called again if retention removed data meanwhile. Raises what it raises, and
-    what `choose_cluster` does."""
+    """Calls `read` with the cluster's history, and retries if retention removed data meanwhile. Raises
+    whatever `read` and `choose_cluster` raise.
+    """
     cluster = choose_cluster(store, cluster)
     for left in reversed(range(READS_MAX)):
         history = History(store, cluster, say, progress)
@@ -103,7 +106,7 @@ def read_history(
 
 
 def choose_cluster(store: BackupStore, wanted: str) -> str:
-    """The cluster whose id begins like this, or the only one. Raises SnapshotMissing, BadRequest."""
+    """Returns the one cluster whose id starts with `wanted`. Raises SnapshotMissing or BadRequest."""
     there = store.clusters()
     matching = [cluster for cluster in there if cluster.startswith(wanted)]
     if not there:
@@ -126,7 +129,7 @@ def choose_cluster(store: BackupStore, wanted: str) -> str:
 
 
 def _last_time_ms(store: BackupStore, cluster: str) -> int:
-    """Up to when the store has what the cluster wrote, more or less."""
+    """Returns the approximate time of the cluster's latest data in the store."""
     history = History(store, cluster)
     in_log = 0 if history.newest is None else history.newest.range.head.bounds_ms[1]
     made = (time_of(each.snapshot) for each in history.catalogue.snapshots)
@@ -134,7 +137,7 @@ def _last_time_ms(store: BackupStore, cluster: str) -> int:
 
 
 class History:
-    """What a store had of one cluster when this object was made. Blocks."""
+    """One cluster's backups, as of the creation of this object. Its methods block."""
 
     def __init__(
         self,
@@ -145,8 +148,8 @@ class History:
     ) -> None:
         self._say = say
         self._progress = progress
-        self._changes: Changes | None = None  # what is replayed is collected there
-        self._earlier: Recovered | None = None  # a state to go on from
+        self._changes: Changes | None = None  # collects the replayed changes
+        self._earlier: Recovered | None = None  # a state to continue from
         self.cluster = cluster
         self.snapshots = PublishedSnapshots(store, cluster)
         self.log = ArchivedLog(store, cluster)
@@ -157,11 +160,11 @@ class History:
 
     @property
     def as_of_ms(self) -> int:
-        """The store has everything that was written by then. 0: it doesn't say."""
+        """The time up to which the stored log is complete, or 0 if unknown."""
         return 0 if self.newest is None else self.newest.range.head.as_of_ms
 
     def is_current(self) -> bool:
-        """Whether the store still lists everything that it had then."""
+        """Whether the store still lists everything that it had when this object was created."""
         now = self.snapshots.catalogue()
         begins = [each.first for each in self.catalogue.log]
         return {each.name for each in self.catalogue.snapshots} <= {each.name for each in now.snapshots} and (
@@ -171,13 +174,16 @@ class History:
     # --- which state -------------------------------------------------------------------------------
 
     def recover(self, target: Target) -> Recovered:
-        """For a new cluster. Raises what `state` raises."""
+        """Restores the target with the latest tokens, for a new cluster. Raises like `state`."""
         return self._with_newest_tokens(self.state(target), target.tokens_index)
 
     def state(self, target: Target, earlier: Recovered | None = None) -> Recovered:
-        """With the tokens of that time, so only for reading. If there is no snapshot between `earlier` and
-        the target, the machine of `earlier` is led on: take a view of it before. Raises NotRestorable,
-        BadRequest, SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
+        """Restores the target with the tokens of its own time, so use the result only for reading.
+
+        If no snapshot lies between `earlier` and the target, the machine of `earlier` is advanced in place,
+        so take a view of it first. Raises NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged or
+        StoreUnavailable.
+        """
         self._earlier = earlier
         try:
             return self._recover(target)
@@ -186,10 +192,11 @@ class History:
             raise NotRestorable(error.reason, self._confirmed(error.nearest)) from error
 
     def _confirmed(self, nearest: Sequence[Moment]) -> list[Moment]:
-        """The moments that are really there. The log up to one of them may begin behind a gap, or be damaged.
-        Then the attempt to get there tells which moments are nearest to it, and so on."""
+        """Returns the moments that really can be restored. The log before a candidate may have a gap or be
+        damaged, and the failed attempt then yields further candidates.
+        """
         found, indexes = [], [each.index for each in nearest] or [self._last_index]
-        for index in indexes:  # grows
+        for index in indexes:  # the list grows during the loop
             try:
                 found.append(_moment(self._at_index(index)))
             except NotRestorable as error:
@@ -223,7 +230,7 @@ class History:
 
     @property
     def _last_index(self) -> int:
-        """The newest log entry that the store knows of."""
+        """The highest log index in the store."""
         newest, snapshots = self.newest, self.catalogue.snapshots
         return max(0 if newest is None else newest.last, snapshots[-1].index if snapshots else 0)
 
@@ -249,7 +256,7 @@ class History:
         return found
 
     def index_at(self, time_ms: int) -> int:
-        """The last log entry of the state at that time. Raises NotRestorable."""
+        """Returns the last log index of the state at `time_ms`. Raises NotRestorable."""
         made = {each.index: time_of(each.snapshot) for each in self.catalogue.snapshots if not each.damage}
         blocks, newest = list(self.blocks()), self.newest
         end_is_there = newest is not None and blocks and blocks[-1].last >= newest.last
@@ -263,8 +270,9 @@ class History:
             raise NotRestorable(str(error), self._snapshots_around(time_ms)) from error
 
     def _check_gaps(self, time_ms: int, blocks: Sequence[Block], last: int) -> None:
-        """Later entries that never reached the store may have been made by that time, if a leader's clock was
-        behind that of the leader before. Raises NotRestorable."""
+        """Raises NotRestorable if later entries that never reached the store may have been written by
+        `time_ms`. That can happen if a leader's clock was behind its predecessor's.
+        """
         for before, after in pairwise(blocks):
             if after.first == before.last + 1 or after.first <= last + 1:
                 continue
@@ -285,7 +293,7 @@ class History:
         ]
 
     def blocks(self) -> Iterator[Block]:
-        """The whole log, in order: sections, and single ranges where there are none yet."""
+        """Yields the whole log in order: sections, then the ranges that are in no section yet."""
         ended = 0
         for stretch in self.catalogue.log:
             for each in stretch.sections:
@@ -304,7 +312,7 @@ class History:
                 ended = head.last
 
     def spans(self, blocks: Sequence[Block]) -> list[Span]:
-        """What can be restored, as far as the catalogue knows about damage."""
+        """Returns the restorable spans, considering only damage that the catalogue has recorded."""
         good = [each for each in self.catalogue.snapshots if not each.damage]
         return spans(
             blocks,
@@ -323,7 +331,7 @@ class History:
                     yield index, times
 
     def _stretch(self, index: int) -> Stretch | None:
-        """The stretch that has this entry, or will have it next."""
+        """Returns the stretch that has this entry, or will have it next."""
         return next(
             (
                 each
@@ -336,9 +344,11 @@ class History:
     # --- changes -----------------------------------------------------------------------------------
 
     def search(self, target: Target, changes: Changes) -> Iterator[Recovered]:
-        """Replays the log that led to the target, from one snapshot to the next, the newest part first.
-        `changes` has those of the part that was replayed last. Raises what `state` raises; NotRestorable
-        after the first part says why older ones can't be searched."""
+        """Replays the log before the target, one snapshot interval at a time, newest first.
+
+        After each interval, `changes` has its changes. Raises like `state`. After the first interval,
+        NotRestorable says why older ones can't be searched.
+        """
         self._changes = changes
         found = self.state(target)
         yield found
@@ -358,7 +368,7 @@ class History:
         return replace(found, target=replace(found.target, tokens_index=last))
 
     def _tokens_at(self, last: int, found: Recovered) -> Machine:
-        """A machine with only the tokens and roles as they were at the log entry `last`."""
+        """Returns a machine that has only the tokens and roles as of log index `last`."""
         made, index = Machine(), found.machine.applied_index
         made.tokens.replace(found.machine.tokens)
         for upload in reversed(self.catalogue.snapshots):
@@ -411,8 +421,9 @@ class History:
         return self._replayed(bases, _Replay(to_index=index), f"log entry {index}")
 
     def _at_revision(self, revision: int) -> Recovered:
-        """The state right after the command that made the revision. It starts from a snapshot before that, so
-        the result doesn't depend on which snapshots exist."""
+        """Returns the state right after the command that created the revision. It starts from an earlier
+        snapshot, so that the result doesn't depend on which snapshots exist.
+        """
         snapshots = self.catalogue.snapshots
         bases = [each for each in snapshots if each.revision < revision]
         try:
@@ -480,7 +491,7 @@ class History:
         return self._recovered(replay, manifest)
 
     def _after(self, replay: _Replay) -> list[Moment]:
-        """The next snapshot after the requested state."""
+        """Returns the first snapshot after the requested state, if there is one."""
         later = [
             each
             for each in self.catalogue.snapshots
@@ -526,7 +537,7 @@ def _moment(found: Recovered) -> Moment:
 
 
 def _leads_to(earlier: Recovered, bases: list[Upload], replay: _Replay) -> bool:
-    """Whether the state is before the end of the replay, and no snapshot is nearer."""
+    """Whether the replay can continue from `earlier`, and no snapshot is closer to its end."""
     machine = earlier.machine
     if earlier.target.to_revision:  # a part of its last entry is missing
         return False
@@ -554,7 +565,7 @@ class _Replay:
         self.entries = 0
         self.ranges = 0
         self.time_ms = 0
-        self.partly = False  # of the last entry, only the first commands were applied
+        self.partly = False  # only some commands of the last entry were applied
 
     @property
     def _place(self) -> int:
@@ -566,14 +577,14 @@ class _Replay:
 
     @property
     def progress(self) -> tuple[int, int]:
-        """How far it is, and how far it has to go."""
+        """The amount done and the total, in revisions or entries."""
         return self._place - self._from, self._end - self._from
 
     def is_there(self) -> bool:
         return self._place >= self._end
 
     def run(self, each: Range, changes: Changes | None = None) -> bool:
-        """True once the end is reached. Raises SnapshotDamaged."""
+        """Applies the range, and returns True if the target is reached. Raises SnapshotDamaged."""
         machine = self.machine
         if each.head.first <= machine.applied_index + 1 and machine.applied_index > FOUNDED_INDEX:
             self._check_same_history(each)

@@ -1,5 +1,4 @@
-"""Keeps machines together that each restore one member of the same cluster. Uses two kinds of objects in the
-store.
+"""Coordinates machines that each restore one member of a cluster, through two kinds of objects in the store.
 
     <new cluster>.restore            Plan: which state, and who the members are. The first machine decides;
                                      the others follow, even if the store has grown meanwhile
@@ -7,9 +6,9 @@ store.
 
 Both are written once and never change. So each member can be restored only once. If it loses its disk later,
 a second copy of the old state would lack its votes and newest entries, and could help elect a leader that
-lacks acknowledged writes. The refusal says how to replace the member.
+lacks acknowledged writes. The error says how to replace the member.
 
-An interrupted restore can continue: `restore-unfinished` on the disk has an id that the claim knows.
+An interrupted restore can continue: `restore-unfinished` on the disk has the id that the claim records.
 """
 
 from __future__ import annotations
@@ -29,8 +28,9 @@ T = TypeVar("T")
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """`asked` is the request. `target` names the exact state that it was fixed to, and gives that state at
-    any time. `state_hash` is the hash of that state in hex, "" if unknown."""
+    """`asked` is the requested target. `target` is the exact state that it resolved to, and never changes its
+    meaning. `state_hash` is that state's hash in hex, or "" if unknown.
+    """
 
     membership: Membership
     asked: Target
@@ -39,7 +39,7 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 class Claim(msgspec.Struct, frozen=True):
-    """`host` and `directory` are for people."""
+    """`host` and `directory` are only for error messages."""
 
     claimant: str
     host: str
@@ -47,8 +47,7 @@ class Claim(msgspec.Struct, frozen=True):
 
 
 def read_plan(bucket: Bucket, membership: Membership, asked: Target) -> Plan | None:
-    """The plan for this new cluster; None if nobody has made one. Raises BadRequest if it was made for
-    another request."""
+    """Returns the new cluster's plan, or None. Raises BadRequest if it was made for a different request."""
     try:
         plan = _decode(bucket, f"{membership.cluster}.restore", Plan)
     except SnapshotMissing:
@@ -66,7 +65,7 @@ def read_plan(bucket: Bucket, membership: Membership, asked: Target) -> Plan | N
 
 
 def make_plan(bucket: Bucket, membership: Membership, asked: Target, found: Recovered) -> Plan:
-    """The plan for the state `found`, or the plan that another machine made first."""
+    """Stores and returns a plan for `found`, or returns the plan that another machine stored first."""
     plan = Plan(membership, asked, found.target, found.machine.state_hash.hex())
     try:
         bucket.create(f"{membership.cluster}.restore", msgspec.json.encode(plan))
@@ -76,8 +75,7 @@ def make_plan(bucket: Bucket, membership: Membership, asked: Target, found: Reco
 
 
 def check_carried_out(plan: Plan, found: Recovered) -> None:
-    """Raises SnapshotDamaged if the store gave this machine another state than the machine that made the
-    plan."""
+    """Raises SnapshotDamaged if this machine restored a different state than the one that made the plan."""
     state_hash = found.machine.state_hash.hex()
     if plan.state_hash != state_hash:
         raise SnapshotDamaged(

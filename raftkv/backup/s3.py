@@ -1,19 +1,19 @@
-"""A `Bucket` in S3, or on a server that speaks S3: `s3://bucket/prefix`. The only file that imports `boto3`.
+"""A `Bucket` in S3, or an S3-compatible server: `s3://bucket/prefix`. The only file that imports `boto3`.
 
     <prefix>/<name>    one object per name. The version of a register is its ETag
 
-S3's conditional writes carry the safety: `If-None-Match: *` writes only a new name, `If-Match: ETAG` only
-over that version. Some servers get them wrong, so `prepare` tries them before a store begins. SeaweedFS
-before 4.18 lets several writes at once through. MinIO of January 2025 ignores `If-Match` for a new name.
+Safety rests on conditional writes: `If-None-Match: *` writes only a new name, `If-Match: ETAG` only
+over that version. Some servers get them wrong, so `prepare` tests them for each new store. SeaweedFS
+before 4.18 lets concurrent writes all succeed. MinIO of January 2025 ignores `If-Match` for a new name.
 Ceph's gateway (radosgw 16.2) sends ETags in quotes but matches them only without, so `prepare` also finds out
 which form the server needs.
 
-Credentials, region, endpoint and CA come from the places where every AWS tool looks, never from the URL.
+Credentials, region, endpoint and CA come from the standard AWS configuration, never from the URL.
 
-What this file does itself:
+This module replaces two features of boto3:
 
-- Retries. After a write without a response, boto3 would send it again, be refused because of its own first
-  attempt, and report somebody else's write.
+- Retries. After a write without a response, boto3 would send it again, fail the condition because of its own
+  first attempt, and report a conflict.
 - Messages. boto3's own can contain the endpoint's URL with a password, or what a credential program printed.
 """
 
@@ -47,9 +47,9 @@ from raftkv.errors import ConfigError, SnapshotMissing, StoreUnavailable
 
 T = TypeVar("T")
 
-AT_ONCE: Final = 4  # requests of one `write`, so it holds about 5 objects of 8 MiB
+AT_ONCE: Final = 4  # concurrent requests per `write`, which thus holds about 5 objects of 8 MiB
 
-# Together less than 30 s, after which the status calls a store hanging.
+# These add up to less than 30 s, after which the status reports the store as hung.
 CONNECT_S: Final = 3.0
 RESPONSE_S: Final = 10.0
 RETRY_S: Final = 15.0  # no new attempt after this time
@@ -76,7 +76,7 @@ _FULL: Final = frozenset({"InsufficientStorage", "QuotaExceeded", "XMinioStorage
 
 
 class S3Bucket:
-    """Connects at the first use, and again after its credentials were refused: they may have been renewed."""
+    """Connects on first use, and reconnects after its credentials are rejected, in case they were renewed."""
 
     def __init__(self, bucket: str, prefix: str = "") -> None:
         self._bucket = bucket
@@ -87,7 +87,7 @@ class S3Bucket:
 
     @classmethod
     def at(cls, url: str) -> Self:
-        """Raises ConfigError, without the URL: somebody may have put a key into it."""
+        """Raises ConfigError. The message omits the URL, which may contain a secret key."""
         match = _URL.fullmatch(url)
         if match is None:
             raise ConfigError(
@@ -181,7 +181,7 @@ class S3Bucket:
         return sorted(key.removeprefix(self._prefix) for key in self._request(pages))
 
     def _at_once(self, jobs: Iterable[Callable[[], object]]) -> None:
-        """Does a few jobs at a time. After a failure, waits for those that have begun."""
+        """Runs the jobs with bounded concurrency. After a failure, waits for those that have started."""
         in_flight: deque[Future[object]] = deque()
         with ThreadPoolExecutor(AT_ONCE, "raftkv-s3") as pool:
             for job in jobs:
@@ -212,7 +212,7 @@ class S3Bucket:
     # --- format 1 ----------------------------------------------------------------------------------
 
     def index_of_format_1(self) -> Mapping[str, bytes]:
-        return {}  # that release had no stores in S3
+        return {}  # the first release did not support S3
 
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
         return False
@@ -289,14 +289,14 @@ class S3Bucket:
 
 
 def _code(error: BotoCoreError | ClientError) -> str:
-    """Such as "NoSuchKey" or "ReadTimeoutError"."""
+    """Returns an error code such as "NoSuchKey" or "ReadTimeoutError"."""
     if isinstance(error, ClientError):
         return str(error.response.get("Error", {}).get("Code", "no code"))
     return type(error).__name__
 
 
 def _status(error: BotoCoreError | ClientError) -> int:
-    """0 without a response."""
+    """Returns the HTTP status, or 0 if there was no response."""
     if isinstance(error, ClientError):
         return int(error.response.get("ResponseMetadata", {}).get("HTTPStatusCode", 0))
     return 0
@@ -315,7 +315,7 @@ def _may_retry(error: BotoCoreError | ClientError, once: bool) -> bool:
 
 
 def explain(error: BotoCoreError | ClientError, bucket: str) -> tuple[str, str]:
-    """One word for programs, and a sentence that says what is wrong and what to do."""
+    """Returns a reason code, and a message that says what is wrong and how to fix it."""
     match error:
         case SSLError():
             return "bad_certificate", "the server's certificate is not trusted: AWS_CA_BUNDLE names a CA file"

@@ -1,16 +1,14 @@
-"""Copies a node's snapshots to the cluster's store while the node leads. Sans-IO.
+"""Uploads the leader's snapshots to the backup store. Sans-IO.
 
-It runs on the event loop. Everything that blocks goes to `run` as a job, one at a time, and returns through
-`done`. It only reads finished snapshots. So a store that is away, slow or full never delays a write or a
-compaction.
+It runs on the event loop, and passes blocking work to `run`, one job at a time. It only reads finished
+snapshots, so an unreachable, slow or full store never delays a write or a compaction.
 
-Only the leader publishes. The catalogue remembers the newest term and refuses a leader that was deposed
-(`catalogue.claim`, `catalogue.commit`). A new leader first reads what is there, and continues.
+Only the leader publishes. The catalogue records the latest term and rejects a deposed leader
+(`catalogue.claim`, `catalogue.commit`). A new leader first reads the catalogue, and continues from there.
 
-At most every `spacing_s`, it publishes the newest local snapshot if that is worth it
-(`catalogue.is_worth_sending`). It asks for a new one if there was none for `interval_s` although something
-was written, and at once after a gap in the archived log. After a failure it retries after 1 s, then after
-twice as long each time, up to a minute.
+At most every `spacing_s`, it publishes the newest local snapshot if `catalogue.is_worth_sending`. It requests
+a new snapshot after `interval_s` with writes but no snapshot, and at once after a gap in the archived log.
+Failures are retried with exponential backoff, from 1 s to a minute.
 """
 
 from __future__ import annotations
@@ -31,7 +29,7 @@ from raftkv.snapshot.store import Store
 
 log = logging.getLogger("raftkv.backup")
 
-RETRY_S: Final = (1.0, 60.0)  # the first pause, and the longest
+RETRY_S: Final = (1.0, 60.0)  # the initial and the maximum backoff
 HOUSEKEEPING_S: Final = 600.0  # between clean-ups (retention, abandoned uploads), also without new snapshots
 HANGING_S: Final = 60.0  # without progress; longer than any store's own timeout
 
@@ -50,8 +48,9 @@ class ArchivePolicy:
 
 @dataclass(frozen=True, slots=True)
 class Situation:
-    """The node's state at this moment. `term`: the term in which it leads, or None. `gap`: the log archive
-    has a gap before this index; 0 if none."""
+    """The node's current state. `term` is None unless it is the leader. The archived log has a gap before
+    index `gap`, unless that is 0.
+    """
 
     term: int | None
     newest: Manifest | None  # durable on the local disk
@@ -63,9 +62,9 @@ class Situation:
 @dataclass(frozen=True, slots=True)
 class _Outcome:
     published: Upload | None  # the newest in the store
-    answer: Manifest | None  # for those who asked
+    answer: Manifest | None  # the result for callers of `request`
     uploaded: Manifest | None
-    judged: bool  # a new snapshot was uploaded, or not worth it
+    judged: bool  # a new snapshot was uploaded or deliberately skipped
     seconds: float
     pruned: Pruned | None
     since_ms: int  # see `restorable_since_ms`
@@ -73,8 +72,9 @@ class _Outcome:
 
 
 class Archiver:
-    """`prepare` runs on the worker thread before each job. It returns False if the store isn't ready yet,
-    which is no failure. `clock` is monotonic, in seconds."""
+    """`prepare` runs on the executor thread before each job. It returns False if the store isn't ready yet,
+    which is not a failure. `clock` is monotonic, in seconds.
+    """
 
     def __init__(
         self,
@@ -99,11 +99,11 @@ class Archiver:
         self._waiting: list[tuple[Manifest, Done]] = []
         self._stopped = False
         self._look_due = False
-        self._term: int | None = None  # the term that we lead in
-        self._looked_term: int | None = None  # the term in which we last read what the store has
+        self._term: int | None = None  # None unless this node is the leader
+        self._looked_term: int | None = None  # the term in which the catalogue was last read
         self._looked_at = float("-inf")
         self._looked_first = float("-inf")  # the first time in this term
-        self._judged_at = float("-inf")  # when a new snapshot was uploaded, or not worth it
+        self._judged_at = float("-inf")  # when a new snapshot was last uploaded or skipped
         self._not_before = float("-inf")
         self._progress_at: float | None = None  # when the running job last made progress; None if none runs
         self._log_time_ms = 0
@@ -134,7 +134,7 @@ class Archiver:
 
     @property
     def open_gap(self) -> bool:
-        """The store has no snapshot yet that its log goes on from, so the newest data is not backed up."""
+        """Whether no stored snapshot covers the log's last gap yet, so the newest data is not backed up."""
         return self._gap > (0 if self.published is None else self.published.index)
 
     @property
@@ -143,8 +143,9 @@ class Archiver:
         return self._looked_at > float("-inf")
 
     def request(self, manifest: Manifest, done: Done) -> None:
-        """Publishes `manifest` or a newer one as soon as the running job has ended. `done` gets the manifest
-        that the store then has, or the error. Only for the leader."""
+        """Publishes `manifest` or a newer snapshot once the running job has ended. `done` receives the
+        published manifest, or the error. Only the leader may call this.
+        """
         self._waiting.append((manifest, done))
         self._not_before = float("-inf")
 
@@ -157,7 +158,7 @@ class Archiver:
         self._answer(StoreFenced("the node is stopping"))
 
     def advance(self, now: Situation) -> bool:
-        """Starts what is due. True if a new local snapshot is needed for the interval."""
+        """Starts any job that is due. Returns True if a new local snapshot is needed."""
         if now.gap != self._gap:
             self._gap, self.published, self._looked_at = now.gap, None, float("-inf")
         self._term, self._log_time_ms = now.term, now.log_time_ms
@@ -210,7 +211,7 @@ class Archiver:
         self._run(lambda: self._work(target, term, bool(asked)), lambda result: self._ended(term, result))
 
     def _work(self, target: Manifest | None, term: int, asked: bool) -> _Outcome | None:
-        """Runs on a worker thread."""
+        """Runs on an executor thread."""
         if not self._prepare():
             return None
         began = self._clock()
@@ -218,7 +219,7 @@ class Archiver:
         uploaded = answer = None
         newer = target is not None and (there is None or there.index < target.index)
         if target is not None and newer and (asked or self._is_worth_sending(target)):
-            # `hold`: compaction may make several snapshots while this one is on its way.
+            # Hold the snapshot, because compaction may supersede it during the upload.
             with self._local.hold(target.id):
                 there = self._snapshots.publish(
                     self._local,
@@ -244,7 +245,7 @@ class Archiver:
         return self._snapshots.is_worth_sending(target, log.last if log is not None and log.stated else 0)
 
     def _newest(self) -> Upload | None:
-        """Skips snapshots that are known to be damaged, so that they don't hold up others."""
+        """Returns the newest stored snapshot that is not known to be damaged."""
         return next(
             (each for each in reversed(self._snapshots.catalogue().snapshots) if not each.damage), None
         )
@@ -319,7 +320,7 @@ class Archiver:
         self._answer(error)
 
     def _note(self, error: RaftkvError) -> None:
-        """Logs a failure when it is new or different. Counts every one."""
+        """Counts the failure, and logs it if it is new."""
         self.failures += 1
         self.failures_in_row += 1
         first, longest = RETRY_S

@@ -1,11 +1,10 @@
-"""Snapshots of a cluster in a store: copying, reading and removing them.
+"""Uploads, reads and removes a cluster's snapshots in a backup store.
 
-A snapshot is copied chunk by chunk, each one checked on the way, with its original manifest. Chunks that an
-earlier snapshot has in the store are not sent again. The catalogue knows where everything is, and which
-objects are still needed (`catalogue.py`); nothing depends on a list of names.
+A snapshot is copied chunk by chunk, with its original manifest, and each chunk is verified on the way. Chunks
+that the store already has are not sent again. The catalogue (`catalogue.py`) records where every object is
+and whether it is still needed, so nothing depends on a listing.
 
-A damaged snapshot stays in every list, with the reason. Nothing is deleted because of a snapshot that was
-never read back.
+A damaged snapshot stays listed, with the reason. Nothing is deleted until its replacement has been read back.
 """
 
 from __future__ import annotations
@@ -41,8 +40,9 @@ from raftkv.snapshot.store import Reader, damaged
 
 @dataclass(frozen=True, slots=True)
 class Listed:
-    """`damage`: why it can't be read, or "". A damaged one has a manifest with only those fields that the
-    catalogue knows."""
+    """`damage` says why the snapshot is unreadable, or is "". If the manifest itself is unreadable,
+    `manifest` has only the fields that the catalogue records.
+    """
 
     manifest: Manifest
     damage: str = ""
@@ -50,14 +50,14 @@ class Listed:
 
 @dataclass(frozen=True, slots=True)
 class Pruned:
-    """What was removed: ids of snapshots, and names of unfinished uploads."""
+    """The ids of the removed snapshots, and the names of the removed unfinished uploads."""
 
     snapshots: tuple[str, ...]
     unfinished: tuple[str, ...]
 
 
 class PublishedSnapshots:
-    """A `Reader` of one cluster's snapshots. Blocks; for worker threads, several at a time."""
+    """A `Reader` of one cluster's snapshots. Its methods block, and several threads may call them at once."""
 
     advice = "Restore without it: the one before it and the log behind that lead to the same state."
 
@@ -72,8 +72,7 @@ class PublishedSnapshots:
         return self._store.url
 
     def location(self, name: str) -> str:
-        """Takes an object's name, or the name of a snapshot's file, for which it returns the object that
-        holds it."""
+        """Describes where an object or a snapshot's file is stored, for error messages."""
         upload = self._known.get(codec.snapshot_of_file(name) or "")
         if upload is not None:
             number = codec.number_of_chunk(name)
@@ -91,11 +90,11 @@ class PublishedSnapshots:
         publisher: str,
         going_on: Callable[[], bool] = lambda: True,
     ) -> Upload:
-        """Copies a snapshot of `source` here, unless one with this id is here already.
+        """Copies a snapshot from `source`, unless the store already has it.
 
-        `term` is the one that the publisher leads in. `going_on` is asked between chunks; False ends the copy
-        with StoreFenced. Raises StoreFenced, StoreUnavailable, SnapshotMissing, SnapshotDamaged. After an
-        error the snapshot is not listed, unless a commit timed out.
+        `term` is the publisher's term as leader. `going_on` is polled between chunks, and False aborts the
+        copy with StoreFenced. Also raises StoreUnavailable, SnapshotMissing or SnapshotDamaged. After an
+        error the snapshot is not listed, unless the commit timed out.
         """
         manifest = source.manifest(snapshot)
         there = [each for each in self.catalogue().snapshots if each.snapshot == snapshot and not each.damage]
@@ -113,39 +112,39 @@ class PublishedSnapshots:
         return replace(upload, state="whole")
 
     def is_worth_sending(self, manifest: Manifest, log_index: int) -> bool:
-        """Whether the store needs this snapshot. `log_index`: it has the log up to there."""
+        """Whether the store needs this snapshot, given that it has the log up to `log_index`."""
         _, shared = self._to_share(manifest)
         upload = with_places(self._upload(manifest, manifest.term, ""), manifest, shared)
         return decisions.is_worth_sending(self.catalogue(), upload, log_index)
 
     def copy(self, source: Reader, snapshot: str) -> Upload:
-        """Publishes by hand, without being the leader. It uses the term of the last publisher here, if that
-        is later than the snapshot's own. An upload in progress by that leader may be given up; the leader
-        then repeats it."""
+        """Publishes a snapshot manually, without being the leader. It uses the last publisher's term if that
+        is later than the snapshot's. This may abort an upload by the leader, which then retries it.
+        """
         self._store.identify(self.cluster, None)
         term = max(source.manifest(snapshot).term, self.catalogue().term)
         return self.publish(source, snapshot, term=term, publisher="copy")
 
     def _claim(self, manifest: Manifest, upload: Upload) -> Upload:
-        """The upload as the catalogue has it now, with the chunks that it needn't send."""
+        """Registers the upload in the catalogue, and returns it with the chunks that it shares."""
         sharing = self._store.allows_sharing(manifest.membership.level)
         other, shared = self._to_share(manifest) if sharing else (None, {})
         asked = replace(upload, shared=shared)
         after = self._change(lambda known: decisions.claim(known, asked, self._store.now_ms()))
         shared = next(each.shared for each in after.uploads if each.name == upload.name)
         if other is not None and shared:
-            self._bucket.read(other.manifest_object)  # `_discard` says why
+            self._bucket.read(other.manifest_object)  # see `_discard` for the reason
         return with_places(upload, manifest, shared)
 
     def _to_share(self, manifest: Manifest) -> tuple[Upload | None, Shared]:
-        """An earlier snapshot, and the chunks that both have."""
+        """Returns an earlier snapshot to share with, and the chunks that the two have in common."""
         other = decisions.to_share_with(self.catalogue())
         if other is None:
             return None, {}
         try:
             return other, decisions.shared_chunks(manifest.chunks, other, self._manifest(other).chunks)
         except SnapshotDamaged:
-            self.verify(other.snapshot)  # notes the damage, so that the next upload looks at another one
+            self.verify(other.snapshot)  # records the damage, so that the next upload picks another
             return None, {}
 
     def _upload(self, manifest: Manifest, term: int, publisher: str) -> Upload:
@@ -171,8 +170,9 @@ class PublishedSnapshots:
                 raise SnapshotDamaged(f"{self.location(name)} is not what was written") from error
 
     def _clean_up(self, upload: Upload, *, may_be_committed: bool) -> None:
-        """Removes a failed upload as far as the store can be reached; a later prune does the rest. A commit
-        that timed out may still arrive, so then no object is removed before the catalogue says so."""
+        """Removes as much of a failed upload as possible; a later prune does the rest. A commit that timed
+        out may still arrive, so in that case the catalogue is updated before any object is removed.
+        """
         change = self._change if may_be_committed else self._discard
         with contextlib.suppress(StoreUnavailable, StoreFenced, SnapshotDamaged):
             change(lambda known: decisions.give_up(known, upload, self._store.now_ms()))
@@ -181,12 +181,13 @@ class PublishedSnapshots:
     # --- removing ----------------------------------------------------------------------------------
 
     def delete(self, snapshot: str) -> None:
-        """Raises SnapshotMissing, StoreUnavailable; BadRequest for a pinned one."""
+        """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned."""
         self._remove([self.catalogue().snapshot(snapshot)])
 
     def pin(self, snapshot: str, reason: str) -> None:
-        """Keeps the snapshot until it is unpinned with "". The mark is also stored as an object, so that it
-        survives the loss of the catalogue. Raises SnapshotMissing, StoreUnavailable."""
+        """Pins the snapshot, or unpins it if `reason` is "". The pin is also stored as an object, so that it
+        survives the loss of the catalogue. Raises SnapshotMissing or StoreUnavailable.
+        """
         upload = self.catalogue().snapshot(snapshot)
         if reason:
             self._bucket.write([(upload.pin_object, reason.encode())])
@@ -198,7 +199,7 @@ class PublishedSnapshots:
         self, keep: Window | Newest | None = None, *, term: int | None = None, now_log_ms: int = 0
     ) -> Pruned:
         """Removes everything that `keep` doesn't need: snapshots, the log before them, and unfinished
-        uploads. With `term`, the caller leads in that term and has no upload in progress."""
+        uploads. With `term`, the caller is the leader of that term and has no upload in progress."""
         if term is not None:
             decisions.check_leads(self.catalogue(), term, "this node")
         unfinished: list[str] = []
@@ -219,7 +220,7 @@ class PublishedSnapshots:
         return unfinished
 
     def _doomed(self, keep: Window | Newest, now_log_ms: int) -> tuple[list[Upload], int]:
-        """Each round reads back one snapshot that replaces others, until all of those are verified."""
+        """Returns what to remove, after reading back every snapshot that replaces others."""
         damage: dict[str, str] = {}  # by snapshot id, since a full store can't record it
         while True:
             catalogue = self.catalogue()
@@ -254,10 +255,10 @@ class PublishedSnapshots:
     def _discard(self, decide: Callable[[Catalogue], Catalogue]) -> Catalogue:
         """Stores a decision that marks uploads as gone.
 
-        A full store has no room to record it, so their objects are deleted first. Another process may be
-        about to share these objects. So the manifests go first, and only then we look which chunks are
-        shared. `_claim` does the opposite: it enters the chunks in the catalogue, and then looks whether the
-        manifest is still there. So one of the two notices the other.
+        A full store has no room to record it, so the objects are deleted first. Another process may be about
+        to share them. This method therefore deletes the manifests, and then checks which chunks are shared.
+        `_claim` does the opposite: it records the shared chunks, and then checks that the manifest exists. So
+        at least one of the two notices the other.
         """
         with _unless_full():
             return self._change(decide)
@@ -294,7 +295,7 @@ class PublishedSnapshots:
         return self._store.catalogue(self.cluster)
 
     def list(self) -> list[Listed]:
-        """Oldest first."""
+        """Lists the snapshots, oldest first."""
         found = []
         for upload in self.catalogue().snapshots:
             try:
@@ -367,7 +368,7 @@ def _with_verdict(catalogue: Catalogue, snapshot: str, damage: str) -> Catalogue
 
 
 def _outline(upload: Upload, cluster: str) -> Manifest:
-    """What the catalogue knows of a snapshot whose manifest can't be read."""
+    """Builds a partial manifest from the catalogue, for a snapshot whose manifest is unreadable."""
     return Manifest(
         id=upload.snapshot,
         cluster=cluster,
@@ -391,8 +392,9 @@ def _outline(upload: Upload, cluster: str) -> Manifest:
 def _objects(
     source: Reader, manifest: Manifest, upload: Upload, going_on: Callable[[], bool]
 ) -> Iterator[tuple[str, bytes]]:
-    """The objects of each chunk that is not shared. Raises SnapshotDamaged before the last part of a chunk
-    that is not what its manifest says: rot on this disk must not become the backup."""
+    """Yields the objects of the unshared chunks. Raises SnapshotDamaged before the last part of a chunk that
+    does not match the manifest, so that local corruption never reaches the backup.
+    """
     for number in upload.own_chunks():
         chunk, names = manifest.chunks[number], upload.chunk_objects(number)
         whole, size = hashlib.sha256(), 0

@@ -7,10 +7,10 @@ Clusters can't disturb each other, because each has its own catalogue. A lost or
 from the objects, and lacks nothing that was durable.
 
 Format 1 has one index for all clusters instead (`format_1.py`). A store keeps that format until a cluster
-above protocol level 1 calls `identify`, which converts it. The first release then refuses the store.
+above protocol level 1 calls `identify`, which converts it. The first release then rejects the store.
 
 In format 3, snapshots share chunks. A release that doesn't know this would delete chunks that are still
-needed, so it refuses the store. A store has format 2 until every member of the cluster knows format 3
+needed, so it rejects the store. A store has format 2 until every member of the cluster knows format 3
 (`SHARING_LEVEL`). So a cluster that goes back to the older release still has its backups.
 """
 
@@ -49,7 +49,7 @@ CHANGES_MAX: Final = 20
 RECORD: Final = "store"
 FORMAT: Final = 3
 FORMAT_WITHOUT_SHARING: Final = 2
-SHARING_LEVEL: Final = 4  # of the protocol (`raft/protocol.py`): all releases that speak it know format 3
+SHARING_LEVEL: Final = 4  # the protocol level (`raft/protocol.py`) whose releases all support format 3
 OBJECT_BYTES_MAX: Final = 8 << 20  # a larger chunk is stored in parts; part of the format
 
 _OF_UPLOAD = re.compile(
@@ -67,7 +67,7 @@ class StoreRecord(msgspec.Struct, frozen=True):
 
 
 class BackupStore:
-    """Blocks; for worker threads. `clock` gives Unix time in seconds."""
+    """Its methods block, so call them on an executor thread. `clock` returns Unix time in seconds."""
 
     def __init__(self, bucket: Bucket, clock: Callable[[], float] = time.time) -> None:
         self.bucket = bucket
@@ -84,8 +84,9 @@ class BackupStore:
     # --- identity ----------------------------------------------------------------------------------
 
     def identify(self, cluster: str, remembered: StoreIdentity | None) -> StoreIdentity:
-        """The identity of the store. Creates one if there is none and the cluster remembers none at this URL.
-        Raises StoreUnavailable with the reason "other_store" if it isn't the remembered one."""
+        """Returns the store's identity, and creates the store if there is none and none is `remembered` at
+        this URL. Raises StoreUnavailable with the reason "other_store" if it isn't the remembered one.
+        """
         if remembered is not None and remembered.url == self.url:
             self.check(cluster, remembered)
             return remembered
@@ -93,7 +94,7 @@ class BackupStore:
         return StoreIdentity(self.url, (found or self.create(secrets.token_hex(16))).id)
 
     def check(self, cluster: str, remembered: StoreIdentity) -> None:
-        """Raises StoreUnavailable, reason "other_store"."""
+        """Raises StoreUnavailable with the reason "other_store" unless this is the remembered store."""
         found, _ = self._record()
         if found is None and self.bucket.load(f"{cluster}.catalogue") is not None:
             found = self.create(remembered.id)  # only the record was lost
@@ -108,7 +109,7 @@ class BackupStore:
             )
 
     def create(self, store: str) -> StoreRecord:
-        """Creates a store. If there is one already, returns that."""
+        """Creates a store with the id `store`, or returns the existing one."""
         self.bucket.prepare()
         found, version = self._record()
         if found is not None:
@@ -122,18 +123,18 @@ class BackupStore:
         # If there are clusters, only the record is lost. Their snapshots may share chunks.
         clusters = tuple(self.clusters())
         made = StoreRecord(store, clusters, FORMAT if clusters else FORMAT_WITHOUT_SHARING)
-        for cluster in clusters:  # refuse a store that needs another backup key
+        for cluster in clusters:  # reject a store that needs another backup key
             self.bucket.load(f"{cluster}.catalogue")
         if self.bucket.swap(RECORD, encode(made), version) is None:
-            return self.create(store)  # another process was quicker
+            return self.create(store)  # another process won the race
         if old:
             self.bucket.swap_format_1(format_1.CONVERTED, index)
         return made
 
     def allows_sharing(self, level: int) -> bool:
-        """Whether snapshots may share chunks, in a cluster of this level. Converts a store of format 2, but
-        then says no this once: a process with an older release may have looked at the record already, and is
-        still at work."""
+        """Whether snapshots may share chunks at this protocol level. The call that converts a store from
+        format 2 still returns False, because an older release may have read the record and still be running.
+        """
         record, version = self._record()
         if record is None or record.format == FORMAT:
             return record is not None
@@ -143,7 +144,7 @@ class BackupStore:
         return False
 
     def _record(self) -> tuple[StoreRecord | None, str | None]:
-        """The record and its version. The record is None if it is missing or damaged."""
+        """Returns the record and its version. The record is None if it is missing or damaged."""
         register = self.bucket.load(RECORD)
         if register is None:
             return None, None
@@ -161,8 +162,7 @@ class BackupStore:
     # --- catalogues --------------------------------------------------------------------------------
 
     def clusters(self) -> list[str]:
-        """Ids of the clusters that have published here. If this record is lost, they come from the objects'
-        names."""
+        """Returns the ids of the clusters in the store. If the record is lost, they come from a listing."""
         record, _ = self._record()
         if record is not None:
             return sorted(record.clusters)
@@ -174,7 +174,7 @@ class BackupStore:
         return self._catalogue(cluster)[0]
 
     def _catalogue(self, cluster: str) -> tuple[Catalogue, str | None]:
-        """The catalogue and its version."""
+        """Returns the catalogue and its version."""
         register = self.bucket.load(f"{cluster}.catalogue")
         if register is None:
             old = {} if self.bucket.load(RECORD) else self._of_format_1()
@@ -223,7 +223,7 @@ class BackupStore:
         self._list(lambda clusters: tuple(each for each in clusters if each != cluster))
 
     def _list(self, decide: Callable[[tuple[str, ...]], tuple[str, ...]]) -> bool:
-        """Changes the list of clusters in the record. False: there is no record."""
+        """Changes the record's list of clusters. Returns False if there is no record."""
         for _ in range(CHANGES_MAX):
             record, version = self._record()
             if record is None:
@@ -238,7 +238,7 @@ class BackupStore:
     # --- rebuilding the catalogue ------------------------------------------------------------------
 
     def rebuilt(self, cluster: str) -> Catalogue:
-        """The catalogue as far as the objects tell."""
+        """Rebuilds the catalogue from the objects."""
         names = self.bucket.names("")
         uploads = [each for each in self._uploads(cluster, names) if each is not None]
         return Catalogue(
@@ -267,7 +267,7 @@ class BackupStore:
             return str(error)
 
     def _upload(self, cluster: str, name: str, objects: list[re.Match[str]]) -> Upload | None:
-        """None if it belongs to another cluster whose id begins alike."""
+        """Returns None if the upload belongs to another cluster with the same id prefix."""
         parts: dict[str, int] = {}
         for each in objects:
             if each["chunk"]:
@@ -295,7 +295,7 @@ class BackupStore:
         return described(replace(found, state="whole"), data)
 
     def _stretches(self, cluster: str, names: list[str]) -> Iterator[Stretch]:
-        """A range that begins later than right after the one before it begins a new stretch."""
+        """Yields the contiguous stretches of the stored log."""
         begins = ends = 0
         for first, last in self._range_bounds(cluster, names):
             if first > ends + 1:
@@ -347,7 +347,7 @@ class BackupStore:
         raise StoreUnavailable(f"the index of {self.url} changes all the time", reason="contended")
 
     def _of_format_1(self, index: format_1.Index | None = None) -> Mapping[str, Catalogue]:
-        """By cluster. Includes details from the manifests, which the old index lacked."""
+        """Returns each cluster's catalogue, with details from the manifests that the old index lacked."""
         found = format_1.catalogues(self.bucket.index_of_format_1() if index is None else index)
         return {
             cluster: catalogue.with_uploads(*(self._described(each) for each in catalogue.snapshots))
@@ -364,7 +364,7 @@ class BackupStore:
 
 
 def described(upload: Upload, data: bytes) -> Upload:
-    """The upload, completed from its manifest `data`."""
+    """Returns the upload, completed from its encoded manifest."""
     try:
         manifest, shared = decode_with_places(data)
     except SnapshotDamaged:
@@ -382,6 +382,6 @@ def described(upload: Upload, data: bytes) -> Upload:
 
 
 def parts_of(manifest: Manifest) -> dict[str, int]:
-    """The number of objects of each chunk that takes more than one."""
+    """Returns the number of objects of each chunk that needs more than one."""
     parts = {str(n): -(-chunk.bytes // OBJECT_BYTES_MAX) for n, chunk in enumerate(manifest.chunks)}
     return {number: count for number, count in parts.items() if count > 1}

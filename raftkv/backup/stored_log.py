@@ -5,8 +5,8 @@
 
 The newest range is a register. The leader rewrites it at every interval, until it holds `SEAL_BYTES`. Then
 the range is sealed: it becomes an object that never changes, and the next one begins. So a store has few
-objects, however short the interval is. Each write also states that nothing after these entries was committed
-by then.
+objects, however short the interval is. Each write also records a time up to which the stored log is
+complete.
 
 A range is sealed before the register continues. If the leader dies in between, the next one finds the sealed
 range, checks that it has the same entries, and continues after it. A deposed leader can only seal committed
@@ -30,15 +30,15 @@ from raftkv.backup.store import BackupStore
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.command import log_time_of
 
-SEAL_BYTES: Final = 512 << 10  # of entries: the most that one interval rewrites
+SEAL_BYTES: Final = 512 << 10  # bytes of entries; bounds what one interval rewrites
 SECTION_RANGES: Final = 64  # sealed ranges in one section of the catalogue
 OTHER_HISTORY: Final = "other_history"
 
 
 @dataclass(frozen=True, slots=True)
 class Newest:
-    """The newest range, and the version of its register; None if there is no register. If the register is
-    lost or damaged, the range is empty and `stated` is False: no leader has stated that the log ends there.
+    """The newest range and the version of its register, or None without a register. If the register is lost
+    or damaged, the range is empty and `stated` is False: no leader has confirmed that the log ends there.
     """
 
     range: Range
@@ -53,7 +53,7 @@ class Newest:
 
 @dataclass(frozen=True, slots=True)
 class Addition:
-    """Entries that follow the newest range. `clocks` are theirs; the other fields are as in `Head`."""
+    """Entries that follow the newest range, with their `clocks`. The other fields are as in `Head`."""
 
     entries: Sequence[Entry]
     clocks: tuple[Clock, ...]
@@ -63,7 +63,7 @@ class Addition:
 
 
 class ArchivedLog:
-    """Every method blocks, so call it on worker threads. Only one thread may write at a time."""
+    """Its methods block, so call them on executor threads. Only one thread may write at a time."""
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
         self._store = store
@@ -97,8 +97,9 @@ class ArchivedLog:
         return self._write(head, (), None if newest is None else newest.version)
 
     def add(self, newest: Newest, addition: Addition) -> Newest:
-        """Raises StoreFenced if somebody else has written meanwhile. After that, and after StoreUnavailable,
-        read `newest` again: the addition may be there or not."""
+        """Appends to the log. Raises StoreFenced if another writer got there first. After StoreFenced or
+        StoreUnavailable, call `newest` again: the addition may or may not be stored.
+        """
         head = replace(
             newest.range.head,
             clocks=_joined(newest.range.head.clocks, addition.clocks),
@@ -116,7 +117,7 @@ class ArchivedLog:
         return self._write(head, entries, newest.version)
 
     def _seal(self, head: Head, entries: Sequence[Entry]) -> Range:
-        """Returns the range that is then stored under its name. Raises `other_history`."""
+        """Stores a sealed range, or returns the existing one. Raises `other_history` if the two conflict."""
         sealed, data = encode_range(replace(head, as_of_ms=0), entries)
         name = object_name(self.cluster, head.first)
         try:
@@ -146,7 +147,9 @@ class ArchivedLog:
     # --- finding the end ---------------------------------------------------------------------------
 
     def newest(self) -> Newest | None:
-        """None if there never was a log. If the register is lost or damaged: the end of the sealed ranges."""
+        """Returns the newest range, or None if there never was a log. If the register is lost or damaged, the
+        result marks the end of the sealed ranges.
+        """
         register = self._bucket.load(self._register)
         if register is not None:
             try:
@@ -161,7 +164,7 @@ class ArchivedLog:
         return Newest(Range(head, (), last.sha256, 0), version, stated=False)
 
     def begins(self) -> int:
-        """The first entry that the store has without a gap up to the newest; 0 if there never was a log."""
+        """Returns the first index of the log's last contiguous stretch, or 0 if there never was a log."""
         log = self._store.catalogue(self.cluster).log
         return log[-1].first if log else 0
 
@@ -184,7 +187,7 @@ class ArchivedLog:
     # --- housekeeping ------------------------------------------------------------------------------
 
     def enter_sections(self) -> Catalogue:
-        """Adds full sections of sealed ranges to the catalogue, and returns that."""
+        """Adds full sections of sealed ranges to the catalogue, and returns the catalogue."""
         catalogue = self._store.catalogue(self.cluster)
         while (section := self._next_section(catalogue)) is not None:
             add = partial(decisions.add_section, section=section)
@@ -227,7 +230,7 @@ class ArchivedLog:
         return removed
 
     def _remove(self, first: int, last: int) -> int:
-        """Removes the first range last, so that a removal that was cut short can find the rest again."""
+        """Removes the ranges in reverse order, so that an interrupted removal can find the rest again."""
         names = []
         while first <= last:
             names.append(object_name(self.cluster, first))
@@ -242,8 +245,9 @@ class ArchivedLog:
     # --- reading -----------------------------------------------------------------------------------
 
     def walk(self, stretch: Stretch, index: int, newest: Newest | None) -> Iterator[Range]:
-        """The ranges of a stretch after `index`, in order. Checks that each one follows the one before.
-        Raises SnapshotDamaged if one is missing."""
+        """Yields the ranges of a stretch after `index`, and verifies their hash chain. Raises SnapshotDamaged
+        if one is missing or does not follow its predecessor.
+        """
         places = (stretch.first, *(section.first for section in stretch.sections), stretch.unsectioned)
         first = max((place for place in places if place <= index + 1), default=stretch.first)
         before: Range | None = None
@@ -255,7 +259,7 @@ class ArchivedLog:
             before, first = found, found.head.last + 1
 
     def _at(self, stretch: Stretch, first: int, newest: Newest | None) -> Range | None:
-        """The range that begins at `first`; None after the end of the log."""
+        """Returns the range that begins at `first`, or None past the end of the log."""
         if stretch.last and first > stretch.last:
             return None
         sealed = self._try_read(first)
@@ -275,7 +279,7 @@ class ArchivedLog:
         return sealed
 
     def heads(self, stretch: Stretch, newest: Newest | None) -> Iterator[Head]:
-        """The heads of the ranges that are in no section yet. Unreadable ones show as gaps."""
+        """Yields the heads of the ranges that are in no section yet. Unreadable ones appear as gaps."""
         first = stretch.unsectioned
         while not stretch.last or first <= stretch.last:
             growing = newest.range.head if newest is not None and newest.range.head.first == first else None
@@ -297,7 +301,7 @@ class ArchivedLog:
             first = following
 
     def leaders_at(self, first: int, newest: Newest | None) -> tuple[tuple[int, int], ...]:
-        """`Head.leaders` of the range that begins at `first`; none if it can't be read."""
+        """Returns `Head.leaders` of the range that begins at `first`, or () if it is unreadable."""
         if newest is not None and newest.range.head.first == first:
             return newest.range.head.leaders
         try:
@@ -306,7 +310,7 @@ class ArchivedLog:
             return ()
 
     def _next_first(self, first: int) -> int | None:
-        """Where the next sealed range begins, according to a listing."""
+        """Returns the first index of the next sealed range, according to a listing."""
         own = object_name(self.cluster, first)
         names = (name for name in self._bucket.names(f"{self.cluster}.") if name.endswith(".range"))
         return next((int(name.split(".")[1]) for name in names if name > own), None)
@@ -324,7 +328,7 @@ class ArchivedLog:
 
 
 def other_history(url: str, what: str) -> StoreUnavailable:
-    """The store's log can't have come from this cluster's disks as they are now."""
+    """Returns the error for a stored log that has diverged from this cluster's log."""
     return StoreUnavailable(
         f"the log in {url} {what}. Either another cluster runs under the same id, perhaps from copied disks: "
         "stop it. Or the disks were set back to an older copy: restore the newer state from the store, or "
@@ -334,7 +338,7 @@ def other_history(url: str, what: str) -> StoreUnavailable:
 
 
 def head_after(sealed: Range, head: Head) -> Head:
-    """The head of the range that follows `sealed`, which was made with this `head`."""
+    """Returns the head of the range after `sealed`, which was built from `head`."""
     log_time_ms = sealed.head.log_time_ms
     for _, payload in reversed(sealed.entries):
         if payload[:1] == ranges.COMMANDS:
@@ -354,7 +358,7 @@ def head_after(sealed: Range, head: Head) -> Head:
 
 
 def _joined(known: tuple[Clock, ...], added: tuple[Clock, ...]) -> tuple[Clock, ...]:
-    """Both together, without clocks that repeat the one before."""
+    """Concatenates the clocks, dropping any that repeats its predecessor."""
     found = list(known)
     for each in added:
         if not found or (found[-1].earliest_ms, found[-1].latest_ms) != (each.earliest_ms, each.latest_ms):
@@ -363,6 +367,6 @@ def _joined(known: tuple[Clock, ...], added: tuple[Clock, ...]) -> tuple[Clock, 
 
 
 def clocks_from(clocks: Sequence[Clock], first: int) -> tuple[Clock, ...]:
-    """The clock in effect at `first`, and the later ones."""
+    """Returns the clock in effect at `first`, and the later ones."""
     before = [replace(each, index=first) for each in clocks if each.index <= first]
     return (*before[-1:], *(each for each in clocks if each.index > first))

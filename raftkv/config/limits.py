@@ -1,7 +1,7 @@
-"""Every limit of the HTTP side: its default, its unit, its flag and its reason. PURE.
+"""Declares every API limit with its default, unit, flag and description. No I/O.
 
-The code reads `Limits`. `LIMITS` has the same as a table, for `/v1/limits`, the flags and the documentation.
-Errors take a limit's flag from here.
+The code reads `Limits`. `LIMITS` is the same list as a table, for `/v1/limits`, the flags and the
+documentation. Error messages take a limit's flag from here.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Limit:
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """The values in force. Every field has a row of the same name in `LIMITS`."""
+    """The effective limits. Every field has a row of the same name in `LIMITS`."""
 
     key_bytes_max: int = 4096
     value_bytes_max: int = 1 << 20
@@ -234,13 +234,13 @@ LIMITS: tuple[Limit, ...] = (
     ),
     Limit("raft_handshake_seconds_max", 5, 1, 60, "seconds", "Time to authenticate on the raft port."),
 )
-PROCESS_BYTES = 96 << 20  # of a node without data or clients
-WORKER_BYTES = 48 << 20  # of each of its workers
+PROCESS_BYTES = 96 << 20  # a node without data or clients
+WORKER_BYTES = 48 << 20  # each worker process
 MEMORY_BYTES_LEAST = 256 << 20
 LASTING_HISTORY_BYTES_MAX = 2 << 30  # etcd's default quota, which its history counts against
-# What the rest of --memory-bytes-max is for, in 64ths. Some of it exists twice or more for a moment: the log
-# during a snapshot, and writes on their way to the disk and to the other members. What is left over is for
-# the overhead of small keys and for gaps between objects.
+# How the rest of --memory-bytes-max is divided, in 64ths. Some data is briefly duplicated: the log during a
+# snapshot, and writes in flight to the disk and to peers. The remainder covers per-key overhead and
+# fragmentation.
 MEMORY_SHARES = {
     "quota_bytes": 24,
     "buffered_body_bytes_max": 8,
@@ -255,12 +255,12 @@ LIMIT_BY_NAME = {limit.name: limit for limit in LIMITS}
 
 
 def without_workers(memory_bytes_max: int, workers: int) -> int:
-    """What --memory-bytes-max leaves to the node's own process. 0: as much as there is."""
+    """Returns the part of --memory-bytes-max that is left for the main process. 0 means unlimited."""
     return max(1, memory_bytes_max - workers * WORKER_BYTES) if memory_bytes_max else 0
 
 
 def within_memory(memory_bytes_max: int) -> dict[str, int]:
-    """Defaults of the settings that bound a node's memory."""
+    """Returns the defaults of the settings that bound a node's memory."""
     if not memory_bytes_max:
         return {}
     part = max(0, memory_bytes_max - PROCESS_BYTES) // 64
@@ -283,7 +283,7 @@ def with_lasting_history(limits: Limits, workers: int, machine_bytes: int) -> Li
 
 
 def limits_in_force(limits: Limits) -> list[dict[str, object]]:
-    """The rows of `/v1/limits`."""
+    """Returns the rows of `/v1/limits`."""
     return [
         {
             "name": limit.name,

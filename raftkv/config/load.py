@@ -1,13 +1,12 @@
-"""A node's configuration: one frozen `Config`, from flags, environment and TOML.
+"""Loads a node's frozen `Config` from flags, environment variables and a TOML file.
 
-A setting called `data_dir` (`settings.py` has them all) is `--data-dir` on the command line,
-`RAFTKV_DATA_DIR` in the environment and `data_dir` in the TOML file that `--config` names. The first of these
-that has it wins, then the default. Every value goes through the same parser whichever way it came, so an
-error reads the same: which setting, where it was set, which value, what is allowed, an example.
+The setting `data_dir`, for example, is `--data-dir` on the command line, `RAFTKV_DATA_DIR` in the environment
+and `data_dir` in the `--config` file, in that order of precedence. All sources share one parser, so every
+error names the setting, its source, the value, what is allowed, and an example.
 
-Secrets never come from a flag or from TOML, since both are read by others (`ps`, a repository): they are in
-the files that `secret_file`, `bootstrap_token_file` and `backup_key_file` name, or in the environment as
-`RAFTKV_SECRET`, `RAFTKV_BOOTSTRAP_TOKEN` and `RAFTKV_BACKUP_KEY`.
+Secrets never come from flags or TOML, which others can read through `ps` or a repository. They come from
+`secret_file`, `bootstrap_token_file` and `backup_key_file`, or from `RAFTKV_SECRET`, `RAFTKV_BOOTSTRAP_TOKEN`
+and `RAFTKV_BACKUP_KEY`.
 """
 
 from __future__ import annotations
@@ -46,30 +45,30 @@ Route = Literal["forward", "redirect"]
 LogFormat = Literal["text", "json"]
 Auth = Literal["tokens", "off"]
 
-# Each secret with the setting for its file.
+# Maps each secret to the setting that names its file.
 _SECRETS = {
     "secret": "secret_file",
     "bootstrap_token": "bootstrap_token_file",
     "backup_key": "backup_key_file",
 }
-WORKERS_MAX = 4  # unless more are asked for: the first process can't keep up with them
+WORKERS_MAX = 4  # caps only the default: the main process can't keep up with more
 _BACKUP_KEY = re.compile(r"[0-9a-fA-F]{64}")
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """What `raftkv.server.run` builds a node from. Every field was checked; see `SETTINGS` for units."""
+    """A node's validated configuration. See `SETTINGS` for the units."""
 
     name: str
     data_dir: Path
     members: tuple[Member, ...]  # in order of name
-    secrets: tuple[bytes, ...] = field(repr=False)  # the cluster's: the newest first, all are accepted
+    secrets: tuple[bytes, ...] = field(repr=False)  # cluster secrets, newest first; all are accepted
     secret_file: Path | None = None
     legacy_secret: bytes | None = field(default=None, repr=False)  # see `secret_file.legacy_secret`
     auth: Auth = "off"
     bootstrap_token: str | None = field(default=None, repr=False)
     bootstrap_token_file: Path | None = None
-    issuer: tuple[tuple[str, str], ...] = ()  # with the place of each one's keys, or ""
+    issuer: tuple[tuple[str, str], ...] = ()  # (issuer URL, location of its keys or "")
     issuer_audience: str = "raftkv"
     issuer_ca: Path | None = None
     issuer_token_file: Path | None = None
@@ -84,7 +83,7 @@ class Config:
     workers: int = 0
     allow_host: tuple[str, ...] = ()
     allow_origin: tuple[str, ...] = ()
-    snapshots: str | None = None  # URL of the store that they are published to; None: to none
+    snapshots: str | None = None  # URL of the backup store, if any
     backup_key_file: Path | None = None
     backup_keys: tuple[bytes, ...] = field(default=(), repr=False)  # the first one encrypts, all decrypt
     encrypt_data_dir: bool = False
@@ -120,7 +119,7 @@ class Config:
     log_level: str = "info"
     slow_request_ms: int = 1000
     otlp_endpoint: str | None = None
-    warnings: tuple[str, ...] = ()  # what is allowed and still unwise; the process logs them once
+    warnings: tuple[str, ...] = ()  # about valid but risky settings; logged once at startup
 
     @property
     def member(self) -> Member:
@@ -140,11 +139,11 @@ def load(
     config_file: Path | None = None,
     own_defaults: Mapping[str, object] | None = None,
 ) -> Config:
-    """The configuration from flags (absent or None: not given), environment and the TOML file, checked.
+    """Loads and validates the configuration. Raises ConfigError.
 
-    The file is `config_file`, else the one that RAFTKV_CONFIG names, else none. Raises ConfigError.
-    Deprecated settings and unknown variables only add to `Config.warnings`.
-    `own_defaults` replace the defaults of some settings.
+    A flag that is absent or None is not set. The TOML file is `config_file`, or else RAFTKV_CONFIG, if set.
+    Deprecated settings and unknown variables only add to `Config.warnings`. `own_defaults` override the
+    defaults of some settings.
     """
     if config_file is None and environment.get(ENVIRONMENT_PREFIX + "CONFIG"):
         config_file = Path(environment[ENVIRONMENT_PREFIX + "CONFIG"])
@@ -190,7 +189,7 @@ def load(
 
 
 def workers_for(cores: int, memory_bytes_max: int = 0) -> int:
-    """As many workers as are of use, where half of the memory beyond the least is enough for them."""
+    """Returns the default number of worker processes, which may use half the memory above the minimum."""
     if cores <= 2 or not hasattr(socket, "SO_PEERCRED"):
         return 0
     room = (memory_bytes_max - MEMORY_BYTES_LEAST) // (2 * WORKER_BYTES) if memory_bytes_max else WORKERS_MAX
@@ -210,7 +209,7 @@ def _value_of(
     document: Mapping[str, object],
     config_file: Path | None,
 ) -> Any:
-    """The parsed value of one setting from the first source that has it."""
+    """Parses a setting from the first source that has it."""
     raw: object
     if flags.get(setting.name) not in (None, ()):
         source, raw = setting.flag, flags[setting.name]
@@ -279,7 +278,7 @@ def _refuse_unknown(names: Iterable[str], path: Path) -> None:
 
 
 def _read_bootstrap_token(path: Path | None, environment: Mapping[str, str]) -> tuple[str | None, list[str]]:
-    """As `read_secrets`; None where there is none."""
+    """Returns the bootstrap token or None, and warnings about its file. Raises ConfigError."""
     warnings: list[str] = []
     if path is not None:
         source = str(path)
@@ -300,8 +299,7 @@ def _read_bootstrap_token(path: Path | None, environment: Mapping[str, str]) -> 
 def read_backup_keys(
     path: Path | None, environment: Mapping[str, str]
 ) -> tuple[tuple[bytes, ...], list[str]]:
-    """The keys of 32 bytes, and what is unwise about their file. Without a file or a variable there are none.
-    Raises ConfigError."""
+    """Returns the 32-byte backup keys, if any, and warnings about their file. Raises ConfigError."""
     warnings: list[str] = []
     if path is not None:
         source = str(path)
@@ -322,7 +320,7 @@ def read_backup_keys(
 
 
 def _read_audit_key(path: Path | None) -> tuple[bytes | None, list[str]]:
-    """The key, and what is unwise about its file. None without a file."""
+    """Returns the audit key or None, and warnings about its file."""
     if path is None:
         return None, []
     raw, warnings = _read_private("--audit-key-file", "audit key", path)
@@ -336,7 +334,7 @@ def _read_audit_key(path: Path | None) -> tuple[bytes | None, list[str]]:
 
 
 def _without_comments(raw: bytes) -> bytes:
-    """Random bytes stay as they are, and so does a single word, since a password may begin with `#`."""
+    """Strips comments. Binary data and a single word are left alone, since a password may begin with `#`."""
     with suppress(NotText):
         text = decode_text(raw)
         if "".join(text.split()).isprintable():
@@ -345,13 +343,13 @@ def _without_comments(raw: bytes) -> bytes:
 
 
 def _read_private(flag: str, what: str, path: Path) -> tuple[bytes, list[str]]:
-    """The file's bytes, and what is unwise about it."""
+    """Returns the file's bytes, and a warning if other users can read it."""
     try:
         mode = path.stat().st_mode & 0o777
         raw = path.read_bytes()
     except OSError as error:
         raise ConfigError(f"{flag} {path}: cannot be read: {error.strerror}") from error
-    if not mode & 0o007:  # not the group's: Kubernetes gives a pod its secrets by way of one
+    if not mode & 0o007:  # group access is allowed, because Kubernetes mounts secrets that way
         return raw, []
     return raw, [f"{what} file {path} can be read by others (mode {mode:04o}); run: chmod 600 {path}"]
 
@@ -376,7 +374,7 @@ def _read_secret_source(path: Path | None, environment: Mapping[str, str]) -> tu
 
 
 def _check_together(config: Config) -> None:
-    """What no setting can tell alone."""
+    """Validates the constraints between settings."""
     names = [member.name for member in config.members]
     if config.name not in names:
         raise ConfigError(
@@ -460,7 +458,7 @@ def _tls_warnings(config: Config) -> list[str]:
         try:
             mode = key.stat().st_mode & 0o777 if key is not None else 0
         except OSError:
-            continue  # who reads it says so
+            continue  # reported when the key is loaded
         if mode & 0o007:
             warnings.append(f"key file {key} can be read by others (mode {mode:04o}); run: chmod 600 {key}")
     if config.tls_cert is not None and config.client_url.startswith("http://"):

@@ -1,4 +1,4 @@
-"""The one table of a node's settings, for flags, environment, TOML and the pages that list them."""
+"""Declares a node's settings once, for flags, environment variables, TOML and the reference pages."""
 
 from __future__ import annotations
 
@@ -17,15 +17,15 @@ from raftkv.net.addresses import parse_address, parse_client_url, parse_name, pa
 ENVIRONMENT_PREFIX = "RAFTKV_"
 SECRET_BYTES_MIN = 16
 SECRET_BYTES_MAX = 4096
-SECRETS_MAX = 8  # a stranger's first message is compared with each
+SECRETS_MAX = 8  # an unauthenticated peer's first message is checked against each
 MEMBERS_MAX = 9  # quorums above five voters only cost latency; nine leaves room for learners
 
 
 @dataclass(frozen=True, slots=True)
 class Setting:
-    """One row of the table. `parse` takes text (or a list of texts, where `repeated`) and raises ValueError
-    with what is allowed; `default` is already parsed. No default and `required`: it must be given. `found`:
-    how pages call a default that depends on the machine."""
+    """One setting. `parse` takes a string, or a list of them if `repeated`, and raises ValueError. `default`
+    is already parsed. `found` describes, for the documentation, a default that depends on the machine.
+    """
 
     name: str
     parse: Callable[[Any], Any]
@@ -35,7 +35,7 @@ class Setting:
     default: Any = None
     required: bool = False
     repeated: bool = False
-    switch: bool = False  # on the command line it stands alone
+    switch: bool = False  # the flag takes no value
     found: str = ""
 
     @property
@@ -48,7 +48,7 @@ class Setting:
 
     @property
     def default_text(self) -> str:
-        """The default as one would write it."""
+        """The default as a user would write it."""
         if self.default in (None, ()):
             return self.found or "none"
         if isinstance(self.default, bool):
@@ -72,7 +72,7 @@ _SIZE_UNITS = {None: 1, "B": 1, "KiB": 1 << 10, "MiB": 1 << 20, "GiB": 1 << 30}
 
 
 def parse_member(text: str) -> Member:
-    """NAME=RAFT_HOST:PORT,URL"""
+    """Parses `NAME=RAFT_HOST:PORT,URL`."""
     name, equals, rest = text.partition("=")
     peer, comma, url = rest.partition(",")
     if not equals or not comma:
@@ -103,7 +103,7 @@ def parse_hosts(texts: Sequence[str]) -> tuple[str, ...]:
 
 
 def parse_origins(texts: Sequence[str]) -> tuple[str, ...]:
-    """As browsers write them."""
+    """Parses origins in the form that browsers send."""
     for text in texts:
         if not _ORIGIN.fullmatch(text):
             raise ValueError(f"{text!r} is not an origin: http:// or https://, a host, and a port if needed")
@@ -111,7 +111,7 @@ def parse_origins(texts: Sequence[str]) -> tuple[str, ...]:
 
 
 def parse_issuers(texts: Sequence[str]) -> tuple[tuple[str, str], ...]:
-    """ISSUER, or ISSUER=KEYS. Each with the place of its keys, or "" """
+    """Parses each `ISSUER` or `ISSUER=KEYS` into the issuer and the location of its keys, or ""."""
     found = []
     for text in texts:
         issuer, _, keys = text.partition("=")
@@ -153,7 +153,7 @@ def parse_switch(text: str) -> bool:
 
 
 def parse_collector(text: str) -> str:
-    """http(s)://HOST[:PORT][/PATH]"""
+    """Parses `http(s)://HOST[:PORT][/PATH]`."""
     parts = urlsplit(text)
     if parts.scheme not in ("http", "https") or not parts.hostname or parts.query or parts.fragment:
         raise ValueError(f"{text!r} is not an http:// or https:// URL with a host")
@@ -179,7 +179,7 @@ def integer(least: int, most: int) -> Callable[[str], int]:
 
 
 def size_bytes(least: int, most: int) -> Callable[[str], int]:
-    """Bytes, plain or with a unit: 1048576, 1024KiB, 1MiB."""
+    """Returns a parser of sizes in bytes, such as 1048576, 1024KiB or 1MiB."""
 
     def parse(text: str) -> int:
         match = _SIZE.fullmatch(text)

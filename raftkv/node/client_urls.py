@@ -28,7 +28,7 @@ log = logging.getLogger("raftkv.node")
 RECHECK_S: Final = 15.0
 RETRY_S: Final = 1.0
 TIMEOUT_S: Final = 5.0
-FAILURES_MIN: Final = 3  # before an error counts that a restart or an overload can cause too
+FAILURES_MIN: Final = 3  # before reporting an error that a restart or overload can also cause
 RESPONSE_BYTES_MAX: Final = 16 << 10
 
 # From OpenSSL's x509_vfy.h: the certificate's dates, and its names.

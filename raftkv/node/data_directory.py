@@ -1,4 +1,4 @@
-"""What a node keeps on its disk: whose disk it is, the journal, and the local snapshots."""
+"""A node's data directory: its identity, the journal, and the local snapshots."""
 
 from __future__ import annotations
 
@@ -42,8 +42,10 @@ class DataDirectory:
         kernel_sync: KernelSync | None,
         log_bytes_kept: int = sys.maxsize,
     ) -> DataDirectory:
-        """Blocks. Afterwards the journal and the snapshots are encrypted as `keys` and `open_store` have it.
-        Raises ConfigError, JournalDamaged, SnapshotDamaged and other Fatal errors, with what to do."""
+        """Opens the directory, and re-encrypts it as `keys` and `open_store` require. Blocks.
+
+        Raises SnapshotDamaged, or a Fatal error such as ConfigError or JournalDamaged.
+        """
         stored = load_or_create(path, name)
         try:
             disk = OsDisk(path / "journal", kernel_sync)
@@ -80,7 +82,7 @@ class DataDirectory:
             raise data_removed(str(error.filename)) from error
 
     def join_cluster(self, action: Persist) -> None:
-        """Makes it a disk of the cluster, durably. Blocks."""
+        """Durably records that this disk belongs to the cluster. Blocks."""
         if action.joined is not None:
             self.stored = begin_join(self.path, self.stored, action.joined)
         startup.found(self.opened.wal, action.membership)

@@ -1,12 +1,10 @@
-"""One restore drill, in a process of its own, which `drill_schedule.py` starts.
+"""Runs one restore drill in a separate process, which `drill_schedule.py` starts.
 
-It reads a request from stdin, restores that state from the store into memory, and compares it with what the
-node has on its own disk: the sha256 of all records. An empty line on stdout means that all is well; otherwise
-the line says what is wrong.
+It reads a request from stdin, restores that state from the backup store into memory, and compares the SHA-256
+of its records with that of the node's own snapshot. It prints an empty line on success, or the problem.
 
-The node that serves comes first. This process has the lowest priority, a limit on its memory, and is the
-first that the kernel ends if memory runs out. It writes nothing to the disk. It ends when stdin does, so with
-the node.
+The drill must not harm the serving node. It runs at the lowest priority, has a memory limit, is the OOM
+killer's first choice, and writes nothing to disk. It exits when stdin closes, so it never outlives the node.
 """
 
 from __future__ import annotations
@@ -33,18 +31,17 @@ from raftkv.snapshot.store import SnapshotWriter
 
 NICENESS: Final = 19
 KILLED_FIRST: Final = "1000"  # /proc/self/oom_score_adj
-ARRIVES_S: Final = 60.0  # how long the newest entries may take to the store
+ARRIVES_S: Final = 60.0  # how long the newest entries may take to reach the store
 LOOK_S: Final = 0.5
 PAGE_RECORDS: Final = 1_000
-# What a restored state takes: `loadtest/bench/pauses.py` measures up to 2.5 times the data. The rest is
-# Python's.
+# A restored state takes up to 2.5 times the size of the data (`loadtest/bench/pauses.py`). The base covers
+# the interpreter.
 MEMORY_FACTOR: Final = 3
 MEMORY_BYTES_BASE: Final = 128 << 20
 
 
 class Request(msgspec.Struct, frozen=True):
-    """`expected`: a snapshot that the node made itself. `keys`: the backup's; a pipe shows them to nobody
-    else."""
+    """`expected` is the node's own snapshot. The backup's `keys` go through the pipe to keep them private."""
 
     url: str
     expected: Manifest
@@ -53,7 +50,7 @@ class Request(msgspec.Struct, frozen=True):
 
 
 class _Nowhere:
-    """A store for a snapshot of which only the manifest is wanted."""
+    """A snapshot store that discards the data, for computing only the manifest."""
 
     def time_ms(self) -> int:
         return 0
@@ -69,7 +66,7 @@ class _Nowhere:
 
 
 def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], None] = time.sleep) -> str:
-    """What a restore would get wrong, or "". Raises RaftkvError if there is nothing to restore."""
+    """Returns what a restore gets wrong, or "". Raises RaftkvError if there is nothing to restore."""
     _wait_for(store, expected, sleep)
     damage: list[str] = []
 
@@ -79,7 +76,7 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
 
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
     restored = _manifest_of(recover(store, target, say), expected)
-    same_cutting = restored.cutting == expected.cutting  # else an older release made the node's snapshot
+    same_cutting = restored.cutting == expected.cutting  # false if an older release made the node's snapshot
     for what in ("keys", "state_hash", *(["sha256"] if same_cutting else [])):
         wanted, found = getattr(expected, what), getattr(restored, what)
         if wanted != found:
@@ -88,7 +85,7 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
 
 
 def _wait_for(store: BackupStore, expected: Manifest, sleep: Callable[[float], None]) -> None:
-    """Until the store has the log up to there. If it doesn't come, the restore will say so."""
+    """Waits until the store has the log up to the snapshot. After a timeout, the restore reports the gap."""
     log = ArchivedLog(store, expected.cluster)
     for _ in range(int(ARRIVES_S / LOOK_S)):
         newest = log.newest()
@@ -136,7 +133,7 @@ def main() -> None:
     except RaftkvError as error:
         problem = str(error)
     print(" ".join(problem.split()), flush=True)
-    os._exit(0)  # a store that hangs must not hold it
+    os._exit(0)  # don't wait for threads that are blocked on the store
 
 
 if __name__ == "__main__":

@@ -1,11 +1,10 @@
-"""Restores the backup regularly, to learn before the worst day whether that works.
+"""Restores the backup periodically, to find out that it works before it is needed.
 
-One member does it: a follower, because the leader has the most to do, and a follower compares the store,
-which the leader writes, with a state of its own. `is_due_here` chooses it from what every member knows, so
-nobody has to agree.
+One follower runs the drills: the leader is the busiest member, and a follower's state is an independent check
+on what the leader uploads. `is_due_here` selects it from what every member knows, without coordination.
 
-The follower makes a snapshot of its state, as compaction does. `drill.py` then restores the same moment from
-the store, in a process of its own, and compares.
+The follower takes a snapshot, as compaction does. `drill.py` then restores the same log index from the store
+in a separate process, and compares the two.
 """
 
 from __future__ import annotations
@@ -30,17 +29,16 @@ from raftkv.snapshot.codec import Manifest
 
 log = logging.getLogger("raftkv.backup")
 
-FIRST_S: Final = 600.0  # after a start or a change of roles, so that many restarts cause few drills
+FIRST_S: Final = 600.0  # delay after a start or role change, so that many restarts cause few drills
 LOOK_S: Final = 1.0
-SECONDS_MAX: Final = 6 * 3600.0  # of one drill
-MEMORY_SHARE: Final = 0.5  # of what is available when it starts
-MEMORY_BYTES_MAX: Final = 1 << 30  # if nobody knows what is available
+SECONDS_MAX: Final = 6 * 3600.0  # per drill
+MEMORY_SHARE: Final = 0.5  # of the memory available when the drill starts
+MEMORY_BYTES_MAX: Final = 1 << 30  # used if the available memory is unknown
 
 
 @dataclass(frozen=True, slots=True)
 class DrillSettings:
-    """`environment`: what opens the store, besides this process's own environment. `memory_available`: in
-    bytes; None if unknown."""
+    """`environment` has extra variables for opening the store. `memory_available` returns bytes, or None."""
 
     interval_s: float
     url: str
@@ -50,7 +48,7 @@ class DrillSettings:
 
 
 def is_due_here(name: str, leader: str | None, voters: Iterable[str]) -> bool:
-    """Whether this member does the drills: the first follower by name, or a leader without followers."""
+    """Whether this member runs the drills: the first follower by name, or a leader without followers."""
     followers = [each for each in sorted(voters) if each != leader]
     return leader is not None and name == (followers[0] if followers else leader)
 
@@ -66,7 +64,7 @@ class Drills:
         self._task = asyncio.create_task(self._run())
 
     async def stop(self) -> None:
-        """Ends a drill that is under way."""
+        """Cancels any running drill."""
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -81,7 +79,7 @@ class Drills:
             await asyncio.sleep(min(LOOK_S, self._settings.interval_s))
             core = self._engine.core
             if not is_due_here(self._engine.name, core.leader, core.membership.voters):
-                self._status = replace(self._status, error="")  # another member tells now
+                self._status = replace(self._status, error="")  # another member reports on drills now
                 due = time.monotonic() + first_s
             elif time.monotonic() >= due:
                 due = time.monotonic() + self._settings.interval_s
@@ -110,7 +108,7 @@ class Drills:
         )
 
     async def _restore(self, expected: Manifest) -> str:
-        """What is wrong, or ""."""
+        """Runs the drill process. Returns the problem that it found, or ""."""
         available = self._settings.memory_available()
         memory_bytes = MEMORY_BYTES_MAX if available is None else int(available * MEMORY_SHARE)
         request = Request(self._settings.url, expected, memory_bytes, self._settings.keys)

@@ -1,7 +1,7 @@
-"""The connections to other members: joining a cluster, admitting peers, and being refused by them.
+"""The connections to other members: joining a cluster, admitting peers, and being rejected by them.
 
-`Forming` decides how a cluster begins, `KnownMembers` which peers may connect, and `Transport` has the
-connections. `Links` keeps the three up to date, and passes messages on to the engine.
+`Forming` bootstraps the cluster, `KnownMembers` decides which peers may connect, and `Transport` owns the
+connections. `Links` keeps the three in sync, and delivers messages to the engine.
 """
 
 from __future__ import annotations
@@ -35,8 +35,9 @@ LEVEL_WITHOUT_LEGACY_SECRET = 5  # at this level, no member reads the secret fil
 
 
 class Links:
-    """`engine`: this node's, None before it is part of a cluster; `on_formed` starts it. `on_members`: the
-    members have changed. `on_fatal`: this node must stop."""
+    """`engine` returns None until the node is part of a cluster, when `on_formed` starts the engine.
+    `on_members` is called when the membership changes, and `on_fatal` when the node must stop.
+    """
 
     def __init__(
         self,
@@ -55,8 +56,9 @@ class Links:
         on_members: Callable[[], None],
         on_fatal: Callable[[Fatal], None],
     ) -> None:
-        """`members`: those that the node was started with. `joining`: it waits to be added, and founds no
-        cluster. `credentials`: TLS between the members."""
+        """`members` is the configured membership. A `joining` node waits to be added instead of bootstrapping
+        a cluster. `credentials` enable peer TLS.
+        """
         self.known = KnownMembers(members, disk.stored.joined, joining=joining)
         self.known.learn(disk.opened.membership)
         self._engine = engine
@@ -96,7 +98,7 @@ class Links:
         )
 
     def start(self) -> None:
-        """The transport listens."""
+        """Starts dialing peers and forming the cluster. The transport must already be listening."""
         self.transport.set_members(self.known.dialed)
         self._act(self._forming.start())
 
@@ -106,11 +108,11 @@ class Links:
 
     @property
     def cluster(self) -> str:
-        """Its id; "" while this node is part of none."""
+        """The cluster id, or "" if this node is not part of a cluster yet."""
         return self._forming.identity.cluster
 
     def not_formed(self) -> str:
-        """A sentence that names the members which the node waits for."""
+        """Returns a message that names the members this node is waiting for."""
         waiting = "; ".join(self._forming.waiting_for(self.transport.problem))
         return f"the cluster has not formed yet: {self._name} waits for {waiting}"
 
@@ -145,13 +147,13 @@ class Links:
 
         self._workers.run("journal", lambda: self._disk.join_cluster(action), persisted)
 
-    # --- who is a member ----------------------------------------------------------------------------------
+    # --- membership ----- ----------------------------------------------------------------------------------
 
     def _standing(self) -> Standing:
         return self.known.standing(self._forming.identity)
 
     def membership_changed(self) -> None:
-        """Another membership is in effect here, or known to be committed."""
+        """Call this when a new membership takes effect or is committed."""
         engine = self.engine
         if engine is not None:
             try:
@@ -168,7 +170,7 @@ class Links:
         if committed is not None:
             self._act(self._forming.membership_committed(committed))
 
-    # --- what the transport tells -------------------------------------------------------------------------
+    # --- transport callbacks ----- -------------------------------------------------------------------------
 
     def _on_message(self, peer: Hello, message: Message) -> None:
         engine = self._engine()
@@ -200,10 +202,11 @@ class Links:
             self.engine.peer_disconnected(peer)
 
     def _on_refused(self, peer: str, refused: Refused) -> None:
-        """A node without data stops at the first refusal of its identity. A member stops only if a majority
-        refuses it: one wrong peer must not stop it."""
+        """A node without data stops at the first rejection of its identity. A member stops only if a majority
+        rejects it, so that one misconfigured peer can't stop it.
+        """
         refusal = refused.refusal
-        waiting = self._joining and self.engine is None  # not added yet: that is what it waits for
+        waiting = self._joining and self.engine is None  # rejections are expected until it is added
         before = self.known.refusals.get(peer)
         if before is None or before.refusal != refusal:
             member = self.known.member(peer)
@@ -233,7 +236,7 @@ class Links:
 
 
 def _excluded(name: str, goes_on: Membership, code: str) -> IdentityRefused:
-    """The cluster goes on without this disk. `code`: that of the members' refusals."""
+    """Returns the error for a disk that is no longer a member. `code` is the peers' rejection code."""
     if code == "unknown_name":
         return IdentityRefused(
             f"{name} was removed from cluster {goes_on.cluster}, which goes on with "

@@ -1,10 +1,9 @@
-"""What a member counts while it runs, and all of its numbers as `/metrics` shows them.
+"""A member's metrics, as `/metrics` exports them.
 
-Counting happens where the thing itself happens: batches in `proposals.py`, rounds in `read_index.py`,
-applying and campaigns in `engine.py`, snapshots in `compaction.py` and `catch_up.py`. `Measures` has what the
-shell around the engine sees: syncs, late timers, changes of leader, the collector's pauses. All are additions
-to plain numbers, on the loop's thread; what costs more, such as asking the disk how full it is, is done when
-somebody reads.
+Events are counted where they happen: batches in `proposals.py`, rounds in `read_index.py`, applies and
+campaigns in `engine.py`, snapshots in `compaction.py` and `catch_up.py`. `Measures` counts what happens
+outside the engine: syncs, timer lag, leader changes and GC pauses. Counting only adds to plain numbers on the
+event loop. Expensive work, such as checking free disk space, happens at scrape time.
 """
 
 from __future__ import annotations
@@ -19,14 +18,12 @@ from raftkv.metrics import COUNT_BUCKETS, SHORT_BUCKETS, Distribution, Histogram
 from raftkv.raft.engine import Engine
 from raftkv.raft.status import NodeStatus
 
-BYTES_BUCKETS = tuple(float(256 << 2 * power) for power in range(9))  # 256 B to 16 MiB, times four
+BYTES_BUCKETS = tuple(float(256 << 2 * power) for power in range(9))  # 256 B to 16 MiB, in factors of four
 _NONE = Histogram(SHORT_BUCKETS)
 _NO_BATCHES = Histogram(COUNT_BUCKETS)
 
 
 class Measures:
-    """One node's; called where something happened."""
-
     def __init__(self) -> None:
         self.sync_seconds = Histogram(SHORT_BUCKETS)
         self.sync_bytes = Histogram(BYTES_BUCKETS)
@@ -37,12 +34,12 @@ class Measures:
         self._leader: tuple[str, int] | None = None
 
     def synced(self, seconds: float, size: int) -> None:
-        """One group commit is on disk."""
+        """Records one group commit."""
         self.sync_seconds.add(seconds)
         self.sync_bytes.add(size)
 
     def follows(self, leader: str | None, term: int) -> None:
-        """This is the leader now. The first one after the start is no change."""
+        """Records the current leader. The first leader after startup does not count as a change."""
         if leader is None or (leader, term) == self._leader:
             return
         if self._leader is not None:
@@ -63,13 +60,13 @@ class Measures:
             self.collector_seconds += time.perf_counter() - self._collecting_since
 
 
-# --- what is told ----------------------------------------------------------------------------------------
+# --- samples ----- ----------------------------------------------------------------------------------------
 
 Told = Iterable[Sample | Distribution]
 
 
 def engine_samples(engine: Engine | None) -> Told:
-    """All of it is there before the cluster has formed too, so that a rate has where to start from."""
+    """Yields every metric even before the cluster has formed, so that rates have a starting point."""
     for name, help, value in _GAUGES:
         yield Sample(name, help, 0.0 if engine is None else float(value(engine)), {})
     for name, help, value in _COUNTERS:
@@ -183,7 +180,7 @@ def membership_samples(known: NodeStatus) -> Told:
 
 
 def link_samples(links: Iterable[tuple[str, float | None, int]]) -> Told:
-    """Of the connections to other members, as `Transport.links` has them."""
+    """Yields the metrics of the peer connections, given the output of `Transport.links`."""
     for peer, seconds, backlog in links:
         labels = {"peer": peer}
         help = "Bytes for a member that the kernel has not taken yet."
@@ -194,7 +191,6 @@ def link_samples(links: Iterable[tuple[str, float | None, int]]) -> Told:
 
 
 def disk_samples(data_dir: Path) -> Told:
-    """Of the disk that the node writes to."""
     free, total = disk_room(data_dir)
     if free is not None and total is not None:
         help = "What the node may still write in the file system of its data directory."
@@ -203,9 +199,9 @@ def disk_samples(data_dir: Path) -> Told:
 
 
 def disk_room(data_dir: Path) -> tuple[int, int] | tuple[None, None]:
-    """Bytes that an ordinary process may still write there, and bytes of the file system."""
+    """Returns the bytes available to an unprivileged process, and the size of the file system."""
     try:
         disk = os.statvfs(data_dir)
     except OSError:
-        return None, None  # the journal says it in its own way
+        return None, None  # the journal reports this failure itself
     return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize

@@ -1,8 +1,7 @@
-"""A member in the asyncio loop: the engine with real time, threads and sockets. The thin shell.
+"""Runs a member on the event loop: a thin shell that gives the engine real time, threads and sockets.
 
-Life: open the disk -> listen for peers -> form the cluster, or find that it has -> run the engine. Until
-the engine runs, every request is refused with `NotReady`, which names the members that the node waits for.
-One thread, the loop's, runs all of it.
+A node opens its disk, listens for peers, forms or rejoins the cluster, and then runs the engine. Until then,
+it rejects every request with `NotReady`, which names the members it is waiting for.
 """
 
 from __future__ import annotations
@@ -62,7 +61,7 @@ CLOCK_STEP_S = 1.0
 
 @dataclass(frozen=True, slots=True)
 class NodeSettings:
-    """Plain values; see raftkv/config/load.py for where they come from."""
+    """The node's settings as plain values. See raftkv/config/load.py for their sources."""
 
     name: str
     data_dir: Path
@@ -78,12 +77,12 @@ class NodeSettings:
     lasting_history: Window | None = None  # for etcd's clients, if it differs
     drill: DrillSettings | None = None
     disk_keys: DiskKeys = NOT_ENCRYPTED  # for the journal; `open_store` has its own
-    joining: bool = False  # waits to be added to a cluster, and founds none
+    joining: bool = False  # wait to be added to a cluster instead of bootstrapping one
     legacy_secret: bytes | None = None  # see `Transport`
 
 
 class RaftNode:
-    """Is the service's `Consensus`. Calls `on_fatal` on the loop when the node must stop."""
+    """Implements the service layer's `Consensus`. Calls `on_fatal` on the loop when the node must stop."""
 
     def __init__(
         self,
@@ -95,12 +94,13 @@ class RaftNode:
         credentials: Credentials | None = None,
         client_urls: ClientUrlMonitor | None = None,
     ) -> None:
-        """`remote`: the store that the cluster shares. `credentials`: TLS between the members. With
-        `client_urls`, a follower is ready only if it can forward requests to its leader."""
+        """`remote` is the cluster's backup store, and `credentials` enable peer TLS. With `client_urls`, a
+        follower is ready only if it can forward requests to its leader.
+        """
         self.engine: Engine | None = None  # once the cluster has formed
         self.leadership = Leadership("follower", 0, None, None)
-        self.threads_left = False  # after `stop`: some still wait for a store
-        self._led_until = float("-inf")  # a majority has answered this node as its leader until then
+        self.threads_left = False  # set by `stop` if threads are still blocked on the backup store
+        self._led_until = float("-inf")  # when a majority was last known to follow this node
         self._settings = settings
         self._credentials = credentials
         self._client_urls = client_urls
@@ -131,12 +131,12 @@ class RaftNode:
         self._applied_told: list[Callable[[], None]] = []
         self._accept_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
 
-    # --- life ---------------------------------------------------------------------------------------------
+    # --- lifecycle ----------------------------------------------------------------------------------------
 
     async def start(self) -> None:
-        """Opens the disk and listens; returns before the cluster has formed or a leader is known.
+        """Opens the disk and listens for peers. Does not wait for the cluster to form or elect a leader.
 
-        Raises ConfigError, JournalDamaged, SnapshotDamaged and other Fatal errors, with what to do.
+        Raises SnapshotDamaged, or a Fatal error such as ConfigError or JournalDamaged.
         """
         settings = self._settings
         self._kernel_sync = kernel_sync = KernelSync.open(asyncio.get_running_loop())
@@ -221,7 +221,7 @@ class RaftNode:
             ",".join(member.name for member in formed.membership.members),
             engine.core.last_index,
         )
-        for peer in links.known.reached:  # also those that its log doesn't name yet
+        for peer in links.known.reached:  # including peers that are not in its log yet
             engine.peer_connected(peer)
 
     def _tick(self) -> None:
@@ -305,23 +305,23 @@ class RaftNode:
         self._measures.watch_collector()
 
     def set_secrets(self, secrets: tuple[bytes, ...]) -> None:
-        """As `Transport.set_secrets`, once the node has started."""
+        """Calls `Transport.set_secrets`. The node must have started."""
         self._links.transport.set_secrets(secrets)
 
     def drain(self) -> None:
-        """Takes no more writes."""
+        """Stops accepting writes."""
         self._draining = True
         if self.engine is not None:
             self.engine.draining = True
 
     async def hand_over(self) -> None:
-        """If this node leads, another member takes over, where one can. This node goes on serving."""
+        """If this node is the leader, tries to transfer leadership. The node keeps serving."""
         if self.engine is not None and self.engine.core.is_leader:
             with suppress(TransferFailed):
                 await self.transfer_leadership(None)
 
     async def leave(self, *, timeout_s: float) -> None:
-        """Answers what it has taken, then hands leadership over; returns when both are done or time is up."""
+        """Finishes the accepted writes, then transfers leadership. Waits at most `timeout_s`."""
         self.drain()
         engine = self.engine
         if engine is None:
@@ -340,7 +340,7 @@ class RaftNode:
             self.engine.stopped = True
 
     async def stop(self) -> None:
-        """Stops at once: nothing is handed over, what is on its way stays unanswered. Idempotent."""
+        """Stops at once, without transferring leadership or finishing pending requests. Idempotent."""
         if self._stopping:
             return
         self._stopping = True
@@ -358,7 +358,7 @@ class RaftNode:
         if self._disk is not None:
             self._disk.opened.wal.close()
 
-    # --- Ports: what the engine needs of the world --------------------------------------------------------
+    # --- Ports: the engine's I/O ----------------- --------------------------------------------------------
 
     def send(self, peer: str, message: Message) -> None:
         self._links.send(peer, message)
@@ -372,10 +372,10 @@ class RaftNode:
     def fatal(self, error: Fatal) -> None:
         self._on_fatal(error)
 
-    # --- what the engine tells ----------------------------------------------------------------------------
+    # --- engine callbacks ---- ----------------------------------------------------------------------------
 
     def _note_leadership(self) -> None:
-        """Role, term, leader or members changed."""
+        """Called when the role, term, leader or membership changes."""
         self._waiting.changed()
         if self.engine is not None:
             self.leadership = status.leadership_of(self.engine, self._links)
@@ -397,7 +397,7 @@ class RaftNode:
         return self.engine
 
     def check_formed(self) -> None:
-        """Raises NotReady before the engine runs: there is no state to answer from."""
+        """Raises NotReady until the engine runs, because there is no state to read yet."""
         self._running()
 
     @property
@@ -410,14 +410,16 @@ class RaftNode:
 
     @property
     def inherited_index(self) -> int:
-        """Of the entry with which this node last began to lead: what comes before it, others took."""
+        """The index of the no-op that began this node's latest leadership. Earlier entries are inherited."""
         return 0 if self.engine is None else self.engine.core.noop_index
 
     def propose_soon(self, commands: Sequence[Command], done: Done, *, timeout_s: float) -> None:
-        """All go into one entry, or none. `done`, which must not raise, is called once: with their results in
-        their order, or CommitTimeout, LeaderChanged (unknown), NoLeader, NotLeader, Overloaded (not applied).
+        """Proposes the commands atomically, in one log entry.
 
-        Raises NotLeader, NoLeader, NotReady, Draining, Overloaded: then they were not taken.
+        `done` is called once and must not raise. It receives the results in order, or an error: CommitTimeout
+        or LeaderChanged (outcome unknown), or NoLeader, NotLeader or Overloaded (not applied).
+
+        Raises NotLeader, NoLeader, NotReady, Draining or Overloaded if the commands were not accepted.
         """
         self._running().propose(list(map(encode, commands)), done, timeout_s)
 
@@ -432,34 +434,36 @@ class RaftNode:
         self._accept_forwarded = accept
 
     def read_soon(self, done: Callable[[RaftkvError | None], None], *, timeout_s: float) -> None:
-        """`done`, which must not raise, is called once: with None when this node's state is linearizable for
-        what asked now, or NoLeader, NotReady. Raises NoLeader, NotReady, Draining, Overloaded."""
+        """Starts a read barrier. `done` is called once and must not raise. It receives None once a local read
+        is linearizable, or else NoLeader or NotReady. Raises NoLeader, NotReady, Draining or Overloaded.
+        """
         self._running().read_index(done, timeout_s)
 
     def reads_at_once(self) -> bool:
         return self.engine is not None and self.engine.reads_at_once()
 
     async def wait_revision(self, revision: int, *, timeout_s: float) -> None:
-        """Raises TimeoutError."""
+        """Waits until this node has applied the revision. Raises TimeoutError."""
         self._running()
         if self.machine.revision < revision:
             await self._waiting.for_revision(revision, timeout_s=timeout_s)
 
     def on_applied(self, told: Callable[[], None]) -> None:
-        """`told` is called whenever the machine has changed, before anything else runs. It must not raise."""
+        """Registers a callback that runs right after each change to the state machine. It must not raise."""
         self._applied_told.append(told)
 
     def keep_lease(self, lease: int) -> int | None:
-        """As `Deadlines.keep`."""
+        """See `Deadlines.keep`."""
         return self._running().deadlines.keep(lease)
 
     def lease_left_ms(self, lease: int) -> int | None:
-        """As `Deadlines.left_ms`."""
+        """See `Deadlines.left_ms`."""
         return self._running().deadlines.left_ms(lease)
 
     def staleness_ms(self) -> float:
-        """Since this node last heard from a leader, or was one; 0 on a leader, which a majority answers or it
-        steps down; infinite before the first word of one."""
+        """Returns the time since this node last heard from a leader or was one, or infinity if neither
+        happened. A leader returns 0, because it steps down when it loses its majority.
+        """
         if self.engine is None:
             return float("inf")
         core = self.engine.core
@@ -470,12 +474,12 @@ class RaftNode:
     # --- Consensus: members -------------------------------------------------------------------------------
 
     def plan_membership(self, change: Change) -> tuple[Membership, Membership, frozenset[str]]:
-        """The membership now and after the change, and who answers now. Raises as `change_membership`."""
+        """Returns the old and new membership, and who is reachable. Raises like `change_membership`."""
         engine = self._running()
         return engine.membership, engine.changes.plan(change), engine.core.reachable
 
     async def change_membership(self, change: Change, *, timeout_s: float) -> Membership:
-        """Returns the new membership once it is committed. A leader that is to be removed hands over first,
+        """Returns the new membership once it is committed. To remove itself, a leader transfers leadership
         and then raises NotLeader, which names the new leader.
 
         Raises NotLeader, NoLeader, NotReady, Draining, ChangeInFlight, QuorumAtRisk, NotCaughtUp,
@@ -492,7 +496,7 @@ class RaftNode:
         return after
 
     async def transfer_leadership(self, to: str | None) -> None:
-        """Returns when another member leads. Raises NotReady before there is a cluster; TransferFailed."""
+        """Returns once this node has stepped down. Raises NotReady or TransferFailed."""
         engine = self._running()
         if not engine.transfer_leadership(to):
             raise TransferFailed(
@@ -545,7 +549,7 @@ class RaftNode:
         )
 
     def _not_ready(self) -> str:
-        """Why; "" where it is."""
+        """Returns why the node is not ready, or "" if it is."""
         if self._draining:
             return f"{self._settings.name} is stopping"
         if self.engine is None:
@@ -564,7 +568,7 @@ class RaftNode:
         return self._client_urls.why_unusable(member)
 
     def samples(self) -> Iterable[Sample | Distribution]:
-        """The numbers of this member, for `Metrics.source`; those of the data it holds are the service's."""
+        """Yields this member's metrics for `Metrics.source`. The service layer reports those of the data."""
         yield from measures.engine_samples(self.engine)
         yield from measures.shell_samples(self._measures)
         yield from measures.membership_samples(self.status())

@@ -1,20 +1,19 @@
-"""From a state in memory to the data directories of a new cluster. Blocks.
+"""Writes a recovered state to the data directories of a new cluster. Blocks.
 
-    Recovered (`backup/recovery.py`, `salvage.py`)      disk, one directory a member
+    Recovered (`backup/recovery.py`, `salvage.py`)      disk, one directory per member
       the state, and its place in the old log   ──►        snapshots/  that state, with the new membership
                                                            journal/    reset to the snapshot's (index, term)
                                                            identity.json
 
-It is a *new* cluster: a new cluster id and a new instance for each member, so that no member of the old one
-that wakes up somewhere is taken for one of these. The members are formed already: their identities, their
-membership and the one entry in their journals are those that a cluster has which compacted its log at the
-snapshot's index. Instances follow from the cluster's id and the member's name, so that directories for
-several machines can be made on each of them; `restore_plan.py` keeps those together.
+The cluster id and every member's instance id are new, so a returning member of the old cluster is rejected.
+The members are already formed: their directories look like those of a cluster that has compacted its log at
+the snapshot's index. Instance ids derive from the cluster id and the member's name, so each machine can write
+its own directory. `restore_plan.py` coordinates such restores.
 
-- A directory that holds anything is refused.
+- A directory that is not empty is rejected.
 - While a restore is under way each directory has a file `restore-unfinished`, and a node refuses to start on
-  it; the files go when all directories are complete and durable. The first one to go is what commits: a node
-  that finds one beside it gone knows that its own directory is complete as well.
+  it. The markers are removed once all directories are durable. Removing the first is the commit point: a node
+  that finds a sibling's marker gone knows that its own directory is complete as well.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.store import SnapshotWriter
 
-NEW_DISK = "lost+found"  # all that an empty ext4 file system has
+NEW_DISK = "lost+found"  # the only entry in an empty ext4 file system
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,11 +63,12 @@ def restore(
     claim: Callable[[str, str], None] = lambda name, claimant: None,
     progress: Progress = lambda *_: None,
 ) -> Restored:
-    """Makes `directories`, by name of member; all of the members' or some. `cluster`: the new one's id, 32
-    hex digits; drawn where it is empty. `claim(name, claimant)` is called for each directory when all are
-    complete, and before any can be started.
+    """Creates `directories`, which maps the names of some or all members to paths.
 
-    Raises BadRequest for a directory that is not empty, Fatal where the disk refuses, and what `claim` does.
+    `cluster` is the new cluster id, 32 hex digits, and is generated if empty. `claim(name, claimant)` is
+    called for each directory after all are complete and before any can be started.
+
+    Raises BadRequest if a directory is not empty, Fatal on a disk error, and whatever `claim` raises.
     """
     membership = membership_of(cluster or draw_id(), members, level_of(recovered.machine))
     for name, directory in directories.items():
@@ -99,7 +99,7 @@ def restore(
 
 
 def membership_of(cluster: str, members: Sequence[Member], level: int = 1) -> Membership:
-    """Instances follow from the cluster's id and the name."""
+    """Builds a membership whose instance ids derive from the cluster id and the members' names."""
     ordered = tuple(sorted(members, key=lambda member: member.name))
     instances = tuple(
         (member.name, hashlib.sha256(f"{cluster}/{member.name}".encode()).hexdigest()[:32])
@@ -109,8 +109,7 @@ def membership_of(cluster: str, members: Sequence[Member], level: int = 1) -> Me
 
 
 def refuse_unless_empty(directory: Path, *, alone: bool = False) -> None:
-    """`alone`: no other directory is restored with this one, so that one which was not finished may be begun
-    again."""
+    """`alone` means that no other directory is being restored, so an unfinished restore may be restarted."""
     if not directory.exists():
         return
     if (directory / UNFINISHED).exists():
@@ -162,7 +161,7 @@ def _copy_snapshot(source: DirectoryStore, store: DirectoryStore, manifest: Mani
 
 
 def _write_journal(directory: Path, manifest: Manifest, keys: DiskKeys) -> None:
-    """One entry, at the snapshot's index; the term of the old cluster goes on, so that it never repeats."""
+    """Writes one entry at the snapshot's index. The old cluster's term is kept, so that no term repeats."""
     wal = Wal.open(OsDisk(directory), keys=keys)
     try:
         wal.setCurrentTerm(manifest.term, None)
@@ -173,7 +172,7 @@ def _write_journal(directory: Path, manifest: Manifest, keys: DiskKeys) -> None:
 
 
 def level_of(machine: Machine) -> int:
-    """The lowest level of the protocol whose releases can read this state."""
+    """Returns the lowest protocol level that can read this state."""
     if machine.tokens.state != AuthState():  # the newest users, even with data from before level 5
         return max(machine.level, AuthCommand.since)
     if machine.history.window is None:

@@ -1,13 +1,11 @@
-"""What the disk of one member still has, when a majority of its cluster is lost for good. Blocks.
+"""Recovers the state from one member's disk after a majority of the cluster is permanently lost. Blocks.
 
-A committed entry is on a majority of disks, so the disks that are left may lack the newest of them, and may
-hold entries that were never committed. Which is which can't be told without the majority. So what is taken
-is all that the best of the remaining disks holds: the newest (term, index), as an election would choose it
-(Raft §5.4.1). That is why this is called unsafe, and why it makes a new cluster (`restore.restore`): a member
-of the old one that turns up after all is refused by it.
+The surviving disks may lack committed entries and may hold uncommitted ones, and without a majority the two
+can't be told apart. So salvage takes the whole log of the disk with the highest (term, index), as an election
+would (Raft §5.4.1). That makes it unsafe. It therefore creates a new cluster (`restore.restore`), which
+rejects any member of the old one that returns.
 
-The data directory is only read, but for the lock on its journal and for what a start would tidy up among
-unfinished snapshots.
+The data directory is only read, except for locking the journal and removing unfinished snapshots.
 """
 
 from __future__ import annotations
@@ -29,8 +27,9 @@ from raftkv.snapshot.loader import load_machine
 
 @dataclass(frozen=True, slots=True)
 class Salvaged:
-    """`last`: (term, index) of the newest entry that the disk holds, by which disks are compared.
-    `committed`: up to which index the node had heard that entries are committed, at least."""
+    """`last` is the (term, index) of the disk's last entry, by which disks are compared. `committed` is a
+    lower bound on the commit index.
+    """
 
     directory: Path
     last: tuple[int, int]
@@ -39,10 +38,10 @@ class Salvaged:
 
 
 def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
-    """The state at the end of this disk's log, uncommitted entries with it.
+    """Returns the state at the end of this disk's log, including uncommitted entries.
 
-    Raises JournalLocked where the node still runs, JournalDamaged, SnapshotDamaged, BadRequest, and
-    ConfigError if a key is missing.
+    Raises JournalLocked if the node is still running, ConfigError if a key is missing, JournalDamaged,
+    SnapshotDamaged or BadRequest.
     """
     if not (directory / "journal").is_dir():
         raise BadRequest(f"{directory} holds no journal: name a node's data directory, the one of --data-dir")

@@ -1,4 +1,4 @@
-"""This node's snapshots, and those in the store that the cluster shares, where there is one."""
+"""This node's local snapshots, and those in the cluster's backup store, if it has one."""
 
 from __future__ import annotations
 
@@ -20,8 +20,9 @@ from raftkv.snapshot.store import Store
 
 
 class Snapshots:
-    """`running`: the engine, or raises why there is none yet. `cluster`: its id, "" before this node is part
-    of one. `local` is there once the disk has been read, `backup` once the cluster has formed."""
+    """`running` returns the engine, or raises if there is none yet. `cluster` returns the cluster id, or "".
+    `local` is set once the disk has been read, and `backup` once the cluster has formed.
+    """
 
     def __init__(
         self,
@@ -40,16 +41,18 @@ class Snapshots:
 
     @property
     def publishes(self) -> bool:
-        """Snapshots go to a store that the cluster shares, and the leader brings them there."""
+        """Whether the leader uploads snapshots to a backup store."""
         return self._shared is not None
 
     def published(self) -> PublishedSnapshots | None:
-        """This cluster's in the store; None without one."""
+        """Returns this cluster's snapshots in the backup store, or None without a store."""
         return PublishedSnapshots(self._shared, self._cluster()) if self._shared is not None else None
 
     async def create(self) -> Manifest:
-        """Durable on this disk, and in the store where there is one; then for the leader alone. Raises
-        NotReady, StoreUnavailable, StoreFenced."""
+        """Takes a durable snapshot. With a backup store it also uploads it, which only the leader can do.
+
+        Raises NotReady, StoreUnavailable or StoreFenced.
+        """
         made: asyncio.Future[Manifest] = asyncio.get_running_loop().create_future()
         engine = self._running()
         engine.compaction.request(callback_for(made))
@@ -62,9 +65,10 @@ class Snapshots:
         return await sent
 
     async def listed(self) -> Sequence[Listed]:
-        """This cluster's in the store, else this node's own; oldest first.
+        """Lists the snapshots in the backup store, or the local ones without a store, oldest first.
 
-        Raises SnapshotDamaged, StoreUnavailable."""
+        Raises SnapshotDamaged or StoreUnavailable.
+        """
         published = self.published()
         if published is not None:
             return await self._workers.ask_store(published.list)
@@ -76,12 +80,12 @@ class Snapshots:
         return await self._workers.ask_store(lambda: reader.manifest(name))
 
     async def chunk(self, name: str, number: int) -> tuple[Chunk, bytes]:
-        """As it is stored, verified. Raises SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
+        """Returns a verified chunk as stored. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
         reader = self.published() or self._opened()
         return await self._workers.ask_store(lambda: stored_chunk(reader, name, number))
 
     async def verify(self, name: str) -> Manifest:
-        """Reads all of it back. Raises SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
+        """Reads back the whole snapshot. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
         reader = self.published() or self._opened()
 
         def work() -> Manifest:
@@ -92,8 +96,9 @@ class Snapshots:
         return await self._workers.ask_store(work, timeout_s=None)
 
     async def delete(self, name: str) -> None:
-        """Raises SnapshotMissing, StoreUnavailable; BadRequest for one that is pinned, or that this node's
-        journal needs."""
+        """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned or the journal
+        depends on it.
+        """
         published, local = self.published(), self._opened()
         if published is not None:
             await self._workers.ask_store(lambda: published.delete(name))
@@ -116,7 +121,7 @@ class Snapshots:
     def begin_backup(
         self, engine: Engine, *, policy: ArchivePolicy, interval_s: float, lease_s: float
     ) -> None:
-        """Of the cluster that this node is part of now; nothing without a store."""
+        """Starts backing up the cluster, if there is a backup store."""
         if self._shared is None:
             return
         self.backup = Backup(
@@ -132,7 +137,7 @@ class Snapshots:
         engine.compaction.archived = self.backup.archived
 
     def advance_backup(self, engine: Engine) -> None:
-        """Call it every tick."""
+        """Call this on every tick."""
         if self.backup is None:
             return
         core = engine.core
@@ -151,7 +156,7 @@ class Snapshots:
             engine.compaction.request(lambda _: None)
 
     async def close(self) -> bool:
-        """False where threads still wait for the store: then only the end of the process ends them."""
+        """Returns False if threads are still blocked on the store. Only process exit ends them."""
         if self._shared is None:
             return True
         if self.backup is not None:

@@ -1,16 +1,16 @@
-"""A start: journal and snapshot back from the disk, and in line with each other. Blocks.
+"""Recovers the journal and the snapshot at startup, and reconciles them. Blocks.
 
-The journal and the newest snapshot may disagree after a crash, since the snapshot is renamed into place
-before the journal drops what it covers, and a snapshot from the leader is durable before the journal is
-reset to it. What to do is a table, by where the snapshot's index S lies against the log:
+They may disagree after a crash: a snapshot is renamed into place before the journal drops the entries that it
+covers, and a snapshot from the leader is durable before the journal is reset to it. The action depends on the
+snapshot's index S:
 
-    the log                                     what happens
-    ends below S                                yields: reset to (S, term of S)
-    holds S, with the snapshot's term           stays; entries after S are replayed
-    holds S, with another term                  yields: its suffix comes from a history that lost
-    starts above S, or: no log where one was    refused: entries between are missing
+    the log                          action
+    ends below S                     reset it to (S, term of S)
+    has S with the snapshot's term   keep it, and replay the entries after S
+    has S with another term          reset it, because its suffix was superseded
+    starts above S, or is missing    fail, because entries are missing
 
-An older suffix above S would lower the last term of the log, and grant wrong votes.
+Keeping a stale suffix above S would lower the log's last term, and the node would grant wrong votes.
 """
 
 from __future__ import annotations
@@ -37,8 +37,9 @@ from raftkv.snapshot.store import Store
 
 @dataclass(frozen=True, slots=True)
 class Opened:
-    """`configurations`: the memberships that snapshot and log hold, with the indexes of their entries, oldest
-    first. () where this disk belongs to no cluster yet; then the log is empty."""
+    """`configurations` has the (index, membership) pairs in the snapshot and the log, oldest first. It is
+    empty, like the log, if this disk belongs to no cluster yet.
+    """
 
     wal: Wal
     store: Store
@@ -48,7 +49,7 @@ class Opened:
 
     @property
     def membership(self) -> Membership | None:
-        """The newest that is known to be committed."""
+        """The latest membership that is known to be committed."""
         return self.configurations[0][1] if self.configurations else None
 
 
@@ -94,14 +95,14 @@ def open_state(
 
 
 def found(wal: Wal, membership: Membership) -> None:
-    """Writes the first entry of a new cluster's log, the same on every member, durably."""
+    """Durably writes the first entry of a new cluster's log, which is the same on every member."""
     if len(wal) == 0:
         wal.add(encode_membership(membership), 1, 0)
         sync(wal)
 
 
 def align(wal: Wal, snapshot: Manifest, directory: str) -> None:
-    """Brings the log in line with the snapshot; see the table above."""
+    """Reconciles the log with the snapshot, following the table in the module docstring."""
     verdict = judge([(index, term) for _, index, term in wal[:]], snapshot.index, snapshot.term)
     if verdict == "refuse":
         raise JournalDamaged(
@@ -115,7 +116,7 @@ def align(wal: Wal, snapshot: Manifest, directory: str) -> None:
 
 
 def judge(log: Sequence[tuple[int, int]], index: int, term: int) -> Literal["keep", "reset", "refuse"]:
-    """`log`: (index, term) of each entry. PURE."""
+    """Decides what to do with a log, given the (index, term) of its entries and of the snapshot."""
     if not log or log[0][0] > index:
         return "refuse"
     if log[-1][0] < index:
@@ -124,7 +125,7 @@ def judge(log: Sequence[tuple[int, int]], index: int, term: int) -> Literal["kee
 
 
 def sync(wal: Wal) -> None:
-    """Makes durable what is staged; before there is a loop to do it."""
+    """Writes and syncs the staged entries synchronously, for use before the engine runs."""
     batch = wal.cut()
     if batch is not None:
         wal.write(batch)
@@ -134,8 +135,9 @@ def sync(wal: Wal) -> None:
 def configurations_of(
     wal: Wal, snapshot: Manifest | None, directory: str
 ) -> tuple[tuple[int, Membership], ...]:
-    """As `Opened` has them. The membership at the snapshot's index is the snapshot's: the log's own first
-    entry may stand for an index and a term only."""
+    """Returns `Opened.configurations`. The membership at the snapshot's index comes from the snapshot,
+    because the log's first entry may be a placeholder with only an index and a term.
+    """
     if snapshot is None and len(wal) == 0:
         return ()
     if snapshot is None:

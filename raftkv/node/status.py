@@ -1,4 +1,4 @@
-"""The parts of `NodeStatus`: what a node says of itself and of the other members."""
+"""Builds the parts of `NodeStatus`, a node's view of itself and the other members."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def leadership_of(engine: Engine, links: Links) -> Leadership:
 
 
 def peer_statuses(name: str, leadership: Leadership, links: Links) -> tuple[PeerStatus, ...]:
-    """Of all members; `name` is this node's own."""
+    """Returns the status of every member, including this node, which is `name`."""
     silent = _silent(links)
     return tuple(
         _peer_status(member, member.name == name, member.name in silent, leadership, links)

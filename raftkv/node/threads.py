@@ -1,12 +1,12 @@
-"""Threads for what blocks. Each has a name and does its jobs one after the other. The result of each job
-comes back to the loop as a callback.
+"""Executor threads for blocking work. Each runs its jobs in order, and returns their results to the event
+loop as callbacks.
 
-    journal         group commits that are large, or need a new segment
-    snapshot        makes, receives and retains snapshots
-    snapshot-read   serves one to a follower
+    journal         writes group commits that are large or need a new segment
+    snapshot        creates, receives and prunes snapshots
+    snapshot-read   serves a snapshot to a follower
 
-What asks the store that the cluster shares may wait for as long as the store is away. All threads are
-daemons, unlike an executor's: a process that is told to stop need not wait for an answer that never comes.
+A call to the backup store can block for as long as the store is unreachable. Unlike those of
+ThreadPoolExecutor, these are daemon threads, so such a call can't keep the process from exiting.
 """
 
 from __future__ import annotations
@@ -26,9 +26,9 @@ T = TypeVar("T")
 
 DISK_WORKERS = ("journal", "snapshot", "snapshot-read")
 STORE_WORKERS = (STORE_WORKER, "archive", "log-archive")
-STORE_CALLS_MAX = 4  # of clients, at once; each has a thread, and may wait 15 s for a store that is away
-STORE_CALL_S = 20.0  # longer than any timeout of a store's own
-STOP_STORE_S = 1.0  # what a stop waits for a store
+STORE_CALLS_MAX = 4  # concurrent client calls; each has a thread and may block for 15 s
+STORE_CALL_S = 20.0  # longer than any of the stores' own timeouts
+STOP_STORE_S = 1.0  # how long shutdown waits for the store
 
 
 class Workers:
@@ -38,19 +38,20 @@ class Workers:
         self._stopping = False
 
     def run(self, worker: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
-        """`done` gets what `job` returns or raises, on the loop. Does nothing once the node stops."""
+        """Runs `job`, then calls `done` on the loop with its result or exception. A no-op after `stop`."""
         if not self._stopping:
             self._workers[worker].submit(_reporting(job, done))
 
     async def call(self, worker: str, job: Callable[[], T]) -> T:
-        """As `run`, but returns the result."""
+        """Like `run`, but returns the result."""
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         self.run(worker, job, callback_for(future))
         return await future
 
     async def ask_store(self, job: Callable[[], T], *, timeout_s: float | None = STORE_CALL_S) -> T:
-        """For clients: on a thread of its own, since it may hang. Raises StoreUnavailable then, and
-        Overloaded where many hang already."""
+        """Runs a client's call to the store on its own thread, because it may hang. Raises StoreUnavailable
+        on a timeout, and Overloaded if too many calls are pending.
+        """
         if self._store_calls >= STORE_CALLS_MAX:
             raise Overloaded(
                 f"{self._store_calls} requests wait for the snapshot store already; try again shortly"
@@ -73,23 +74,23 @@ class Workers:
             ) from None
 
     def stop(self) -> None:
-        """Takes no more jobs."""
+        """Stops accepting jobs."""
         self._stopping = True
 
     async def leave_store(self) -> bool:
-        """False where some threads still wait for the store: only the end of the process ends them."""
+        """Stops the store's threads. Returns False if some are still blocked; only process exit ends them."""
         workers = [self._workers[name] for name in STORE_WORKERS]
         ended = all([await asyncio.to_thread(worker.close, STOP_STORE_S) for worker in workers])
         return ended and not self._store_calls
 
     async def close(self) -> None:
-        """Returns when all jobs for the disk have ended."""
+        """Waits for all disk jobs to finish."""
         for name in DISK_WORKERS:
             await asyncio.to_thread(self._workers[name].close)
 
 
 class Worker:
-    """Its thread starts with the first job."""
+    """An executor thread, which starts with its first job."""
 
     def __init__(self, name: str) -> None:
         self._name = name
@@ -104,7 +105,7 @@ class Worker:
             self._thread.start()
 
     def close(self, wait_s: float | None = None) -> bool:
-        """Takes no more, and waits for its jobs. False where one still runs after `wait_s`. Blocks."""
+        """Blocks until the queued jobs finish. Returns False if one is still running after `wait_s`."""
         if self._thread is None:
             return True
         self._jobs.put(None)
@@ -117,7 +118,7 @@ class Worker:
 
 
 def _reporting(job: Callable[[], Any], done: Callable[[Any], None]) -> Callable[[], None]:
-    """The job for a thread; called on the loop, to which the result comes back."""
+    """Wraps `job` so that its result is passed to `done` on the running loop."""
     loop = asyncio.get_running_loop()
 
     def work() -> None:
@@ -125,7 +126,7 @@ def _reporting(job: Callable[[], Any], done: Callable[[Any], None]) -> Callable[
             result = job()
         except BaseException as error:  # noqa: BLE001 the door: whatever it is comes back to the loop
             result = error
-        with suppress(RuntimeError):  # the loop has closed: a store answered after the end
+        with suppress(RuntimeError):  # the loop closed before the store responded
             loop.call_soon_threadsafe(done, result)
 
     return work

@@ -1,4 +1,4 @@
-"""Callers that wait until this node has applied a revision, or until its role has changed."""
+"""Lets callers wait until this node has applied a revision, or until its role changes."""
 
 from __future__ import annotations
 
@@ -7,22 +7,22 @@ import heapq
 import itertools
 from collections.abc import Callable
 
-_SPARE = 1_000  # places of callers who gave up, beside as many as still wait
+_SPARE = 1_000  # abandoned waiters tolerated between sweeps, in addition to one per live waiter
 
 
 class Waiting:
     def __init__(self) -> None:
         self._changed = asyncio.Event()
         self._revisions: list[tuple[int, int, asyncio.Future[None]]] = []
-        self._numbers = itertools.count()  # no two futures are ever compared
+        self._numbers = itertools.count()  # a tie-breaker, so that futures are never compared
         self._sweep_at = _SPARE
 
     def changed(self) -> None:
-        """Entries were applied, or role, term or leader changed."""
+        """Call this when entries are applied, or the role, term or leader changes."""
         self._changed.set()
 
     def reached(self, revision: int) -> None:
-        """This node has applied it."""
+        """Wakes the waiters for this revision and earlier ones."""
         revisions = self._revisions
         while revisions and (revisions[0][0] <= revision or revisions[0][2].done()):
             future = heapq.heappop(revisions)[2]
@@ -41,8 +41,9 @@ class Waiting:
             await future
 
     async def until(self, condition: Callable[[], bool], until: float) -> None:
-        """Returns when the condition holds, which only an applied entry or a change of role can bring, or
-        at `until` on the loop's clock."""
+        """Waits until `condition` holds, or the loop's clock reaches `until`. Only `changed` causes a
+        recheck.
+        """
         try:
             async with asyncio.timeout_at(until):
                 while not condition():

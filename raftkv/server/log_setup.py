@@ -1,6 +1,6 @@
-"""Where log events go, and how their lines look.
+"""Configures the destination and format of the log.
 
-An event is one line: `time LEVEL logger event key=value …`, or JSON with the values as members of their own.
+An event is one line: either `time LEVEL logger event key=value …`, or a JSON object with a field per key.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ def configure_log(form: str, level: str, node: str, stream: TextIO, secrets: Ite
     logging.basicConfig(level=level.upper(), handlers=[handler], force=True)
     for library in ("aiohttp", "boto3", "botocore", "urllib3"):  # botocore's debug lines have session tokens
         logging.getLogger(library).setLevel(logging.WARNING)
-    logging.getLogger("raftkv.audit").setLevel(logging.INFO)  # whatever else is left out
+    logging.getLogger("raftkv.audit").setLevel(logging.INFO)  # regardless of the log level
 
 
 def hide_in_log(secrets: Iterable[bytes]) -> None:
-    """Takes these out of the log too, from now on."""
+    """Adds `secrets` to what is redacted from the log."""
     for handler in logging.getLogger().handlers:
         if isinstance(handler.formatter, Redacting):
             handler.formatter.hide(secrets)
@@ -58,7 +58,7 @@ class _TextLines(logging.Formatter):
 
 
 class _AccessLines:
-    """The same lines as the formatters make, for the most frequent event."""
+    """A fast path for the most frequent event. It produces the same lines as the formatters."""
 
     def __init__(self, form: str, node: str) -> None:
         self._node = node if form == "json" else None
@@ -105,16 +105,16 @@ class _AccessLines:
                     "message": line,
                 }
             )
-        return redacted(line) if "rkv_" in line else line  # somebody has a token in a key
+        return redacted(line) if "rkv_" in line else line  # a key may contain a token
 
 
 def _as_json(value: object) -> str:
-    """In ASCII, so that no key can end the line, begin another field or control a terminal."""
+    """Encodes as ASCII, so that a key can't end the line, start another field or control a terminal."""
     text = msgspec.json.encode(value).decode()
     return text if text.isascii() else json.dumps(value)
 
 
-# Of a message's template: a value, and the name before it.
+# Matches a placeholder in a log format string, and captures the `name=` before it.
 _VALUE = re.compile(r"""(?:(\w+)=)?["']?%[-#0 +]*\d*(?:\.\d+)?[sdrxfg]""")
 
 
@@ -143,7 +143,7 @@ class _JsonLines(logging.Formatter):
 
 
 def values_of(record: logging.LogRecord) -> dict[str, Any]:
-    """The named values of an event, by name: `term=%d` is a number, what JSON does not know is its text."""
+    """Returns the event's values by name. Values without a JSON type are converted to strings."""
     if not isinstance(record.args, tuple):
         return {}
     names = (found[1] for found in _VALUE.finditer(str(record.msg)))

@@ -32,15 +32,15 @@ from raftkv.service import resources
 
 log = logging.getLogger("raftkv.server")
 
-# How long the loop may keep the interpreter from the journal's thread, which wants it for a moment, to say
-# that a commit is on disk. Python's own 5 ms are several times what the disk takes.
+# How long the event loop may hold the GIL while the journal thread needs it to report a sync. Python's
+# default of 5 ms is several times the duration of the sync.
 SWITCH_S = 0.0005
 
 EXIT_OK, EXIT_FATAL, EXIT_USAGE = 0, 1, 2
 
 
 def run(config: Config) -> int:
-    """Runs one node until a signal or a fatal error; the exit code. One process, one loop."""
+    """Runs a node until a signal or a fatal error, and returns the exit code."""
     sys.setswitchinterval(SWITCH_S)
     allocator.configure()
     allocator.Trimmer(partial(_memory_is_low, config)).start()
@@ -125,14 +125,14 @@ def exit_at_once(config: Config, error: Fatal) -> None:
 
 def _report(config: Config, error: Fatal | SnapshotDamaged, code: int) -> int:
     log.error("node_stopped code=%s %s", error.code, error)
-    if config.log_format == "text":  # whoever reads JSON expects nothing else
+    if config.log_format == "text":  # a JSON log must contain only JSON
         print_line(sys.stderr, f"raftkv serve: {error}")
     notify(f"STATUS={error}")
     return code
 
 
 def where_it_answers(host: str, port: int, client_url: str) -> str:
-    """The URL of the port that listens; and the one that clients are sent to, where its port is another."""
+    """Returns the listening URL, followed by the advertised URL if its port differs."""
     advertised = urlsplit(client_url)
     if port == (advertised.port or (443 if advertised.scheme == "https" else 80)):
         return client_url

@@ -122,7 +122,7 @@ class NodeServer:
             reload()
 
     async def run(self) -> None:
-        """Runs the node until `stop`. Raises Fatal, ConfigError among them, and SnapshotDamaged."""
+        """Runs the node until `stop`. Raises SnapshotDamaged, or a Fatal error such as ConfigError."""
         config, raft = self.config, self.raft
         async with AsyncExitStack() as stack:
             self._watch_files(self.security, stack)
@@ -263,13 +263,15 @@ def should_replace(config: Config, error: BaseException) -> bool:
 
 
 def replace_lost_member(config: Config) -> None:
-    """Has the cluster take this node, whose disk is empty, in place of the one that it knows.
+    """Replaces the lost member of this name with this node, whose disk is empty.
 
-    The next start joins, or tries this again. Waits for the cluster, since this node serves nobody.
+    The next start joins the cluster, or tries this again. Blocking is harmless, because the node serves no
+    clients.
 
-    Asks the leader first whether there is such a member: the node that refused this one may have been removed
-    itself, and know only old members. Between the removal and the addition there is none, as after a removal
-    that was meant. The file REPLACING tells the next start which of the two it was."""
+    It first asks the leader whether the member exists, because the peer that rejected this node may itself
+    have been removed and have a stale membership. Between the removal and the addition the member does not
+    exist, just as after a deliberate removal. The REPLACING marker lets the next start tell the two apart.
+    """
     from raftkv.client import SyncClient
 
     begun = config.data_dir / REPLACING
@@ -316,7 +318,7 @@ async def first_token(text: str, service: KVService, api: ApiServer, audit: Audi
         if leader_url is not None:
             tls = credentials.client if credentials is not None else None
             async with Client(leader_url, tls=tls, timeout_s=timeout_s) as client:
-                with contextlib.suppress(ClientError):  # it is asked again
+                with contextlib.suppress(ClientError):  # the caller retries
                     await client.transfer_leadership(service.name)
 
     await make_first_token(

@@ -1,4 +1,4 @@
-"""The parts of a node, each made from the plain values that a `Config` has for it."""
+"""Builds the parts of a node from a `Config`."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ def node_settings(config: Config) -> NodeSettings:
         ),
         transport=TransportLimits(
             handshake_seconds_max=config.limits.raft_handshake_seconds_max,
-            # Several election timeouts: a peer that says nothing for so long is not coming back on this link.
+            # Two election timeouts: a connection that is silent for this long is considered dead.
             peer_timeout_ms=2 * config.election_timeout_ms_max,
         ),
         history=_history_window(config.limits),
@@ -119,24 +119,25 @@ def client_url_monitor(config: Config, security: Security) -> ClientUrlMonitor |
 
 
 def open_store(config: Config) -> BackupStore | None:
-    """The store that the cluster's snapshots are published to, None without one. What the journal is
-    compacted behind is local in any case: a store that is away must not stop that. Raises ConfigError."""
+    """Returns the backup store, or None. Raises ConfigError.
+
+    Compaction always uses local snapshots, so that an unreachable store can't block it.
+    """
     if config.snapshots is None:
         return None
     return BackupStore(open_bucket(config.snapshots, store_environment(config), config.backup_keys))
 
 
 def store_environment(config: Config) -> dict[str, str]:
-    """What `open_bucket` takes besides the URL."""
+    """Returns the environment variables for `open_bucket`."""
     settings = {"CONF": config.ceph_conf, "KEYRING": config.ceph_keyring, "USER": config.ceph_user}
     return {f"RAFTKV_CEPH_{name}": str(value) for name, value in settings.items() if value is not None}
 
 
 def spans_of(config: Config, situation: Callable[[], tuple[str, int]]) -> OtlpSpans | None:
-    """Where a collector is told of requests; `situation`: this node's role and the index that it has applied.
+    """Returns the OTLP span exporter, or None. `situation` returns this node's role and applied index.
 
-    The libraries are loaded only where they are used, since they cost memory on every node. Raises
-    ConfigError where they are not installed.
+    The libraries are imported on demand to save memory. Raises ConfigError if they are not installed.
     """
     if config.otlp_endpoint is None:
         return None
@@ -151,7 +152,7 @@ def spans_of(config: Config, situation: Callable[[], tuple[str, int]]) -> OtlpSp
 
 
 def issuers_of(config: Config) -> Issuers | None:
-    """Who vouches for clients. The library is loaded only where it is used. Raises ConfigError."""
+    """Returns the trusted OIDC issuers, or None. The library is imported on demand. Raises ConfigError."""
     if not config.issuer:
         return None
     from raftkv.access.issuers import Issuers
@@ -165,7 +166,7 @@ def issuers_of(config: Config) -> Issuers | None:
 
 
 def notes_of(config: Config) -> Notes | None:
-    """None if no client has to show a certificate."""
+    """Returns None unless client certificates are required."""
     return None if config.tls_client_ca is None else Notes(config.secrets)
 
 
@@ -191,7 +192,7 @@ def make_service(config: Config, node: RaftNode) -> KVService:
 
 
 def secrets_of(config: Config) -> list[bytes]:
-    """What must never be in a log line."""
+    """Returns the secrets to redact from the log."""
     token = [config.bootstrap_token.encode()] if config.bootstrap_token else []
     audit = [config.audit_key] if config.audit_key else []
     return [*config.secrets, *token, *config.backup_keys, *audit]

@@ -1,6 +1,6 @@
 """One worker process of a node. `workers/processes.py` starts it and sends its configuration on stdin.
 
-It ends with the node, and only with the node: a signal for both of them is the node's business.
+It exits only when the node does. It ignores SIGTERM and SIGINT, because the node coordinates the shutdown.
 """
 
 from __future__ import annotations
@@ -31,12 +31,12 @@ from raftkv.server.wiring import notes_of, secrets_of, security_of, spans_of
 from raftkv.watched_files import Watcher
 from raftkv.workers.server import WorkerServer, start_worker
 
-KILLED_EARLY: Final = "500"  # /proc/self/oom_score_adj: clients can come again, and the node's data can't
+KILLED_EARLY: Final = "500"  # /proc/self/oom_score_adj: losing a worker costs only its connections
 SIGNAL_AT_PARENTS_DEATH: Final = 1  # prctl(2)
 
 
 class Start(msgspec.Struct, frozen=True):
-    """`address`: where the node listens for its workers. `sockets`: the numbers of this one's files."""
+    """`address` is where the node listens for workers. `sockets` are this worker's file descriptors."""
 
     config: Config
     address: bytes
@@ -45,7 +45,7 @@ class Start(msgspec.Struct, frozen=True):
 
 
 def encoded(config: Config, address: bytes, sockets: list[int]) -> bytes:
-    """Without the secrets that a worker has no use for."""
+    """Encodes a worker's `Start` message, without the secrets that it does not need."""
     told = replace(
         config,
         bootstrap_token=None,
@@ -55,7 +55,7 @@ def encoded(config: Config, address: bytes, sockets: list[int]) -> bytes:
         peer_tls_cert=None,
         peer_tls_key=None,
     )
-    if config.tls_client_ca is None:  # otherwise it has to vouch for certificates
+    if config.tls_client_ca is None:  # otherwise it needs the secrets to vouch for client certificates
         told = replace(told, secrets=(), secret_file=None)
     return msgspec.msgpack.encode(Start(told, address, sockets, config.workers), enc_hook=str)
 
@@ -65,8 +65,9 @@ def decoded(data: bytes) -> Start:
 
 
 def share_of(limits: Limits, workers: int, open_files: int) -> Limits:
-    """The node's limits on what its clients hold, for one of so many workers. Each may have `open_files`, and
-    a connection takes two while the node has it."""
+    """Returns one worker's share of the node's connection limits. Each worker may use `open_files`
+    descriptors, and a connection takes two while it is handed to the node.
+    """
     share = replace(
         limits,
         connections_max=max(1, limits.connections_max // workers),
@@ -81,17 +82,17 @@ def main() -> None:
     configure_log(config.log_format, config.log_level, config.name, sys.stderr, secrets_of(config))
     with contextlib.suppress(OSError):
         Path("/proc/self/oom_score_adj").write_text(KILLED_EARLY)
-    # If this process is stopped then, it must go on, and end: while it has the port, the next node can't.
+    # If this process is suspended when the node dies, it must resume and exit, to release the port.
     ctypes.CDLL(None).prctl(SIGNAL_AT_PARENTS_DEATH, signal.SIGCONT)
     with (
-        contextlib.suppress(ConnectionError),  # the node has ended meanwhile
+        contextlib.suppress(ConnectionError),  # the node has already exited
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
         runner.run(run(start))
 
 
 async def run(start: Start) -> None:
-    """Until the node closes this worker, or is gone."""
+    """Serves clients until the node closes this worker or exits."""
     config, loop = start.config, asyncio.get_running_loop()
     for number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(number, lambda: None)
@@ -127,8 +128,7 @@ async def run(start: Start) -> None:
 
 
 def _leave_at_once(server: WorkerServer) -> None:
-    """The node is gone, and with it every answer that clients wait for. A reset tells them that they have
-    none."""
+    """Resets all connections and exits. The node is gone, so pending requests will get no response."""
     for connection in list(server.connections):
         connection.drop()
     os._exit(0 if server.closing else 1)
