@@ -14,14 +14,14 @@ from __future__ import annotations
 
 import gc
 
-# A young collection costs about 20 ns an object, so 0.2 ms for this many. By then most requests have come and
-# gone, so the total cost is lower than with CPython's 700 (2,000 from 3.12 on).
+# A young collection costs about 20 ns per object, so 0.2 ms for this many. By then most requests have
+# finished, so the total cost is lower than with CPython's 700 (2,000 from 3.12 on).
 YOUNG_OBJECTS = 10_000
 _MIDDLE_PER_FULL = 10
 
 
 def freeze_startup_objects() -> None:
-    """Call it once, after everything that lives as long as the process was created."""
+    """Call this once, after all objects that live as long as the process have been created."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(YOUNG_OBJECTS, 10, _MIDDLE_PER_FULL)

@@ -1,12 +1,12 @@
-"""The commands that the log carries, and their encoding. PURE.
+"""The commands that the log carries, and their encoding.
 
-A log entry of the type COMMANDS holds one *batch*: every command that was proposed while the batch before it
-was on its way, with the leader's log time.
+A log entry of the type COMMANDS holds one *batch*: every command that was proposed while the previous batch
+was in flight, with the leader's log time.
 
     entry   = version u8 (1) | log_time_ms u64 | command*         little endian
     command = length u32 | msgpack of a tagged array (`kv/operations/` has each)
 
-Log time is milliseconds that only the leader's monotonic clock advances; it never goes back, and it is
+Log time counts milliseconds, advances only with the leader's monotonic clock, and never goes back. It is
 the only time that the state machine ever sees.
 """
 
@@ -31,7 +31,7 @@ _TAGS = frozenset(kind.__struct_config__.tag for kind in get_args(Command))
 
 
 def encode(command: Command) -> bytes:
-    """One command as it stands in a batch, without its length."""
+    """Encodes one command, without its length prefix."""
     return _encoder.encode(command)
 
 
@@ -44,12 +44,12 @@ def decode(data: bytes) -> Command:
 
 
 def meaning(command: Command) -> bytes:
-    """What the client asked for, as bytes: the same from a node with other settings."""
+    """Encodes the client's request in a form that does not depend on the node's settings."""
     return encode(command.meant())
 
 
 def encode_entry(log_time_ms: int, commands: Iterable[bytes], kind: bytes = b"") -> bytes:
-    """A batch of encoded commands as a log entry's payload. `kind` stands before it."""
+    """Builds a log entry's payload from encoded commands, prefixed with `kind`."""
     parts = [kind, _HEAD.pack(ENTRY_VERSION, log_time_ms)]
     for command in commands:
         parts.append(_LENGTH.pack(len(command)))
@@ -58,14 +58,15 @@ def encode_entry(log_time_ms: int, commands: Iterable[bytes], kind: bytes = b"")
 
 
 def log_time_of(payload: bytes) -> int:
-    """The log time, in ms, of what `encode_entry` gave."""
+    """Returns the log time, in ms, of a payload from `encode_entry`."""
     _, log_time_ms = _HEAD.unpack_from(payload)
     return int(log_time_ms)
 
 
 def decode_entry(payload: bytes) -> tuple[int, Sequence[Command]]:
-    """`(log_time_ms, commands)`. Raises ValueError: every entry was encoded by a leader of this release or
-    an older one, so bytes that don't decode mean damage or a newer release, and the node must stop."""
+    """Returns `(log_time_ms, commands)`. Raises ValueError if the entry is damaged or from a newer release,
+    and the node must then stop.
+    """
     if len(payload) < _HEAD.size:
         raise ValueError(f"log entry of {len(payload)} bytes is shorter than its head of {_HEAD.size}")
     version, log_time_ms = _HEAD.unpack_from(payload)
@@ -94,7 +95,7 @@ def decode_entry(payload: bytes) -> tuple[int, Sequence[Command]]:
 
 
 def _unreadable(command: memoryview, error: Exception) -> str:
-    """Why a command can't be decoded."""
+    """Explains why a command can't be decoded."""
     with suppress(msgspec.MsgspecError, RecursionError, TypeError, ValueError):
         tag, *_ = msgspec.msgpack.decode(command)
         if isinstance(tag, str) and tag not in _TAGS:

@@ -1,7 +1,7 @@
-"""The latest changes of the store, in order: for watches, reads at a revision and `/v1/history`. PURE.
+"""The store's recent changes, in order, for watches, reads at a past revision and `/v1/history`.
 
 A change is `(revision, key, old record, new record)`. It shares its records with the table of items, and
-keeps alive what was replaced or deleted. The columns lie in segments:
+keeps alive what was replaced or deleted. Changes are stored by column, in segments:
 
     revisions  57      58      58      59
     times      8120    8121    8121    8121            log time, in ms
@@ -10,9 +10,9 @@ keeps alive what was replaced or deleted. The columns lie in segments:
     news       r57     r58     r58     DELETED         the record after; DELETED or EXPIRED: the key is gone
 
 `floor` is the oldest revision that can be read: the state at it, and every change after it, are here. The
-window is bounded by what every replica knows alike: number, bytes, and the log's own time (`Window`). Where
-it is full, a 64th of it goes at once, by whole revisions; so what is here follows from the log alone, and
-not from how a node came by it.
+`Window` is bounded by count, bytes and log time, which are the same on every replica. When it is full, a 64th
+of it is dropped at once, in whole revisions. So the history depends only on the log, and not on whether a
+node replayed it or loaded a snapshot.
 
 etcd's clients expect the history to last until they compact it. Once one of them has written or watched, a
 second, much larger window takes the place of the first (`lasts`).
@@ -20,27 +20,28 @@ second, much larger window takes the place of the first (`lasts`).
 A single large write can overflow the whole window. Its changes then leave the history at once, but this node
 holds on to them for a moment (`overflow`), so that watchers that were up to date still get them.
 
-Nothing is kept before the log says so (`begin`): older releases would not know it, see `raft/protocol.py`.
+No history is kept until a log entry enables it (`begin`), for the sake of older releases: see
+`raft/protocol.py`.
 
-In a snapshot each change is one record, and the bounds stand in a table of their own:
+In a snapshot each change is one record, and the bounds have a table of their own:
 
     change   revision u64 | number within the revision u32                                        big endian
              -> time u64 | key length u32 | old length u32 + 1, or 0 | key | old | new         little endian
     bounds   "floor"  -> u64 little endian
              "window" -> msgpack [changes, bytes, age_ms]
-             "clock"  -> msgpack [[log time, Unix time] of each leader's first word, oldest first]
+             "clock"  -> msgpack [[log time, Unix time] at the start of each term, oldest first]
              "gaps"   -> msgpack [[last revision before a restore, first one after it], oldest first]
              "cluster" -> id of the cluster that the state belongs to
-             "compacted" -> is there if a client has compacted the history up to its first revision
+             "compacted" -> present if a client has compacted the history up to its first revision
              "level"  -> msgpack [level, log time from which leases count at the earliest]; from level 5 on
-             "compaction" -> msgpack [floor, log time] that a client last asked for; from level 5 on
+             "compaction" -> msgpack [floor, log time] that a client last requested; from level 5 on
              "lasting" -> msgpack [the window for etcd's clients, whether it is in use]; from level 5 on
 
-A restore makes a new cluster from a state that may be older than what clients have seen. So its revisions go
-on far above all that were ever given: at the Unix time in µs. No revision, and so no fencing token, comes
-twice, and a position in the gap is known to be of a history that was taken back.
+A restore creates a new cluster from a state that may be older than what clients have seen. Its revisions
+therefore jump to the Unix time in µs, far above any that was issued. No revision or fencing token is reused,
+and a revision in the gap is recognized as rolled back.
 
-An old length of 0 stands for the `new` of the key's change before, which is in the snapshot as well, or for
+An old length of 0 stands for the `new` of the key's previous change, which is in the snapshot as well, or for
 none. So a snapshot holds each record of the window once, as memory does.
 """
 
@@ -64,13 +65,13 @@ EXPIRED: Final = b"x"  # its lease ended
 
 SEGMENT_CHANGES: Final = 1_024
 SEGMENT_BYTES: Final = 1 << 20
-OVERHEAD_BYTES: Final = 100  # of a change, beside its key and its records
+OVERHEAD_BYTES: Final = 100  # per change, in addition to its key and records
 _SLACK: Final = 64
 
 _FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps", b"cluster"
 _COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
 _REVISIONS_A_MS = 1_000  # more than the writes that are possible in 1 ms
-_SKIPPED_MS = 1 << 26  # the revisions of a month with 25,000 writes a second
+_SKIPPED_MS = 1 << 26  # as many revisions as a month at 25,000 writes per second
 _COMPACTOR_MS = 86_400_000
 _U64 = struct.Struct("<Q")
 _KEY = struct.Struct(">QI")
@@ -79,7 +80,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class Window(NamedTuple):
-    """How much is kept at most. `age_ms` is log time."""
+    """The limits of the history. `age_ms` is in log time."""
 
     changes: int
     bytes: int
@@ -87,7 +88,7 @@ class Window(NamedTuple):
 
 
 class Change(NamedTuple):
-    """If the key is gone, `new` is DELETED or EXPIRED; `is_gone` tells."""
+    """If the key was removed, `new` is DELETED or EXPIRED; see `is_gone`."""
 
     revision: int
     key: Key
@@ -135,7 +136,7 @@ class Segment:
         return at < len(self._sorted_keys) and (end is None or self._sorted_keys[at] < end)
 
     def part(self, begin: int, end: int | None = None) -> Segment:
-        """A copy of the changes from `begin` on."""
+        """Returns a copy of the changes from `begin` to `end`."""
         return Segment(
             self.revisions[begin:end],
             self.times[begin:end],
@@ -145,13 +146,14 @@ class Segment:
         )
 
     def size(self, end: int) -> int:
-        """The most bytes that the changes up to `end` can take."""
+        """Returns an upper bound on the bytes of the first `end` changes."""
         return _size_of(self.keys[:end], self.olds[:end], self.news[:end])
 
 
 class History:
-    """The machine adds changes to `new`, in their order. `settle` takes them in at the end of their entry.
-    Use everything else only between entries."""
+    """The machine appends changes to `new`, and `settle` moves them into the history at the end of each log
+    entry. Use everything else only between entries.
+    """
 
     __slots__ = (
         "_bytes",
@@ -175,8 +177,9 @@ class History:
     )
 
     def __init__(self, changes: list[bytes]) -> None:
-        """`changes` feeds the state hash. It gets the removal of old changes, but nothing of `begin`: a
-        restored cluster has another leader, and still the same state."""
+        """`changes` feeds the state hash. It records the removal of old changes, but not `begin`, because a
+        restored cluster has another leader but the same state.
+        """
         self._changes = changes
         self.bounds = Table()
         self.window: Window | None = None  # None: nothing is kept
@@ -192,8 +195,8 @@ class History:
         self._bytes = 0
         self._tail_bytes = 0
         self._segments: list[Segment] = [_open()]
-        # The rest is this node's own, and no part of the replicated state.
-        self.announced: int | None = None  # its watchers know of the changes up to this revision
+        # The rest is local to this node, and not part of the replicated state.
+        self.announced: int | None = None  # watchers have been notified up to this revision
         self.overflow: list[Segment] = []  # the changes after `_overflow_floor`, up to `floor`
         self._overflow_floor = 0
 
@@ -203,15 +206,15 @@ class History:
 
     @property
     def bytes_kept(self) -> int:
-        """The most that the changes can take. A record shared by two changes counts twice, because it stays
-        when one of them is removed."""
+        """An upper bound on the history's size. A record shared by two changes counts twice, because it stays
+        when one of them is removed.
+        """
         return self._bytes
 
-    # --- changing it, as the log says --------------------------------------------------------------
+    # --- applying the log ----------- --------------------------------------------------------------
 
     def begin(self, revision: int, window: Window, log_time_ms: int, time_ms: int) -> None:
-        """Keeps the changes after `revision`. If changes are kept already, sets the new window and the new
-        leader's clock."""
+        """Starts recording after `revision`. A later call updates the window and the leader's clock."""
         if self.window is None:
             self._note_floor(revision)
         self._set_window(window)
@@ -243,19 +246,20 @@ class History:
 
     @property
     def cluster(self) -> str:
-        """The cluster whose state this is; empty if it was never set."""
+        """The id of the cluster that owns this state, or "" if it was never set."""
         return (self.bounds.get(_CLUSTER) or b"").decode()
 
     def adoption_ms(self, revision: int, clock_ms: int) -> int:
-        """The `time_ms` for `adopt`. The clock of a new machine may be years behind that of the old cluster.
-        Then it only keeps several restores apart."""
+        """Returns the `time_ms` for `adopt`. If the new host's clock is behind the old cluster's, it serves
+        only to make several restores differ.
+        """
         known_ms = max((unix_ms for _, unix_ms in self.clock), default=0)
         if clock_ms >= known_ms:
             return clock_ms
         return max(known_ms, revision // _REVISIONS_A_MS) + _SKIPPED_MS + clock_ms % _SKIPPED_MS
 
     def adopt(self, cluster: str, revision: int, time_ms: int) -> int:
-        """From now on the state belongs to that cluster. Returns the revision to continue from."""
+        """Assigns the state to `cluster`, and returns the revision to continue from."""
         before = self.cluster
         self.bounds.set(_CLUSTER, cluster.encode())
         if before in ("", cluster):
@@ -277,7 +281,7 @@ class History:
     def compact(self, revision: int) -> None:
         """Removes the changes up to `revision`, which is not below the floor."""
         if revision <= 1:
-            self.bounds.set(_COMPACTED, b"1")  # the floor alone doesn't tell
+            self.bounds.set(_COMPACTED, b"1")  # the floor alone does not record this
         self._set_floor(revision)
 
     def outran_compaction(self, log_time_ms: int) -> bool:
@@ -288,11 +292,11 @@ class History:
 
     @property
     def is_whole(self) -> bool:
-        """Every change since the store was empty is here."""
+        """Whether the history has every change since the store was empty."""
         return self.floor <= 1 and self.bounds.get(_COMPACTED) is None
 
     def settle(self, log_time_ms: int) -> None:
-        """Ends an entry: takes in its changes, and removes those that the window no longer covers."""
+        """Ends a log entry: adds its changes, and drops those that have left the window."""
         if self.new:
             self._take_in(log_time_ms)
         due = self._due(log_time_ms)
@@ -322,7 +326,7 @@ class History:
         self.new.clear()
 
     def _due(self, log_time_ms: int) -> int:
-        """The revision up to which changes must go."""
+        """Returns the revision up to which changes must be dropped."""
         window, first = self.window, self._segments[0]
         if window is None or not first.times:
             return self.floor
@@ -367,7 +371,7 @@ class History:
         self._forget_clocks()
 
     def _note_overflow(self, floor: int) -> None:
-        """Keeps what is about to be dropped, if that includes changes that no watcher has heard of."""
+        """Retains the changes about to be dropped, if watchers have not been notified of some of them."""
         if self.announced is None or floor <= self.announced:
             self.drop_overflow()
             return
@@ -409,7 +413,7 @@ class History:
         return any(last < revision < first for last, first in self.gaps)
 
     def for_watchers(self, revision: int) -> Iterator[Segment] | None:
-        """As `after`, but includes the overflow. Returns None if some of the changes are gone."""
+        """Like `after`, but includes the overflow. Returns None if some of the changes are gone."""
         if revision < (self._overflow_floor if self.overflow else self.floor):
             return None
         if self._was_taken_back(revision):
@@ -419,8 +423,9 @@ class History:
         return chain(_after(self.overflow, revision), self.after(revision))
 
     def after(self, revision: int) -> Iterator[Segment]:
-        """The changes after `revision`, which is not below the floor, oldest first. Later writes do not
-        affect the result."""
+        """Returns the changes after `revision`, oldest first. `revision` must not be below the floor. Later
+        writes do not affect the result.
+        """
         return _after(self._segments, revision)
 
     def count_up_to(self, revision: int) -> int:
@@ -428,7 +433,7 @@ class History:
         return bisect_right(self._segments, revision, key=_last_revision) * SEGMENT_CHANGES
 
     def unix_ms(self, log_time_ms: int) -> int:
-        """The Unix time of that log time, by the clock of the leader of that time."""
+        """Converts a log time to Unix time, by the clock of the leader at that time."""
         at = bisect_right(self.clock, log_time_ms, key=lambda mark: mark[0]) - 1
         mark = self.clock[max(at, 0)] if self.clock else (0, 0)
         return mark[1] + log_time_ms - mark[0]
@@ -439,7 +444,7 @@ class History:
         return HistoryView(self._segments, self.floor)
 
     def load_bounds(self) -> None:
-        """Call it after the table of bounds was loaded, and before the changes are. Raises ValueError."""
+        """Call this after loading the table of bounds, and before loading the changes. Raises ValueError."""
         floor, window, clock = map(self.bounds.get, (_FLOOR, _WINDOW, _CLOCK))
         if floor is None or window is None or clock is None:
             if self.bounds.count:
@@ -461,8 +466,9 @@ class History:
     def extend(
         self, places: Sequence[bytes], records: Sequence[bytes], last: dict[Key, Record], items: Table
     ) -> None:
-        """Adds the next changes of a snapshot. The caller keeps `last` until the end: the newest record of
-        each key so far. Records that `items` holds too become the same objects. Raises ValueError."""
+        """Loads the next changes from a snapshot. `last` has each key's latest record so far, and the caller
+        keeps it between calls. Records that are also in `items` are shared with it. Raises ValueError.
+        """
         at = 0
         for place, stored in zip(places, records, strict=True):
             time, change = _loaded(place, stored, last, items)
@@ -490,8 +496,9 @@ class History:
 
 
 class HistoryView:
-    """The history at one moment, read forward like a `TableView`. Changes that leave the window meanwhile
-    stay in memory until it is closed."""
+    """A point-in-time view of the history, read forward like a `TableView`. Changes that leave the window
+    stay in memory until the view is closed.
+    """
 
     __slots__ = ("_floor", "_left", "_number", "_revision")
 
@@ -505,8 +512,9 @@ class HistoryView:
         return 0
 
     def read(self, count: int, bytes_max: int | None = None) -> tuple[list[bytes], list[bytes]]:
-        """The next changes in a snapshot's form; none at the end. Ends with the change that reaches
-        `bytes_max`."""
+        """Returns the next changes in snapshot format, or none at the end. Stops after the change that
+        reaches `bytes_max`.
+        """
         places: list[bytes] = []
         records: list[bytes] = []
         size = 0
@@ -557,7 +565,7 @@ def _after(segments: list[Segment], revision: int) -> Iterator[Segment]:
 
 
 def _loaded(place: bytes, stored: bytes, last: dict[Key, Record], items: Table) -> tuple[int, Change]:
-    """`(log time, change)`."""
+    """Decodes a snapshot record into `(log time, change)`."""
     try:
         revision, _ = _KEY.unpack(place)
         time, key_length, old_length = _RECORD.unpack_from(stored)

@@ -1,5 +1,4 @@
-"""Remembers the outcomes of writes with an idempotency key, so that a repeated write gets its first answer.
-PURE.
+"""Stores the outcomes of writes with an idempotency key, so that a retry gets the original result.
 
 There are two kinds of keys:
 
@@ -9,10 +8,10 @@ There are two kinds of keys:
 
 A key may begin with its owner, a token's id, and a zero byte. So callers can't use up or read each other's
 keys. An outcome without an owner is from before the upgrade to this rule, or before tokens were turned on. It
-counts for whoever repeats that very request.
+is replayed to any caller who repeats that exact request.
 
-A leader answers a known key from memory, without a log entry (`service/idempotency.py`). So a client that
-only repeats itself is forgotten after 120 s, too.
+A leader serves a known key from memory, without a log entry (`service/idempotency.py`). So a client that
+only sends retries is forgotten after 120 s, too.
 
 Five ordered tables hold everything, so that an image of the state machine includes it:
 
@@ -48,7 +47,7 @@ from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Refused,
 KEEP_MS: Final = 120_000
 WINDOW: Final = 1_024  # four times the 256 that a client may have in flight
 STEPS_PER_COMMAND: Final = 4
-_RECORD_OVERHEAD_BYTES: Final = 200  # objects' heads and dict slots of an outcome and its place in the queue
+_RECORD_OVERHEAD_BYTES: Final = 200  # object headers and dict slots of an outcome and its queue entry
 _NEVER: Final = 1 << 66  # above any log time
 
 _CLIENT_KEY = re.compile(rb"((?:[0-9a-z]+\0)?[A-Za-z0-9_-]{1,64})/([1-9][0-9]{0,18})")
@@ -62,16 +61,16 @@ _decode = msgspec.msgpack.Decoder().decode
 
 
 class Known(NamedTuple):
-    """The answer to a keyed command that must not run again. `replayed`: it is the stored outcome."""
+    """The result of a keyed command that must not run. `replayed` means that it is the stored outcome."""
 
     result: Result
     replayed: bool
 
 
 class Place(NamedTuple):
-    """Where a new outcome goes: a plain key (n is 0), or a client's n with what its header says.
+    """Where to store a new outcome: under a plain key (`n` is 0), or under a client's `n`, with its header.
 
-    A tuple rather than a dataclass: one is made for every keyed write, and costs a quarter.
+    One is created for every keyed write, and a tuple costs a quarter of a dataclass.
     """
 
     name: bytes
@@ -82,7 +81,7 @@ class Place(NamedTuple):
 
 
 class IdempotencyTable:
-    """`Machine` asks it before each keyed command, and reports the outcome afterwards."""
+    """`Machine` consults it before each keyed command, and stores the outcome afterwards."""
 
     __slots__ = ("clients", "due_ms", "outcomes", "plain", "queue", "sequence")
 
@@ -96,20 +95,19 @@ class IdempotencyTable:
 
     @property
     def records(self) -> int:
-        """Outcomes kept."""
+        """The number of stored outcomes."""
         return self.plain.count + self.outcomes.count
 
     @property
     def memory_bytes(self) -> int:
-        """Memory held, estimated."""
+        """An estimate of the memory in use."""
         tables = (self.plain, self.clients, self.outcomes, self.queue)
         return sum(table.bytes for table in tables) + _RECORD_OVERHEAD_BYTES * (
             self.records + self.clients.count
         )
 
     def lookup(self, key: bytes, fingerprint: bytes) -> Known | Place:
-        """The answer for a key that can't be run again. If the command is new, what `keep` needs. Changes
-        nothing."""
+        """Returns the result if the command must not run, or else the `Place` for `keep`. Changes nothing."""
         found = self._lookup(key, fingerprint)
         if b"\0" in key and isinstance(found, Place):
             unowned = self._lookup(key.partition(b"\0")[2], fingerprint)
@@ -143,7 +141,7 @@ class IdempotencyTable:
         return match is None or self.clients.get(match[1]) is None
 
     def find(self, key: bytes, fingerprint: bytes, now_ms: int) -> Known | Place:
-        """As `lookup`, for a command from the log. Also notes that its client is active."""
+        """Like `lookup`, for a command from the log. Also records that its client is active."""
         found = self.lookup(key, fingerprint)
         if isinstance(found, Known) and (match := _CLIENT_KEY.fullmatch(key)) is not None:
             header = self.clients.get(match[1])
@@ -153,7 +151,7 @@ class IdempotencyTable:
         return found
 
     def keep(self, place: Place, fingerprint: bytes, result: Result, now_ms: int) -> None:
-        """Stores the outcome of a command for which `find` just gave that place."""
+        """Stores a command's outcome at the `place` that `find` has just returned."""
         name, n, session, highest, queued_ms = place
         if n == 0:
             self.plain.set(name, _encode((now_ms, fingerprint, _stored(result))))
@@ -170,7 +168,7 @@ class IdempotencyTable:
         self.outcomes.set(_OUTCOME_KEY.pack(session, n), _encode((fingerprint, _stored(result))))
 
     def expire(self, now_ms: int) -> None:
-        """Takes a few steps at the head of the queue. Call it when `now_ms >= due_ms`."""
+        """Expires a few entries at the head of the queue. Call this when `now_ms >= due_ms`."""
         for _ in range(STEPS_PER_COMMAND):
             if now_ms < self.due_ms:
                 return
@@ -178,7 +176,7 @@ class IdempotencyTable:
             self.look()
 
     def look(self) -> None:
-        """Finds out when the head of the queue is due."""
+        """Recomputes `due_ms` from the head of the queue."""
         head = self.queue.first()
         if head is None:
             self.due_ms = _NEVER

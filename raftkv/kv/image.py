@@ -1,7 +1,7 @@
-"""The state machine at one moment, read page by page while it changes. PURE.
+"""A point-in-time view of the state machine, read page by page while writes continue.
 
 Snapshots and `/v1/export` both use it. An image has views of the machine's tables (`table.TableView`) and its
-numbers. Pages depend only on the data, so two nodes at the same index make the same pages.
+counters. Pages depend only on the data, so two nodes at the same index make the same pages.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class Section(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Page:
-    """Records of one section in order of key; false at the image's end."""
+    """Records of one section, in key order. An empty page marks the end of the image."""
 
     section: Section
     keys: Sequence[bytes]
@@ -46,14 +46,15 @@ class Page:
         return len(self.keys)
 
     def items(self) -> Iterator[Item]:
-        """The items of a page of `ITEMS`."""
+        """Decodes the items of an `ITEMS` page."""
         return map(record.item, self.keys, self.records)
 
 
 @dataclass(frozen=True, slots=True)
 class MachineState:
-    """The machine's numbers. Together with the pages of every section, they are its whole state. `hash` is
-    the one of `kv.state_hash`, or empty if it is unknown."""
+    """The machine's counters, which together with the pages of every section make up its state. `hash` is the
+    state hash, or empty if unknown.
+    """
 
     index: int
     revision: int
@@ -63,9 +64,9 @@ class MachineState:
 
 
 class Image:
-    """Close it, or read it to its end. Until then it keeps overwritten records in memory.
+    """An image keeps overwritten records in memory until it is closed or read to its end.
 
-    Use it on the thread that applies. A page's lists may go to another thread.
+    Use it on the thread that applies the log. A page's lists may be passed to another thread.
     """
 
     __slots__ = ("_views", "records_total", "state")
@@ -77,11 +78,11 @@ class Image:
         records_total: int,
     ) -> None:
         self.state = state
-        self.records_total = records_total  # for progress; an upper bound where the image is of a range
+        self.records_total = records_total  # for progress; only an upper bound if the image covers a range
         self._views = list(views)
 
     def next_page(self, count: int = PAGE_RECORDS, bytes_max: int = PAGE_BYTES_MAX) -> Page:
-        """The next records of one section, at most `count`; ends with the record that reaches `bytes_max`."""
+        """Returns up to `count` records of one section. Stops after the record that reaches `bytes_max`."""
         while self._views:
             section, view = self._views[0]
             keys, records = view.read(count, bytes_max)

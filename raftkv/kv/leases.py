@@ -1,6 +1,6 @@
-"""Leases: keys that are deleted together when nobody keeps their lease alive. PURE.
+"""Leases: keys that are deleted together when nobody keeps their lease alive.
 
-The replicated state has the leases, their lengths and their keys. From level 5 on it also has the log time of
+The replicated state has the leases, their TTLs and their keys. From level 5 on it also has the log time of
 each lease's last renewal. The leader's timers (`raft/lease_deadlines.py`) end a lease by a command.
 
     leases      id u64 big endian       -> ttl_ms u64 | granted u64 | keys u32 | own u8       little endian
@@ -23,7 +23,7 @@ from raftkv.kv.table import Table
 
 LEASES_MAX: Final = 1_000_000
 KEYS_MAX: Final = 10_000  # on one lease, below level 5
-LOCK_KEYS_MAX: Final = 10_000  # that begin with a lock's name: each write for its holder looks at all of them
+LOCK_KEYS_MAX: Final = 10_000  # under one lock's prefix, because each fenced write scans them all
 
 _ID = struct.Struct(">Q")
 _LEASE = struct.Struct("<QQIB")
@@ -41,8 +41,9 @@ class Lease(NamedTuple):
 
 
 def is_id(lease: int) -> bool:
-    """A log may hold commands with other numbers. They must fail like any other: where applying a command
-    raises, it stops all nodes, and again after each start."""
+    """Whether the number is a valid lease id. The log may contain invalid ones, and they must not raise: an
+    exception in `apply` would stop every node, and again after each restart.
+    """
     return 0 < lease < 1 << 64
 
 
@@ -56,7 +57,7 @@ class LeaseTable:
         self.leases = Table(changes)
         self.keys = Table(changes)
         self.news: list[tuple[int, int]] = []
-        self._drawn = (0, 0)  # (log index, number) of the id that was drawn last
+        self._drawn = (0, 0)  # (log index, number) of the last generated id
 
     @property
     def count(self) -> int:
@@ -69,24 +70,24 @@ class LeaseTable:
         return None if found is None else _lease(_ID.pack(lease), found)
 
     def __iter__(self) -> Iterator[Lease]:
-        """In order of id."""
+        """Yields the leases in order of id."""
         after = 0
         while leases := self.after(after, 1_000):
             yield from leases
             after = leases[-1].id
 
     def after(self, lease: int, count: int) -> list[Lease]:
-        """The next leases after that id, in order."""
+        """Returns up to `count` leases with ids above `lease`, in order."""
         ids, records, _ = self.leases.read(_ID.pack(lease) + b"\0", None, count)
         return list(map(_lease, ids, records))
 
     def keys_of(self, lease: int, limit: int = 1 << 62) -> list[bytes]:
-        """In their order."""
+        """Returns the lease's keys in order."""
         found, _, _ = self.keys.read(*_places_of(lease), limit)
         return [each[_ID.size :] for each in found]
 
     def keys_in_steps(self, lease: int, count: int) -> Generator[list[bytes], None, None]:
-        """Yields the keys that the lease has at the first step, whatever is written later. Close it."""
+        """Yields the lease's keys in batches, as of the first step. The caller must close the generator."""
         with closing(self.keys.view(*_places_of(lease))) as view:
             while not view.is_over:
                 yield [each[_ID.size :] for each in view.read(count)[0]]
@@ -99,7 +100,7 @@ class LeaseTable:
         return bytes(byte for byte, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
     def draw(self, index: int) -> int:
-        """An id that no other lease ever had. One entry never makes a million of them."""
+        """Generates an id that no lease has ever had. One entry never creates a million leases."""
         number = self._drawn[1] + 1 if self._drawn[0] == index else 0
         while self.get((index << 20) + number) is not None:
             number += 1
@@ -157,7 +158,7 @@ class LeaseTable:
                 self.detach(before, key)
 
     def move_all(self, moves: Sequence[tuple[bytes, int, int]]) -> None:
-        """As `move`, for all at once: so an own lease stays if another key replaces the one that it loses."""
+        """Like `move`, but attaches first, so that an own lease survives if its last key is replaced."""
         moves = [each for each in moves if each[1] != each[2]]
         for key, _, after in moves:
             self.move(key, 0, after)
@@ -177,7 +178,7 @@ class LeaseTable:
             self.remove(lease)
 
     def _count(self, place: bytes, more: int) -> bool:
-        """False once an own lease has lost its key."""
+        """Adjusts the lease's key count. Returns False if an own lease has lost its last key."""
         found = self.leases.get(place) or b""
         ttl_ms, granted, keys, own = _LEASE.unpack_from(found)
         self.leases.set(place, _LEASE.pack(ttl_ms, granted, keys + more, own) + found[_LEASE.size :])

@@ -1,5 +1,4 @@
-"""The replicated state machine: items in key order, their latest changes, remembered outcomes, and tokens.
-PURE.
+"""The replicated state machine: items in key order, their latest changes, stored outcomes, and tokens.
 
 - It is deterministic: no clock, no randomness, nothing that depends on hash order. Time comes with the
   entries.
@@ -30,11 +29,11 @@ from raftkv.kv.table import Block, Table, TableView
 from raftkv.kv.tokens import TokenTable
 from raftkv.model import Applied, Item, Refused, Result
 
-Changed = tuple[int, Key, Record | None, Record]  # as `History.new` has it
+Changed = tuple[int, Key, Record | None, Record]  # an element of `History.new`
 
 
 class Keyed(Protocol):
-    """An `Idempotency` key, and what names the request that it came with."""
+    """An idempotency key, and the fingerprint of its request."""
 
     @property
     def key(self) -> bytes: ...
@@ -43,7 +42,7 @@ class Keyed(Protocol):
 
 
 class Command(Protocol):
-    """Any of `kv.operations`."""
+    """An operation from `kv.operations`."""
 
     @property
     def idempotency(self) -> Keyed | None: ...
@@ -75,24 +74,25 @@ class Machine:
         self.items = Table(self._hashes.changes)
         self._idempotency = IdempotencyTable(self._hashes.changes)
         self.tokens = TokenTable(self._hashes.changes)  # read only: commands change them
-        self.leases = LeaseTable(self._hashes.changes)  # read only, too
+        self.leases = LeaseTable(self._hashes.changes)  # also read only
         self._own_leases: list[int] = []  # made for keys in this transaction
         self.open_history = History(self._hashes.changes)
-        self._changes: list[Changed] | None = None  # the history's, once it is kept
+        self._changes: list[Changed] | None = None  # `History.new`, once a history is kept
         self._undo: list[tuple[Key, Record | None]] | None = None  # while a transaction runs
-        self._found_holder = (b"", -1, 0)  # the last lock that was looked at, the revision, and its holder
+        self._found_holder = (b"", -1, 0)  # caches `holder`: (lock, revision, holder)
         self.revision = 0
         self.log_time_ms = 0
         self.applied_index = 0
         self.frozen = False  # a thread is applying the next entry to a copy (`raft/long_entries.py`)
 
     def outcome(self, keyed: Keyed) -> Applied | None:
-        """The answer for this key if the command must not run; None if it would run. Only committed commands
-        are applied, so the answer is final, whoever leads."""
+        """Returns the result for this key if the command must not run again, or else None. Only committed
+        commands are applied, so the result is final even if the leader changes.
+        """
         found = self._idempotency.lookup(keyed.key, keyed.fingerprint)
         return Applied(self.applied_index, *found) if isinstance(found, Known) else None
 
-    # --- what it holds -----------------------------------------------------------------------------
+    # --- state ------- -----------------------------------------------------------------------------
 
     @property
     def level(self) -> int:
@@ -112,27 +112,27 @@ class Machine:
 
     @property
     def bytes(self) -> int:
-        """Of keys, values, and content types other than the default."""
+        """The total size of keys, values, and content types other than the default."""
         return self.items.bytes - record.HEAD_BYTES * self.items.count
 
     def keeps_more(self, keyed: Keyed) -> bool:
-        """Whether the outcome under this key will be one more, and not replace an older one of its client."""
+        """Whether this key adds an outcome, rather than replacing an older one of the same client."""
         return self._idempotency.is_new(keyed.key)
 
     @property
     def idempotency_records(self) -> int:
-        """Outcomes kept; the leader takes no keyed writes beyond its bound on them."""
+        """The number of stored outcomes."""
         return self._idempotency.records
 
     @property
     def idempotency_bytes(self) -> int:
-        """Memory that they take, estimated."""
+        """An estimate of the memory that the stored outcomes use."""
         return self._idempotency.memory_bytes
 
     # --- reading -----------------------------------------------------------------------------------
 
     def lookup(self, key: Key) -> Record | None:
-        """The key's record, for the functions of `kv.record`: the cheapest read there is."""
+        """Returns the key's raw record, for the functions of `kv.record`. This is the cheapest read."""
         return self.items.get(key)
 
     def get(self, key: Key) -> Item | None:
@@ -140,13 +140,13 @@ class Machine:
         return None if found is None else record.item(key, found)
 
     def scan(self, start: Key, end: Key | None, limit: int) -> list[Item]:
-        """The first `limit` items with `start <= key < end` (None: no end), in order of key."""
+        """Returns the first `limit` items in [start, end), in key order. An `end` of None is unbounded."""
         return list(self.scan_page(start, end, limit).items())
 
     def scan_page(self, start: Key, end: Key | None, limit: int, bytes_max: int | None = None) -> Page:
-        """As `scan`, without building items; ends early with the record that reaches `bytes_max`.
+        """Like `scan`, without building items. Stops after the record that reaches `bytes_max`.
 
-        To go on, start at the last key followed by a zero byte. An empty page is the end.
+        To continue, start at the last key followed by a zero byte. An empty page marks the end.
         """
         keys, records, _ = self.items.read(start, end, limit, bytes_max)
         return Page(Section.ITEMS, keys, records)
@@ -161,7 +161,7 @@ class Machine:
         return self.open_history
 
     def view(self, start: Key, end: Key | None) -> TableView:
-        """The items with `start <= key < end` as they are now. Close it."""
+        """Returns a point-in-time view of the items in [start, end). The caller must close it."""
         return self.items.view(start, end)
 
     # --- images and loading ------------------------------------------------------------------------
@@ -173,15 +173,16 @@ class Machine:
 
     @property
     def state_hash(self) -> Hash:
-        """Hash of every change up to `applied_index`. Read it between entries. Empty if unknown, which is so
-        after loading a snapshot without a hash."""
+        """The hash of every change up to `applied_index`. Read it between entries. It is empty after loading
+        a snapshot that has no hash.
+        """
         if self._hashes.changes:
             self._seal()
         return self._hashes.hash
 
     def image(self) -> Image:
-        """Everything, as it is now. Costs nothing to take; close it."""
-        state = self.state()  # first: it completes the history
+        """Returns a point-in-time image of the whole state. Taking it is cheap; the caller must close it."""
+        state = self.state()  # this comes first, because it completes the history
         views: list[tuple[Section, TableView | HistoryView]] = [
             (section, table.view()) for section, table in self._sections()
         ]
@@ -191,15 +192,14 @@ class Machine:
         return Image(state, views, count)
 
     def image_of_items(self, prefix: Key = b"") -> Image:
-        """The items with that prefix, as they are now. Costs nothing to take; close it."""
+        """Like `image`, for only the items with this prefix."""
         view = self.items.view(prefix, prefix_end(prefix))
         return Image(self.state(), [(Section.ITEMS, view)], self.items.count)
 
     @classmethod
     def load(cls, state: MachineState, pages: Iterable[Page]) -> Machine:
-        """The machine whose image had that state and those pages, in that order.
-
-        Raises ValueError if the pages can't come from an image.
+        """Rebuilds a machine from an image's state and pages, in order. Raises ValueError if they are
+        invalid.
         """
         machine = cls(state.hash)
         history, last = machine.open_history, dict[Key, Record]()
@@ -251,9 +251,9 @@ class Machine:
             setattr(other, name, mine)
 
     def discard(self) -> None:
-        """Frees a machine that was replaced, on a worker thread. Otherwise the thread that drops the last
-        reference would be blocked: 0.1 s for a million keys. Tables with an open image are left to that
-        image."""
+        """Frees a replaced machine. Call this on an executor thread: otherwise the thread that drops the last
+        reference blocks for 0.1 s per million keys. Tables with an open image are left to that image.
+        """
         for _, table in self._sections():
             if not table.viewed:
                 table.clear()
@@ -276,7 +276,7 @@ class Machine:
     # --- applying ----------------------------------------------------------------------------------
 
     def advance(self, index: int) -> None:
-        """An entry that carries no command (no-op, membership) was applied."""
+        """Records that an entry without commands, such as a no-op or a membership, was applied."""
         if self._hashes.changes:
             self._seal()
         self.applied_index = index
@@ -302,7 +302,7 @@ class Machine:
         return Applied(index, result)
 
     def _seal(self) -> None:
-        """The changes of one entry are complete."""
+        """Ends the current entry: settles the history and extends the state hash."""
         if self._changes is not None:
             self.open_history.settle(self.log_time_ms)
         self._hashes.seal(self.applied_index, self.revision, self.log_time_ms)
@@ -357,7 +357,7 @@ class Machine:
         self.leases.add(lease, ttl_ms, self.applied_index, self.log_time_ms if self.level else None, own=own)
 
     def own_lease(self, ttl_ms: int) -> int:
-        """A new lease for a single key. It ends with the key."""
+        """Creates a lease for a single key, which ends with that key."""
         lease = self.leases.draw(self.applied_index)
         self.add_lease(lease, ttl_ms, own=True)
         if self._undo is not None:
@@ -365,11 +365,12 @@ class Machine:
         return lease
 
     def holder(self, lock: Key) -> int:
-        """The token of the lock's holder: the revision at which its key was created. That key is the first
-        created of those that begin with `lock` and have a lease. 0 if there is none, or if too many keys
-        begin with `lock` to look at all of them."""
+        """Returns the fencing token of the lock's holder: the lowest create revision among the leased keys
+        with the prefix `lock`. Returns 0 if there is none, or if the prefix has too many keys to scan.
+        """
         known, revision, holder = self._found_holder
-        if known == lock and revision == self.revision:  # as when one refused write follows another
+        # common when several rejected writes follow each other
+        if known == lock and revision == self.revision:
             return holder
         _, records, _ = self.items.read(lock, prefix_end(lock), LOCK_KEYS_MAX + 1)
         found = (record.revisions(each)[0] for each in records if record.lease(each))
@@ -378,14 +379,13 @@ class Machine:
         return holder
 
     def keep_history(self, window: Window, time_ms: int) -> None:
-        """Keeps the history from now on. If it is kept already, sets the new window and the new leader's
-        clock."""
+        """Starts keeping a history. If already started, updates the window and the leader's clock."""
         self.revision = self.revision or 1
         self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
         self._changes = self.open_history.new
 
     def all_or_nothing(self, work: Callable[[], Result]) -> Result:
-        """Undoes the changes of `work` if its result is a refusal."""
+        """Runs `work`, and rolls back its changes if it returns `Refused`."""
         before = self.revision
         self._undo = []
         done = work()
@@ -408,8 +408,7 @@ class Machine:
         self.revision = revision
 
     def _note(self, undo: list[tuple[Key, Record | None]]) -> None:
-        """Records one change for each key, however often the transaction wrote it; none if all was undone
-        again."""
+        """Records one change per key that the transaction wrote, but none for one it created and deleted."""
         assert self._changes is not None
         before: dict[Key, Record | None] = {}
         for key, old in undo:
@@ -433,7 +432,7 @@ def _lease(found: Record | None) -> int:
 
 
 def beginning(start: Key, end: Key | None) -> Key:
-    """What every key with `start <= key < end` begins with."""
+    """Returns a prefix that is common to every key in [start, end)."""
     if end is None:
         return b""
     if end == start + b"\0":
@@ -450,9 +449,9 @@ def beginning(start: Key, end: Key | None) -> Key:
 
 
 def prefix_end(prefix: bytes) -> bytes | None:
-    """The smallest key above every key with the prefix; None where there is none (all bytes 0xff, or empty).
+    """Returns the smallest key above every key with the prefix, or None if the prefix is empty or all 0xff.
 
-    `scan(prefix, prefix_end(prefix), …)` is the range of the prefix.
+    `scan(prefix, prefix_end(prefix), …)` covers exactly the keys with the prefix.
     """
     stripped = prefix.rstrip(b"\xff")
     return stripped[:-1] + bytes((stripped[-1] + 1,)) if stripped else None

@@ -1,8 +1,8 @@
-"""The first items of a range, as they were at an earlier revision. PURE.
+"""Reads the first items of a range as they were at an earlier revision.
 
-An item of that moment is either still there, which its `mod_revision` tells, or the history has it: as the
-record before the change that replaced it. The work is done in steps, and writes may go on between them: what
-they replace moves from the one place to the other, and the history is read last.
+Each such item is either unchanged, as its `mod_revision` shows, or is in the history as the old record of the
+change that replaced it. The work is done in steps, and writes may happen between them. A write only moves a
+record from the table to the history, and the history is read last, so nothing is missed.
 """
 
 from __future__ import annotations
@@ -22,10 +22,10 @@ SCANNED_AT_ONCE = 1_000
 
 
 class Past:
-    """The state at a `revision` that the history has. Read it like a `Machine`, once `steps` has ended.
+    """The state at a `revision` in the history. Read it like a `Machine` once `steps` is exhausted.
 
-    `rows`: how many rows are wanted. `row_of(key)`: the row that the key is shown as. Several keys may share
-    a row; the first of them is enough.
+    `rows` is the number of rows wanted, and `row_of` maps a key to its row. If several keys share a row, only
+    the first is kept.
     """
 
     __slots__ = (
@@ -57,7 +57,7 @@ class Past:
         self.records: list[Record] = []
         self._machine = machine
         self._start = start
-        self._end = end  # moves down, once there are enough rows before it
+        self._end = end  # lowered once enough rows have been found
         self._rows = rows
         self._row_of = row_of
         self._found: dict[Key, tuple[Key, Record]] = {}  # by row
@@ -79,7 +79,7 @@ class Past:
             yield
 
     def scan_page(self, start: Key, end: Key | None, limit: int, bytes_max: int | None = None) -> Page:
-        """As `Machine.scan_page`."""
+        """See `Machine.scan_page`."""
         keys, records, _ = self._items.read(start, end, limit, bytes_max)
         return Page(Section.ITEMS, keys, records)
 
@@ -121,7 +121,7 @@ class Past:
         return key >= self._start and (self._end is None or key < self._end)
 
     def _cut(self) -> None:
-        """Drops the rows beyond the wanted ones."""
+        """Drops the rows beyond the requested number."""
         if len(self._found) > self._rows:
             rows = sorted(self._found)
             for row in rows[self._rows :]:

@@ -1,11 +1,11 @@
-"""Everything that is stored for one key, as one bytes object. PURE.
+"""Everything that is stored for one key, as one bytes object.
 
     record = create_revision u64 | mod_revision u64 | version u64 | content_type_length u32
            | lease u64, if the highest bit of that length is set
            | content_type (UTF-8; empty: application/octet-stream) | value        little endian
 
 Python's garbage collector doesn't track bytes. With an `Item` for each of a million keys, every full
-collection would walk through a million objects. So an `Item` is made only for an answer.
+collection would walk through a million objects. So an `Item` is built only for a response.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ assert _HEAD.size == HEAD_BYTES
 def pack(
     create_revision: int, mod_revision: int, version: int, content_type: str, value: bytes, lease: int = 0
 ) -> Record:
-    """`lease` 0: the key has none."""
+    """A `lease` of 0 means none."""
     if content_type == DEFAULT_CONTENT_TYPE and not lease:
         return _pack_head(create_revision, mod_revision, version, 0) + value
     encoded = b"" if content_type == DEFAULT_CONTENT_TYPE else content_type.encode()
@@ -41,7 +41,7 @@ def pack(
 
 
 def revisions(record: Record) -> tuple[int, int, int]:
-    """`(create_revision, mod_revision, version)`."""
+    """Returns `(create_revision, mod_revision, version)`."""
     create_revision, mod_revision, version, _ = _unpack_head(record)
     return create_revision, mod_revision, version
 
@@ -60,20 +60,21 @@ def mod_revision(record: Record) -> int:
 
 
 def lease(record: Record) -> int:
-    """0 for none."""
+    """Returns the lease id, or 0 for none."""
     found: int = _unpack_mod(record, HEAD_BYTES)[0] if record[HEAD_BYTES - 1] & 0x80 else 0
     return found
 
 
 def revision_and_value(record: Record) -> tuple[int, bytes] | None:
-    """`(mod_revision, value)`; None if there is a content type or a lease. It looks at the head once; a full
-    read looks three times."""
+    """A fast path that unpacks the head only once. Returns `(mod_revision, value)`, or None if the record has
+    a content type or a lease.
+    """
     _, revision, _, length = _unpack_head(record)
     return None if length else (revision, record[HEAD_BYTES:])
 
 
 def _type_at(length: int) -> tuple[int, int]:
-    """Where the content type begins, and where the value does."""
+    """Returns the offsets of the content type and of the value."""
     if length < _LEASED:
         return HEAD_BYTES, HEAD_BYTES + length
     start = HEAD_BYTES + _MOD.size
@@ -93,7 +94,7 @@ def without_value(record: Record) -> Record:
 
 
 def replaced(record: Record, mod_revision: int, value: bytes) -> Record:
-    """The record's next version, with the same create revision, content type and lease."""
+    """Returns the record's next version, with the same create revision, content type and lease."""
     create_revision, _, version, length = _unpack_head(record)
     head = _pack_head(create_revision, mod_revision, version + 1, length)
     return head + record[HEAD_BYTES : _type_at(length)[1]] + value if length else head + value

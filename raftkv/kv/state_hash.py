@@ -1,4 +1,4 @@
-"""One hash of everything that a state machine has ever done, so that nodes can compare their data. PURE.
+"""A hash chain over every change to a state machine, so that nodes can compare their data.
 
     hash(0)   = GENESIS, 16 zero bytes
     hash(n+1) = the first 16 bytes of sha256 of
@@ -13,7 +13,7 @@ there.
 Why a chain over entries, and not a sum over all records? A sum needs two hashes for each write, 2.6 µs. The
 chain hashes all changes of an entry in one call: 0.4 µs for a write of 128 bytes if an entry has 16 or more,
 0.8 µs with an idempotency key, and 2 µs for an entry with one write, which costs a node about 50 µs anyway.
-Neither notices memory that changes by itself; the sha256 of a snapshot's pages does. Hashing only the log
+Neither detects memory corruption; the sha256 of a snapshot's pages does. Hashing only the log
 would be cheaper, but it would not show what `apply` did with it.
 """
 
@@ -35,8 +35,7 @@ _PARTS_AT_ONCE = 50_000  # one call holds the GIL, so a thread hashes a larger e
 
 
 class HashChain:
-    """Tables add their changes to `changes`. An empty `hash` stays empty, because the changes before are
-    unknown."""
+    """Tables append their changes to `changes`. An empty `hash` stays empty: earlier changes are unknown."""
 
     __slots__ = ("changes", "hash")
 
@@ -46,7 +45,7 @@ class HashChain:
         self.changes: list[bytes] = []
 
     def seal(self, index: int, revision: int, log_time_ms: int) -> None:
-        """The changes since the last call are those of one whole entry."""
+        """Extends the chain with `changes`, which must be those of exactly one entry."""
         changes = self.changes
         if self.hash:
             head = self.hash + _HEAD.pack(index, revision, log_time_ms)

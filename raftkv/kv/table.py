@@ -1,8 +1,8 @@
-"""An ordered table from bytes to bytes. An operation costs the same, however large the table is. PURE.
+"""An ordered table from bytes to bytes. An operation costs the same, however large the table is.
 
 The table is a list of blocks. Each block is a dict of at most 340 keys. A second list has the lowest possible
 key of each block: block i holds the keys k with `lows[i] <= k < lows[i + 1]`. A lookup finds the block by
-bisection and asks one dict. Keys in a block have no order; whoever needs one sorts the block.
+bisection and then searches one dict. Keys within a block are unordered, so range reads sort the block.
 
     lows     b""        b"fig"       b"pear"
     blocks   {…}        {…}          {…}
@@ -15,7 +15,7 @@ takes tens of milliseconds. And every full garbage collection walks through a li
 pointers for a million keys. 340 keys fill a dict of 512 slots without growing it, and 170 one of 256, so
 halving a block wastes nothing.
 
-A `TableView` shows the table as it was when the view was taken. Before each change the table tells its open
+A `TableView` shows the table as it was when the view was taken. Before a change the table notifies its open
 views, and they keep the old values that they still need.
 """
 
@@ -40,8 +40,9 @@ class Table:
     __slots__ = ("_blocks", "_changes", "_lows", "_views", "bytes", "count")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
-        """Every change is also added to `changes`, as the key and its new value (empty: it is gone), in an
-        order that does not depend on how the keys lie in blocks."""
+        """Each change is also appended to `changes` as the key and its new value, which is empty for a
+        deletion. Their order does not depend on the layout of the blocks.
+        """
         self._changes = changes
         self._lows: list[bytes] = [b""]
         self._blocks: list[Block] = [{}]
@@ -55,7 +56,7 @@ class Table:
         return self._blocks[bisect_right(self._lows, key) - 1].get(key)
 
     def locate(self, key: bytes) -> Block:
-        """The block of `key`. Read it, and pass it to `store` before any other change."""
+        """Returns the block for `key`. It is valid for `store` only until the next change."""
         return self._blocks[bisect_right(self._lows, key) - 1]
 
     def store(self, block: Block, key: bytes, old: bytes | None, new: bytes) -> None:
@@ -133,11 +134,11 @@ class Table:
         bytes_max: int | None = None,
         overlay: Table | None = None,
     ) -> tuple[list[bytes], list[bytes], bytes | None]:
-        """`(keys, values, next)`: the pairs with `start <= key < end` in order of key (`end` None: no end).
+        """Returns `(keys, values, next)` for the pairs in [start, end), in key order.
 
-        Ends after `count` pairs, or with the pair that brings their lengths to `bytes_max`. `next` is where
-        to continue, None when nothing is left. Values in `overlay` replace the table's own; an empty one
-        means that the key is absent.
+        An `end` of None is unbounded. Stops after `count` pairs, or after the pair that reaches `bytes_max`.
+        `next` is where to continue, or None at the end. Values in `overlay` replace the table's own, and an
+        empty one means that the key is absent.
         """
         keys: list[bytes] = []
         values: list[bytes] = []
@@ -154,7 +155,7 @@ class Table:
             found = list(map(block.__getitem__, here))
             if bytes_max is not None:
                 sizes = list(accumulate(map(_pair_length, here, found), initial=size))
-                cut = bisect_left(sizes, bytes_max, 1)  # so many pairs are needed to reach it
+                cut = bisect_left(sizes, bytes_max, 1)  # the number of pairs needed to reach it
                 if cut < len(here):
                     del here[cut:], found[cut:]
                     upper = here[-1] + b"\0"
@@ -171,10 +172,10 @@ class Table:
     def _segment(
         self, at: int, start: bytes, end: bytes | None, overlay: Table | None
     ) -> tuple[Block, bool, bytes | None]:
-        """The pairs from `start` to the nearest of three ends: that of block `at`, of the overlay's block, or
-        of the range. Returns a dict, whether it has only these pairs, and the end.
+        """Returns a dict with the pairs from `start`, whether it has only those pairs, and where they end.
 
-        A block of either table at a time: after many deletions one block faces thousands of kept pairs.
+        They end with block `at`, the overlay's block or the range, whichever comes first. The overlay's block
+        is a bound because, after many deletions, one block may span thousands of overlay pairs.
         """
         block = self._blocks[at]
         high = self._lows[at + 1] if at + 1 < len(self._lows) else None
@@ -191,8 +192,9 @@ class Table:
         return block, whole, upper
 
     def count_within(self, start: bytes, end: bytes | None) -> int:
-        """How many keys have `start <= key < end`. Looks at single keys in the outer blocks only, and sums up
-        the others in one call: 0.1 ms a million keys."""
+        """Counts the keys in [start, end). It examines individual keys only in the first and the last block,
+        so it takes 0.1 ms per million keys.
+        """
         if end is not None and end <= start:
             return 0
         if end == start + b"\0":
@@ -261,7 +263,7 @@ class Table:
         return keys, values
 
     def first(self) -> tuple[bytes, bytes] | None:
-        """The pair of the smallest key, in a table whose keys were only ever added in ascending order."""
+        """Returns the smallest key and its value. Valid only if keys were always added in ascending order."""
         return next(iter(self._blocks[0].items()), None)
 
     def last_below(self, end: bytes | None) -> bytes:
@@ -299,7 +301,7 @@ class Table:
 
     @property
     def viewed(self) -> bool:
-        """A view is open."""
+        """Whether a view is open."""
         return bool(self._views)
 
     def view(self, start: bytes = b"", end: bytes | None = None) -> TableView:
@@ -325,10 +327,10 @@ class Table:
 
 
 class TableView:
-    """A range of the table at the moment when the view was taken. It is read forward while writes go on.
+    """A point-in-time view of a range, which is read forward while writes continue.
 
-    Taking a view costs nothing. Until it is closed, it keeps old values of changed keys that it has not read
-    yet: in the worst case its whole range. So close it.
+    Taking a view is cheap, but it must be closed. Until then it keeps the old values of changed keys that it
+    has not read yet, in the worst case its whole range.
     """
 
     __slots__ = ("_end", "_kept", "_next", "_table")
@@ -336,7 +338,7 @@ class TableView:
     def __init__(self, table: Table, start: bytes, end: bytes | None) -> None:
         self._table = table
         self._end = end
-        self._next: bytes | None = start  # keys below it are passed; None: all are
+        self._next: bytes | None = start  # keys below it have been read; None once all have
         self._kept = Table()
 
     @property
@@ -346,11 +348,11 @@ class TableView:
 
     @property
     def is_over(self) -> bool:
-        """Everything was read, or it was closed."""
+        """Whether the view is exhausted or closed."""
         return self._next is None
 
     def read(self, count: int, bytes_max: int | None = None) -> tuple[list[bytes], list[bytes]]:
-        """The next pairs in order of key; none at the end. Cut as in `Table.read`."""
+        """Returns the next pairs in key order, or none at the end. The limits are as in `Table.read`."""
         if self._next is None:
             return [], []
         overlay = self._kept if self._kept.count else None
@@ -385,7 +387,7 @@ def _within(block: Block, start: bytes, upper: bytes | None) -> Iterator[bytes]:
 
 
 def _lower(one: bytes | None, other: bytes | None) -> bytes | None:
-    """The lower of two upper bounds; None is no bound."""
+    """Returns the lower of two upper bounds, where None is unbounded."""
     if one is None or other is None:
         return other if one is None else one
     return min(one, other)

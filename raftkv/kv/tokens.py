@@ -1,4 +1,4 @@
-"""Tokens, users and roles in the replicated data: hashes of tokens, never the tokens. PURE.
+"""Tokens, users and roles in the replicated state. Only hashes of secrets are stored.
 
     id, ASCII                  -> msgpack of `Token`, `IdentityToken` or `User`: an array of its fields
     "~" and a role's name      -> msgpack of `Role` or `RangeRole`, the same
@@ -27,14 +27,12 @@ ROLES_OF_A_PREFIX: Final = ("read", "write", "admin")
 OPERATOR: Final = "operator"
 BUILT_IN: Final = (*ROLES_OF_A_PREFIX, OPERATOR)
 
-ENDS_WITH_MAKER: Final = (
-    "+"  # stands after the id in `created_by`; older releases show it and do nothing else
-)
-TOKENS_MAX: Final = 1_000  # every node knows them all; part of what replicas must decide alike
+ENDS_WITH_MAKER: Final = "+"  # a suffix of `created_by`; older releases only display it
+TOKENS_MAX: Final = 1_000  # a constant, because all replicas must enforce the same limit
 ROLES_MAX: Final = 100
 RECORDS_MAX: Final = TOKENS_MAX + ROLES_MAX + 1
 GRANTS_MAX: Final = 32
-PERMISSIONS_MAX: Final = 256  # of one role
+PERMISSIONS_MAX: Final = 256  # per role
 ROOT: Final = "root"  # the user that `auth enable` needs, and the role that makes a user an administrator
 CERTIFICATE: Final = "certificate"  # in place of an issuer
 _ROLES: Final = b"~"  # sorts after every id
@@ -42,14 +40,14 @@ _STATE: Final = b"\x7f"  # sorts after every role
 
 
 class Grant(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`prefix`: keys that start with it; empty for every key, and for roles that take none."""
+    """A role on the keys with `prefix`, which is empty for all keys and for roles without a prefix."""
 
     role: str
     prefix: bytes = b""
 
 
 class Role(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What everyone who has it may do. Its grants are of built-in roles only."""
+    """A named set of grants, which may refer only to built-in roles."""
 
     name: str
     grants: tuple[Grant, ...]
@@ -85,8 +83,9 @@ class RangeRole(Role, frozen=True, array_like=True, gc=False):
 
 
 class AuthState(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`enabled`: every request needs a token, even on nodes without `--auth tokens`. `revision` is etcd's
-    auth revision. `switches` counts how often `enabled` has changed."""
+    """If `enabled`, every request needs a token, even on nodes without `--auth tokens`. `revision` is etcd's
+    auth revision. `switches` counts how often `enabled` has changed.
+    """
 
     enabled: bool = False
     revision: int = 1
@@ -94,10 +93,12 @@ class AuthState(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`hash` is scrypt of the secret with `salt` and cost `(n, r, p)`. Times are Unix milliseconds of the
-    clock of the node that was asked; `expires_ms` and `rate` 0: never, and no limit. `rate` is in operations
-    a second, on each node. `created_by` is the id of the token that asked, empty for a bootstrap token. It
-    also says whether this token ends with that one."""
+    """`hash` is the scrypt hash of the secret, with `salt` and the `cost` (n, r, p).
+
+    Times are Unix milliseconds on the clock of the node that took the request. `rate` is in operations per
+    second on each node. An `expires_ms` or `rate` of 0 means no limit. `created_by` is the id of the creating
+    token, or empty for a bootstrap token. It also records whether this token is revoked with its creator.
+    """
 
     id: str
     name: str
@@ -112,29 +113,29 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     @property
     def maker(self) -> str:
-        """The id of the token that asked for this one."""
+        """The id of the token that created this one."""
         return self.created_by.removesuffix(ENDS_WITH_MAKER)
 
     @property
     def ends_with(self) -> str:
-        """The id of the token that this one ends with. Empty: it ends with no other."""
+        """The id of the token whose revocation also revokes this one, or ""."""
         return self.maker if self.created_by.endswith(ENDS_WITH_MAKER) else ""
 
     @property
     def lasts(self) -> bool:
-        """An administrator of every key that never expires. It may still end with another token."""
+        """Whether it administers all keys and never expires. It may still be revoked with its creator."""
         return not self.expires_ms and any(each.role == "admin" and not each.prefix for each in self.grants)
 
     @property
     def rules_everything(self) -> bool:
-        """An administrator of every key that ends neither with time nor with another token. One of these must
-        always exist."""
+        """Whether it `lasts` and depends on no other token. One such token must always exist."""
         return self.lasts and not self.ends_with
 
 
 class IdentityToken(Token, frozen=True, array_like=True, gc=False):
-    """A token without a secret: `hash` is empty. It belongs to whoever proves to be `subject`, as `issuer`
-    calls them, or has a certificate with that name (`CERTIFICATE`). There is one for each of them."""
+    """A token without a secret, so `hash` is empty. It belongs to the client that `issuer` identifies as
+    `subject`, or whose certificate has that name (`CERTIFICATE`). Each identity has at most one.
+    """
 
     issuer: str = ""
     subject: str = ""
@@ -145,7 +146,7 @@ class IdentityToken(Token, frozen=True, array_like=True, gc=False):
 
     @property
     def lasts(self) -> bool:
-        """Not for certain: the issuer could go away."""
+        """Always False, because the issuer could go away."""
         return False
 
 
@@ -185,8 +186,7 @@ def _role(record: bytes) -> Role:
 
 
 class TokenTable:
-    """`version` changes with the tokens and roles, so that others notice when their copies are old. It is
-    only valid in this process."""
+    """`version` changes with every token or role, to invalidate caches. It is local to this process."""
 
     __slots__ = ("_enabled", "_enabled_version", "table", "version")
 
@@ -223,7 +223,7 @@ class TokenTable:
 
     @property
     def count(self) -> int:
-        """Of tokens and users."""
+        """The number of tokens and users."""
         return self.table.count - len(self.table.read(_ROLES, None, RECORDS_MAX)[0])
 
     def get(self, name: str) -> Token | None:
@@ -231,23 +231,23 @@ class TokenTable:
         return None if found is None else _token(found)
 
     def __iter__(self) -> Iterator[Token]:
-        """In order of their ids."""
+        """Yields the tokens in order of id."""
         _, records, _ = self.table.read(b"", _ROLES, TOKENS_MAX)
         return map(_token, records)
 
     @property
     def roles(self) -> dict[str, Role]:
-        """Those that administrators have defined, in order of their names."""
+        """The roles that administrators have defined, in order of name."""
         _, records, _ = self.table.read(_ROLES, _STATE, ROLES_MAX)
         return {role.name: role for role in map(_role, records)}
 
     def made_from(self, name: str) -> list[Token]:
-        """The tokens that end with this one, also indirectly."""
+        """Returns the tokens that are revoked with this one, directly or indirectly."""
         made: dict[str, list[Token]] = {}
         for token in self:
             made.setdefault(token.ends_with, []).append(token)
         found = made.pop(name, [])
-        for token in found:  # grows meanwhile
+        for token in found:  # the list grows during the loop
             found += made.pop(token.id, [])
         return found
 
@@ -271,7 +271,7 @@ class TokenTable:
         self.version += 1
 
     def replace(self, other: TokenTable) -> int:
-        """Takes over the tokens and roles of `other`. Returns how many tokens are gone."""
+        """Replaces the tokens and roles with those of `other`. Returns the number of tokens removed."""
         count, ids = RECORDS_MAX, {token.id for token in other}
         gone = sum(token.id not in ids for token in self)
         before, after = (
@@ -287,7 +287,7 @@ class TokenTable:
 
     @staticmethod
     def is_id(name: str) -> bool:
-        """Nodes draw ids in hexadecimal digits. Others could be taken for roles."""
+        """Whether the name sorts before the keys of roles, as the hexadecimal ids that nodes generate do."""
         return name.encode() < _ROLES
 
     def set_role(self, role: Role) -> None:

@@ -1,24 +1,24 @@
-"""The table of operations: each is one file, which has its bytes in the log, what it does to the state, who
-may ask for it, and how much it adds.
+"""The operations. Each defines its encoding in the log, its effect on the state, the permissions that it
+needs, and how much it can grow the data.
 
-    put.py          write a key, for ever or for a while
+    put.py          write a key, with or without a lease
     delete.py       delete a key, a prefix, a range
     append.py       add bytes to a value
     increment.py    add to a number
-    touch.py        give a key another time to live
+    touch.py        change a key's time to live
     get.py          read within a transaction
-    transaction.py  several of them, all or none, on conditions
-    fenced.py       any of them, while a lock is held
+    transaction.py  several operations, atomically and conditionally
+    fenced.py       any operation, only while a lock is held
     leases.py       grant, renew and end leases
     locks.py        join and leave the queue of a lock
-    tokens.py       tokens and roles: who is let in, and what they may do
+    tokens.py       create and remove tokens and roles
     users.py        users, key ranges and `auth enable`, for etcd's API
-    history.py      how much is kept of the past
+    history.py      configure and compact the history
     forwarded.py    marks the commands that a follower has forwarded
 
-To add one, write its file (`increment.py` is a short example) and name it in one of the unions below. Then it
-can be asked for by itself, in transactions and in batches, and the API's description has it. A method of the
-client is the third file. Older releases stop at a log entry that they don't know: see `Operation.since`.
+To add one, write its file (`increment.py` is a short example) and name it in one of the unions below. It is
+then available on its own, in transactions and in batches, and appears in the OpenAPI document. Finally, add a
+method to the client. Older releases stop at a log entry that they don't know: see `Operation.since`.
 """
 
 from raftkv.kv.operations.append import Append
@@ -83,13 +83,13 @@ __all__ = [
     "Transaction",
 ]
 
-# Writes of one key: they can come by themselves, in a transaction and as a line of a batch.
+# Single-key writes, which can be sent alone, in a transaction or as a line of a batch.
 KeyWrites = Put | LeasedPut | Delete | Append | Increment | Touch
 
-# What a transaction can hold.
+# The operations allowed in a transaction.
 Step = KeyWrites | DeleteRange | Get | GetRange | RangeTransaction
 
-# What the log can hold by itself.
+# The commands allowed in a log entry.
 Command = (
     KeyWrites
     | DeletePrefix

@@ -1,4 +1,4 @@
-"""`append`: adds bytes to the end of a value; an absent key gets them as its value."""
+"""`append`: appends bytes to a value, and creates the key if it is absent."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class ResultTooLarge(Refused, frozen=True, gc=False, tag="l"):
 
 
 class Append(KeyWrite, frozen=True, tag="a"):
-    """`value_bytes_max` travels in the command, so that every replica decides alike."""
+    """The command carries `value_bytes_max`, so that every replica enforces the same limit."""
 
     name: ClassVar[str] = "append"
     does: ClassVar[str] = "adds the body to the end of the value"

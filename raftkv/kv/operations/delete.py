@@ -1,4 +1,4 @@
-"""`delete`: one key, or the first ones of a range, in one revision."""
+"""`delete`: deletes one key, or the first keys of a range, in one revision."""
 
 from __future__ import annotations
 
@@ -30,11 +30,11 @@ if TYPE_CHECKING:
     from raftkv.kv.machine import Machine
 
 
-PREVIOUS_BYTES_MAX: Final = 8 << 20  # as many as a page of a list has by default
+PREVIOUS_BYTES_MAX: Final = 8 << 20  # the default size of a list page
 
 
 class Deleted(Result, frozen=True, gc=False, tag="d"):
-    """A delete of one key or a prefix. `revision` is the store's when nothing was there to delete."""
+    """The result of deleting a key or a prefix. If nothing was deleted, `revision` is the current one."""
 
     revision: int
     deleted: int
@@ -43,7 +43,7 @@ class Deleted(Result, frozen=True, gc=False, tag="d"):
 
 
 class RangeDeleted(Result, frozen=True, gc=False, tag="d*"):
-    """As `Deleted`, with the deleted items if they were requested."""
+    """Like `Deleted`, with the deleted items if they were requested."""
 
     revision: int
     deleted: int
@@ -95,8 +95,9 @@ class DeletePrefix(Operation, frozen=True, tag="x"):
 
 
 class DeleteRange(RangeOperation, frozen=True, tag="D"):
-    """Deletes them in one revision. If it has a limit and returns the previous values, it also stops at the
-    key that brings those to `PREVIOUS_BYTES_MAX`. With the limit `ALL_KEYS` it never stops early."""
+    """Deletes a range in one revision. With `return_previous`, it stops after the key that brings the
+    returned items to `PREVIOUS_BYTES_MAX`. From level 5 on, a limit of `ALL_KEYS` never stops early.
+    """
 
     name: ClassVar[str] = "delete"
     takes: ClassVar[tuple[Parameter, ...]] = (

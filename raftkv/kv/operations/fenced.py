@@ -1,4 +1,4 @@
-"""Any command, but only while a lock is held by the one who asks."""
+"""A command that is applied only while the caller holds a lock."""
 
 from __future__ import annotations
 
@@ -19,14 +19,13 @@ if TYPE_CHECKING:
 
 
 class LockLost(Refused, frozen=True, gc=False, tag="k!"):
-    """`holder` is the token that holds the lock now, 0 where nobody does."""
+    """`holder` is the fencing token of the current holder, or 0 if the lock is free."""
 
     holder: int
 
 
 class Fenced(Operation, frozen=True, tag="f"):
-    """Happens only while the lock's holder is the one with that token: of the keys that begin with `lock`
-    and hang on a lease, the one that was created first, at revision `token`."""
+    """Applies `command` only if `token` is the fencing token of the lock's holder. See `Machine.holder`."""
 
     since: ClassVar[int] = 2
 
@@ -40,7 +39,7 @@ class Fenced(Operation, frozen=True, tag="f"):
         return self.command.apply(machine, revision) if holder and holder == self.token else LockLost(holder)
 
     def permit(self, caller: Rights) -> None:
-        if not caller.may_all("write", self.lock):  # who may hold a lock may know its token
+        if not caller.may_all("write", self.lock):  # a caller that may hold the lock may know its token
             caller.check_range("read", self.lock)
         self.command.permit(caller)
 
@@ -55,7 +54,7 @@ class Fenced(Operation, frozen=True, tag="f"):
         return self.command.only_reads
 
     def range_keys(self, machine: Machine) -> int:
-        """With those that begin with the lock."""
+        """Includes the keys under the lock's prefix."""
         below = machine.items.count_within(self.lock, prefix_end(self.lock))
         return min(below, LOCK_KEYS_MAX) + self.command.range_keys(machine)
 

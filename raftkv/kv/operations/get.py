@@ -37,7 +37,7 @@ _ORDERS: dict[Order, Callable[[Pair], Any]] = {
 
 
 class Got(Result, frozen=True, gc=False, tag="g"):
-    """A `get` inside a transaction: it sees the writes of the operations before it."""
+    """The result of a `get` in a transaction, which sees the writes of the preceding operations."""
 
     item: Item | None
 
@@ -71,11 +71,11 @@ class Get(KeyOperation, frozen=True, tag="g"):
 
 
 class GetRange(RangeOperation, frozen=True, tag="G"):
-    """The first ones in that order, of those that were created and last written within these revisions (0:
-    any). Ends early with the item that brings them to `bytes_max`.
+    """Reads the first items in `order` whose create and mod revisions are within the bounds (0: unbounded).
+    Stops after the item that reaches `bytes_max`.
 
-    That is what etcd's `Range` can ask for, and what its locks do: the key under a prefix that was created
-    first."""
+    This implements etcd's `Range`, which its locks use to find the oldest key under a prefix.
+    """
 
     name: ClassVar[str] = "get"
     takes: ClassVar[tuple[Parameter, ...]] = (
@@ -131,7 +131,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
     @property
     def takes_the_first(self) -> bool:
-        """Whether the first items of the range are the ones: then the others need no look."""
+        """Whether the result is the start of the range, so that the rest need not be scanned."""
         any_revision = self.create_revisions == self.mod_revisions == (0, 0)
         return self.order == "key" and not self.descending and any_revision
 

@@ -1,4 +1,4 @@
-"""How much is kept of the latest changes. `kv/history.py` keeps them."""
+"""The commands that configure and compact the history (`kv/history.py`)."""
 
 from __future__ import annotations
 
@@ -27,9 +27,9 @@ class NotInHistory(Refused, frozen=True, gc=False, tag="o"):
 
 
 class KeepHistory(Operation, frozen=True, tag="h"):
-    """Each leader's first word: how much of the history is kept (`kv.history.Window`), and what the leader's
-    clock says, in Unix ms. The first one of a store begins its history, and an empty store is at revision 1
-    from then on."""
+    """Each leader's first command. It sets the history's `Window`, and records the leader's clock in Unix ms.
+    The first one starts the history, and moves an empty store to revision 1.
+    """
 
     since: ClassVar[int] = 2
 
@@ -82,8 +82,9 @@ class MakeHistoryLast(Operation, frozen=True, tag="M"):
 
 
 class Adopt(Operation, frozen=True, tag="C"):
-    """The state belongs to the cluster with this id. If it belonged to another one, it was restored, and its
-    revisions go on above all that the other one can have given: see `kv.history`."""
+    """Assigns the state to the cluster with this id. If it belonged to another cluster, it was restored, and
+    its revision jumps above any that the other cluster can have issued: see `kv.history`.
+    """
 
     since: ClassVar[int] = 2
 
@@ -95,7 +96,7 @@ class Adopt(Operation, frozen=True, tag="C"):
         history, before = machine.open_history, machine.revision
         machine.revision = history.adopt(self.cluster, before, self.time_ms)
         if history.level and machine.revision != before:
-            # The restore may have taken back renewals, so every lease starts again.
+            # The restore may have rolled back renewals, so every lease restarts.
             history.set_level(history.level, machine.log_time_ms)
         return HistoryKept(history.floor)
 
@@ -104,7 +105,7 @@ class Adopt(Operation, frozen=True, tag="C"):
 
 
 class Compact(Operation, frozen=True, tag="c"):
-    """Lets go of the history before `revision`, which can still be read."""
+    """Discards the history before `revision`, which stays readable."""
 
     since: ClassVar[int] = 2
 

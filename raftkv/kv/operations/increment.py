@@ -1,4 +1,4 @@
-"""`incr`: adds to a value that is a decimal integer of 64 bits; an absent key counts as 0."""
+"""`incr`: adds to a value that is a 64-bit decimal integer. An absent key counts as 0."""
 
 from __future__ import annotations
 
@@ -72,5 +72,5 @@ class Increment(KeyWrite, frozen=True, tag="i"):
         return Incremented(revision, total)
 
     def size_after(self, before: int | None) -> int:
-        """A number that is there already counts as no longer than before."""
+        """An existing number is assumed not to grow."""
         return len(self.key) + DIGITS_MAX if before is None else before

@@ -51,7 +51,7 @@ def refusal(machine: Machine, lease: int) -> LeaseRefused | None:
 
 
 class GrantLease(Operation, frozen=True, tag="l"):
-    """`lease` 0: the state machine finds an id."""
+    """If `lease` is 0, the state machine generates an id."""
 
     since: ClassVar[int] = 2
 
@@ -75,12 +75,13 @@ class GrantLease(Operation, frozen=True, tag="l"):
         caller.check_writes()
 
     def growth(self, sizes: Sizes) -> int:
-        return 1  # it counts for no quota, but takes room
+        return 1  # exempt from the quota, but it does take space
 
 
 class RenewLeases(Operation, frozen=True, tag="N"):
-    """Restarts the time of these leases. It makes no revision. Without any lease it is a checkpoint: its log
-    time tells later leaders how much time has passed."""
+    """Restarts the TTL of these leases, without a new revision. With no leases it is a checkpoint: its log
+    time tells later leaders how much time has passed.
+    """
 
     since: ClassVar[int] = 5
 
@@ -98,8 +99,9 @@ class RenewLeases(Operation, frozen=True, tag="N"):
 
 
 class EndLease(Operation, frozen=True, tag="e"):
-    """Deletes its keys, in one revision. `expired`: because nobody kept it, as the leader found. `granted`:
-    only the one that was granted at that log index, and none that got its id since; 0: whichever it is."""
+    """Deletes a lease and its keys in one revision. `expired` means that the leader's timer ran out. A
+    nonzero `granted` matches only the lease granted at that log index, not a later one with the same id.
+    """
 
     since: ClassVar[int] = 2
 
@@ -120,12 +122,12 @@ class EndLease(Operation, frozen=True, tag="e"):
         keys = leases.keys_of(self.lease, found.keys)
         for key in keys:
             machine.remove(key, revision, EXPIRED if self.expired else DELETED)
-        if leases.get(self.lease) is not None:  # else it was a key's own, and went with it
+        if leases.get(self.lease) is not None:  # an own lease was removed with its last key
             leases.remove(self.lease)
         return LeaseEnded(machine.revision, len(keys))
 
     def permit(self, caller: Rights) -> None:
-        """Whoever accepts the request also checks the keys that are attached to the lease."""
+        """The request handler also checks the keys that are attached to the lease."""
         caller.check_writes()
 
     def range_keys(self, machine: Machine) -> int:

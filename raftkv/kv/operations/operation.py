@@ -1,8 +1,7 @@
-"""What every operation has. PURE.
+"""The base classes of all operations.
 
-An operation is a value that the log carries, and it answers for itself: what it does to the state
-(`apply`), who may ask for it (`permit`), how much it adds (`growth`). Each file of this folder holds one, and
-`__init__.py` is the table of them.
+An operation is a value that the log carries. It defines its effect on the state (`apply`), the permissions
+that it needs (`permit`), and how much it can grow the data (`growth`). `__init__.py` lists them all.
 """
 
 from __future__ import annotations
@@ -22,18 +21,18 @@ from raftkv.model import DEFAULT_CONTENT_TYPE, Refused, Result
 if TYPE_CHECKING:
     from raftkv.kv.machine import Machine
 
-# Of all ranges that a transaction compares, reads or deletes, below level 5. That takes 5 to 50 ms.
+# The most keys that a transaction's ranges may cover below level 5. That many take 5 to 50 ms.
 RANGE_KEYS_MAX: Final = 10_000
 COUNTED_BYTES_MAX: Final = 256 << 20  # where counting the bytes of a large range stops
 ALL_KEYS: Final = 1 << 62  # the limit of a range operation that has none
-TOO_MUCH: Final = 1 << 62  # bytes: more than any answer may have
+TOO_MUCH: Final = 1 << 62  # a size in bytes that exceeds every response limit
 
 KeyRole = Literal["read", "write"]
 Given = Mapping[str, Any]
 
 
 class Rights(Protocol):
-    """What a caller may do: an `access.caller.Caller`. A `check` raises Forbidden."""
+    """A caller's permissions, implemented by `access.caller.Caller`. A failed check raises Forbidden."""
 
     def may(self, role: KeyRole, key: bytes) -> bool: ...
     def may_all(self, role: KeyRole, prefix: bytes) -> bool: ...
@@ -48,8 +47,9 @@ class Rights(Protocol):
 
 
 class Sizes(dict[Key, int | None]):
-    """Bytes of each key with its value, as the machine counts them; None where the key is absent. Operations
-    of one transaction change them in turn, so that what the first deletes makes room for the next."""
+    """The size of each key with its value, or None if it is absent. A transaction's operations update it in
+    turn, so that an earlier delete makes room for a later write.
+    """
 
     def __init__(self, machine: Machine) -> None:
         super().__init__()
@@ -67,7 +67,7 @@ class Sizes(dict[Key, int | None]):
 
 
 class Incoming(dict[Key, int]):
-    """Bytes that the operations of one transaction bring for each key, whatever happens of them."""
+    """The bytes that a transaction's operations may write to each key, whether or not they are applied."""
 
     def __init__(self, machine: Machine) -> None:
         super().__init__()
@@ -78,15 +78,16 @@ class Incoming(dict[Key, int]):
         self[key] = self.get(key, 0) + size_bytes
 
     def held(self, key: Key) -> int:
-        """Bytes that the key may hold by then, at most."""
+        """Returns an upper bound on the key's size at this point of the transaction."""
         found = self.machine.lookup(key)
         return self.get(key, 0) + (0 if found is None else len(found))
 
     def first_of(
         self, start: Key, end: Key | None, limit: int, bytes_max: int | None, *, keys_only: bool = False
     ) -> int:
-        """Returns an upper bound for the bytes of the first items of the range by then. Returns TOO_MUCH
-        below level 5 if the transaction's ranges have too many keys in all."""
+        """Returns an upper bound on the size of the range's first items at this point of the transaction.
+        Below level 5, returns TOO_MUCH if the transaction's ranges have too many keys in total.
+        """
         items = self.machine.items
         if limit > 0 and self._range_keys <= RANGE_KEYS_MAX:
             self._range_keys += min(limit, items.count_within(start, end))
@@ -103,8 +104,9 @@ class Incoming(dict[Key, int]):
 
 
 class Settings(Protocol):
-    """Limits of the node that takes the request. An operation carries those that it depends on, so that
-    every replica decides alike."""
+    """The limits of the node that takes the request. An operation carries those that it depends on, so that
+    every replica reaches the same result.
+    """
 
     @property
     def value_bytes_max(self) -> int: ...
@@ -113,7 +115,7 @@ class Settings(Protocol):
 
 
 class Idempotency(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """`key` as the client sent it; `fingerprint` is 16 bytes that name the request it came with."""
+    """`key` is the client's idempotency key, and `fingerprint` is a 16-byte digest of its request."""
 
     key: bytes
     fingerprint: bytes
@@ -122,71 +124,72 @@ class Idempotency(msgspec.Struct, frozen=True, array_like=True, gc=False):
 class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=False):
     """Encoded as a msgpack array whose first element is the tag."""
 
-    name: ClassVar[str] = ""  # as requests call it; empty where none asks for it by name
-    takes: ClassVar[tuple[Parameter, ...]] = ()  # beside its keys
-    since: ClassVar[int] = 1  # the first level of the protocol (`raft/protocol.py`) that knows it
+    name: ClassVar[str] = ""  # its name in requests; empty if it can't be requested by name
+    takes: ClassVar[tuple[Parameter, ...]] = ()  # its parameters other than keys
+    since: ClassVar[int] = 1  # the first protocol level (`raft/protocol.py`) that has it
 
     def apply(self, machine: Machine, revision: int) -> Result:
-        """Does it. What it changes gets `revision`, which then is the store's. Total: what can go wrong is a
-        `Refused` result, and then nothing was changed."""
+        """Applies the operation. Any change gets `revision`, which becomes the store's revision. It never
+        raises: a failure is a `Refused` result, and changes nothing.
+        """
         raise NotImplementedError
 
     def permit(self, caller: Rights) -> None:
-        """Raises Forbidden unless the caller may do everything that this does or may do."""
+        """Raises Forbidden unless the caller is allowed everything that this operation might do."""
         raise NotImplementedError
 
     def growth(self, sizes: Sizes) -> int:
-        """Bytes that the state would have more, at most; what has a condition is taken to happen. 0 or less:
-        it can't grow by it."""
+        """Returns an upper bound on the bytes added to the state, if all conditions hold. May be <= 0."""
         return 0
 
     def answer_bytes(self, incoming: Incoming) -> int:
-        """Bytes of the items that it is answered with, at most. Notes what it writes."""
+        """Returns an upper bound on the size of the returned items. Records its writes in `incoming`."""
         return 0
 
     @property
     def only_reads(self) -> bool:
-        """It changes nothing, so it is answered without the log."""
+        """Whether it changes nothing, and so needs no log entry."""
         return False
 
     def searched(self, machine: Machine) -> int:
-        """Keys of a range that it deletes, or must look at to find those that it is about."""
+        """Returns the number of keys in ranges that it deletes or must scan."""
         return 0
 
     def range_keys(self, machine: Machine) -> int:
-        """Keys of ranges that every node looks at to carry it out: what it costs beside its size."""
+        """Returns the number of keys in ranges that each node visits to apply it, which is its cost."""
         return 0
 
     def meant(self) -> Self:
-        """What the client asked for: without what a node's settings put into it."""
+        """Returns the operation as the client requested it, without values from the node's settings."""
         return self
 
     def leases(self) -> Iterable[int]:
-        """Those that it hangs keys on."""
+        """Returns the leases that it attaches keys to or renews."""
         return ()
 
     @property
     def level(self) -> int:
-        """The level of the protocol from which on it may be logged. Older releases stop at it."""
+        """The lowest protocol level at which it may be logged. Older releases would stop at it."""
         return self.since
 
     @property
     def size_bytes(self) -> int:
-        """Of the key and value that it brings: what counts as in flight."""
+        """The size of its key and value, which counts against the limit on bytes in flight."""
         return 0
 
 
 class Condition(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """When a write of one key may happen; the fields that are set must all hold.
+    """The precondition of a single-key write. Every field that is set must hold.
 
-    `revision`: the key's mod_revision equals it (0: absent). `exists`: present (True) or absent (False).
+    `revision` must equal the key's mod_revision, which is 0 for an absent key. `exists` requires the key to
+    be present (True) or absent (False).
     """
 
     revision: int | None = None
     exists: bool | None = None
 
     def holds(self, old: Record | None) -> bool:
-        """`old` is the key's record, None where it is absent."""
+        """`old` is the key's record, or None if it is absent."""
         if self.exists is not None and self.exists != (old is not None):
             return False
         return self.revision is None or self.revision == (0 if old is None else record.mod_revision(old))
@@ -205,7 +208,7 @@ class KeyOperation(Operation, frozen=True):
 
     @classmethod
     def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Self:
-        """As a request asks for it. `given` has a value for each parameter that it takes."""
+        """Builds the operation from a request. `given` has a value for each parameter in `takes`."""
         raise NotImplementedError
 
 
@@ -218,24 +221,24 @@ class RangeOperation(Operation, frozen=True):
 
     @classmethod
     def of(cls, start: Key, end: Key | None, given: Given, settings: Settings) -> Self:
-        """As `KeyOperation.of`."""
+        """See `KeyOperation.of`."""
         raise NotImplementedError
 
 
 class KeyWrite(KeyOperation, frozen=True):
     """A write of one key, which may have a condition."""
 
-    does: ClassVar[str]  # in a few words, for who reads the API's description
-    answer: ClassVar[type[Result]]  # what it is answered with where it happens
-    tells_value: ClassVar[bool] = False  # its answer has the key's value
+    does: ClassVar[str]  # a short description for the OpenAPI document
+    answer: ClassVar[type[Result]]  # the type of its result on success
+    tells_value: ClassVar[bool] = False  # its result reveals the key's value
 
     @property
     def condition(self) -> Condition | None:
-        """A field of each, behind its own fields: their order is the format."""
+        """Each subclass declares this as a field, after its own: the order of fields is the log format."""
 
     @property
     def return_previous(self) -> bool:
-        """Whether its answer has the value before. A field of those that can."""
+        """Whether the result includes the previous value. Subclasses that support it declare a field."""
         return False
 
     def apply(self, machine: Machine, revision: int) -> Result:
@@ -247,8 +250,9 @@ class KeyWrite(KeyOperation, frozen=True):
         return self.write(machine, block, old, revision)
 
     def write(self, machine: Machine, block: Block, old: Record | None, revision: int) -> Result:
-        """As `apply`, once the condition holds. `old` is the key's record, None where it is absent; `block`
-        is for `Machine.store`."""
+        """Does the write once the condition holds. `old` is the key's record, or None if it is absent.
+        `block` is for `Machine.store`.
+        """
         raise NotImplementedError
 
     def permit(self, caller: Rights) -> None:
@@ -267,10 +271,10 @@ class KeyWrite(KeyOperation, frozen=True):
         return (after or 0) - (before or 0)
 
     def size_after(self, before: int | None) -> int | None:
-        """Bytes of the key with its value; None where it is absent."""
+        """Returns the size of the key and its value after the write, or None if the key is then absent."""
         raise NotImplementedError
 
 
 def size_of(key: Key, value: bytes, content_type: str) -> int:
-    """As `Sizes` counts a key that was written anew."""
+    """Returns the size of a newly written key, as `Sizes` counts it."""
     return len(key) + len(value) + (0 if content_type == DEFAULT_CONTENT_TYPE else len(content_type.encode()))

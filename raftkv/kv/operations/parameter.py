@@ -1,7 +1,7 @@
-"""What a request can say beside a key: in its query, or as a member of a JSON body. PURE.
+"""The parameters of an operation other than its key, given in a query string or a JSON body.
 
-Each operation names what it takes (`takes`). The single-key route, transactions, lines of a batch and the
-OpenAPI document follow from that.
+Each operation lists its parameters in `takes`. The single-key route, transactions, batch lines and the
+OpenAPI document all derive from that list.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ class Parameter:
 
     @property
     def missing(self) -> Any:
-        """What an operation gets where the request does not say it."""
+        """The value to use if the request omits the parameter."""
         if self.kind == "integer":
             return INTEGER_MAX if self.unbounded else int(self.default or 0)
         return _MISSING.get(self.kind, self.default)

@@ -1,4 +1,4 @@
-"""`put`: writes a key, which may go by itself after a while."""
+"""`put`: writes a key, optionally with a lease or a time to live."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class Written(Result, frozen=True, gc=False, tag="w"):
-    """A put. `created` tells 201 from 200; `previous` only when it was asked for and existed."""
+    """The result of a put. `created` selects status 201 over 200. `previous` is set only on request."""
 
     revision: int
     created: bool
@@ -69,9 +69,9 @@ class Put(KeyWrite, frozen=True, tag="p"):
 
 
 class LeasedPut(Put, frozen=True, tag="P"):
-    """A put whose key hangs on a lease: on `lease`, or where that is 0 on one of its own, of `ttl_ms`."""
+    """A put that attaches the key to `lease`, or, if that is 0, to a new lease of its own with `ttl_ms`."""
 
-    name: ClassVar[str] = ""  # requests ask for a put
+    name: ClassVar[str] = ""  # requested as a put
     since: ClassVar[int] = 2
 
     lease: int = 0

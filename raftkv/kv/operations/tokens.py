@@ -1,4 +1,4 @@
-"""Who is let in, and what they may do. `kv/tokens.py` has what tokens and roles are."""
+"""The commands that change tokens and roles, which `kv/tokens.py` defines."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class RoleRefused(Refused, frozen=True, gc=False, tag="R!"):
 
 
 class CreateToken(Operation, frozen=True, tag="k"):
-    """`only_first`: only where there are no tokens yet, as for the first administrator of a new cluster."""
+    """With `only_first`, it succeeds only if there are no tokens yet, as for the bootstrap token."""
 
     token: Token
     only_first: bool = False
@@ -60,7 +60,7 @@ class CreateToken(Operation, frozen=True, tag="k"):
         return self.since if older else SetRole.since
 
     def growth(self, sizes: Sizes) -> int:
-        return 1  # it counts for no quota, but takes room
+        return 1  # exempt from the quota, but it does take space
 
 
 class CreateIdentityToken(Operation, frozen=True, tag="K"):
@@ -76,7 +76,7 @@ class CreateIdentityToken(Operation, frozen=True, tag="K"):
         return _create(machine, self.token, revision)
 
     def permit(self, caller: Rights) -> None:
-        """Whoever takes an identity first keeps others from it, so an administrator of a prefix may not."""
+        """Claiming an identity denies it to others, so an administrator of a prefix may not do it."""
         caller.check_cluster()
 
     def growth(self, sizes: Sizes) -> int:
@@ -105,8 +105,8 @@ class RevokeToken(Operation, frozen=True, tag="r"):
             return TokenRefused("missing")
         if isinstance(token, User) and token.name == ROOT and tokens.enabled:
             return TokenRefused("root")
-        # `rules_everything` is the better rule, and whoever takes the request looks at that. But members of
-        # two releases must decide the same here.
+        # `rules_everything` is the better rule, and the request handler checks it. This check must stay as it
+        # is, so that members on different releases reach the same result.
         if token.lasts and sum(each.lasts for each in tokens) == 1:
             return TokenRefused("last_admin")
         tokens.delete(self.id)
@@ -114,12 +114,12 @@ class RevokeToken(Operation, frozen=True, tag="r"):
         return TokenRevoked(revision)
 
     def permit(self, caller: Rights) -> None:
-        """Which one it is, whoever takes the request has looked at."""
+        """The request handler checks whether the caller may revoke this particular token."""
         caller.check_admin()
 
 
 class SetRole(Operation, frozen=True, tag="R"):
-    """Defines a role, or replaces it: at once for every token that has it."""
+    """Defines or replaces a role, with immediate effect on every token that has it."""
 
     since: ClassVar[int] = 4
 
@@ -142,7 +142,7 @@ class SetRole(Operation, frozen=True, tag="R"):
 
 
 class DeleteRole(Operation, frozen=True, tag="R-"):
-    """Tokens that have it keep its name, which permits nothing until there is such a role again."""
+    """Tokens keep the role's name, which permits nothing until the role is defined again."""
 
     since: ClassVar[int] = 4
 

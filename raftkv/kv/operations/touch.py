@@ -1,4 +1,4 @@
-"""`touch`: gives a key another time to live, and leaves its value as it is."""
+"""`touch`: changes a key's time to live without changing its value."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
 
 
 class Touch(KeyWrite, frozen=True, tag="u"):
-    """The key hangs on `lease`, or on one of its own, of `ttl_ms`. If both are 0, it stays for good."""
+    """Attaches the key to `lease`, or to a new lease with `ttl_ms`. If both are 0, the key never expires."""
 
     name: ClassVar[str] = "touch"
     does: ClassVar[str] = "gives an existing key another time to live; without `ttl` and `lease` it stays"

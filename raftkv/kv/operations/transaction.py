@@ -1,4 +1,4 @@
-"""`txn`: several operations, all or none, in one revision; which ones, comparisons decide."""
+"""`txn`: applies one of two lists of operations atomically, in one revision, depending on comparisons."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ CompareTarget = Literal["value", "mod_revision", "create_revision", "version", "
 RangeTarget = Literal["value", "mod_revision", "create_revision", "version", "exists", "lease"]
 CompareOperator = Literal["==", "!=", "<", ">"]
 
-ANSWER_BYTES_MAX: Final = 256 << 20  # of values that one transaction answers with
-VALUE_BYTES_MAX_BEFORE: Final = 1 << 20  # by default, in releases of level 1
+ANSWER_BYTES_MAX: Final = 256 << 20  # the total size of the values in one response
+VALUE_BYTES_MAX_BEFORE: Final = 1 << 20  # the default in releases of level 1
 
-Plan = tuple[bool, list[Any]]  # succeeded; operations, and the plans of transactions within it
+Plan = tuple[bool, list[Any]]  # (succeeded, operations and the plans of nested transactions)
 
 
 class Compare(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -49,7 +49,7 @@ class Compare(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Holds where it does for every key with `start <= key < end`; without any, as for an absent key."""
+    """Holds if it holds for every key in [start, end). An empty range compares like an absent key."""
 
     start: Key
     end: Key | None
@@ -63,7 +63,7 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class TransactionDone(Result, frozen=True, gc=False, tag="t"):
-    """`responses` has one result an operation of the branch that ran, in order.
+    """`responses` has one result per operation of the branch that ran, in order.
 
     A branch in which an operation failed (`NotANumber`, `ResultTooLarge`) was not applied at all: the
     transaction's result is then that failure itself, not a `TransactionDone`.
@@ -75,7 +75,7 @@ class TransactionDone(Result, frozen=True, gc=False, tag="t"):
 
 
 class TooMuchToRead(Refused, frozen=True, gc=False, tag="m!"):
-    """A transaction would search through or delete more keys than `limit`, or answer with more bytes."""
+    """The transaction would scan or delete more than `limit` keys, or return more than `limit` bytes."""
 
     what: Literal["keys", "bytes"]
     limit: int
@@ -91,7 +91,7 @@ class Transaction(Operation, frozen=True, tag="t"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> Result:
-        """Every branch is chosen before anything is done."""
+        """Chooses every branch, including nested ones, before applying any operation."""
         if not machine.level and self.searched(machine) > RANGE_KEYS_MAX:
             return TooMuchToRead("keys", RANGE_KEYS_MAX)
         succeeded = self.holds(machine)
@@ -128,7 +128,7 @@ class Transaction(Operation, frozen=True, tag="t"):
         success, failure = sizes.copy(), sizes.copy()
         branches = ((self.success, success), (self.failure, failure))
         more = max(sum(each.growth(then) for each in branch) for branch, then in branches)
-        for key in {**success, **failure}:  # an outer transaction goes on with either
+        for key in {**success, **failure}:  # an outer transaction may continue from either branch
             sizes[key] = min(success[key], failure[key], key=lambda size: -1 if size is None else size)
         return more
 
@@ -179,8 +179,7 @@ class Transaction(Operation, frozen=True, tag="t"):
 
 
 class RangeTransaction(Transaction, frozen=True, tag="T"):
-    """One that also compares ranges. Transactions within it choose their branches before anything is done, as
-    it does itself."""
+    """A transaction that can also compare ranges."""
 
     since: ClassVar[int] = 2
 
@@ -209,8 +208,9 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
 
 
 def _meant(step: operations.Step) -> operations.Step:
-    """The releases of level 1 left an append's limit in here. With theirs, a request that is repeated after
-    an upgrade is still the same request."""
+    """Releases of level 1 included an append's limit in the fingerprint. Using their default keeps a request
+    that is retried after an upgrade the same request.
+    """
     if isinstance(step, Append):
         return msgspec.structs.replace(step, value_bytes_max=VALUE_BYTES_MAX_BEFORE)
     return step.meant()
@@ -238,14 +238,14 @@ def _follow(plan: Plan, machine: Machine, revision: int) -> Result:
 
 
 def _size_of(response: Result) -> int:
-    """Bytes of the values in it."""
+    """Returns the total size of the values in the response."""
     match response:
         case GotRange(items=items) | RangeDeleted(previous=items):
             return sum(len(item.value) for item in items)
         case TransactionDone(responses=responses):
             return sum(map(_size_of, responses))
         case _:
-            return 0  # one value at most, of which there are few
+            return 0  # at most one value per operation, and their number is limited
 
 
 def _compares(compare: Compare | RangeCompare, found: Record | None) -> bool:
@@ -269,7 +269,7 @@ def _compares(compare: Compare | RangeCompare, found: Record | None) -> bool:
         case _:
             assert_never(compare.target)
     if type(expected) is not type(actual):
-        return operator == "!="  # what is of another type is different, and has no order
+        return operator == "!="  # values of different types are unequal and unordered
     match operator:
         case "==":
             return actual == expected

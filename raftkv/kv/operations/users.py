@@ -70,7 +70,7 @@ class AuthCommand(Operation, frozen=True):
         return AuthChanged() if reason is None else AuthRefused(reason)
 
     def change(self, tokens: TokenTable) -> Reason | None:
-        """Changes the table, or returns why not."""
+        """Changes the table, or returns the reason for rejecting the command."""
         raise NotImplementedError
 
     def permit(self, caller: Rights) -> None:
@@ -110,7 +110,7 @@ class AddUser(AuthCommand, frozen=True, tag="U+"):
         return None
 
     def growth(self, sizes: Sizes) -> int:
-        return 1  # it counts for no quota, but takes room
+        return 1  # exempt from the quota, but it does take space
 
 
 class DeleteUser(AuthCommand, frozen=True, tag="U-"):
@@ -130,7 +130,7 @@ class DeleteUser(AuthCommand, frozen=True, tag="U-"):
 
 
 class SetPassword(AuthCommand, frozen=True, tag="Up"):
-    """Gives the user with the name of `source` its password."""
+    """Copies the password of `source` to the stored user of the same name."""
 
     source: User
     idempotency: Idempotency | None = None
