@@ -103,8 +103,8 @@ async def _hash(service: KVService, revision: int) -> tuple[int, int]:
     machine = service.machine
     found = 0
     if 0 < revision < machine.revision:
-        pairs = await everything_then(lambda: service.machine, revision, b"", None, ALL)
-        for number, (key, value) in enumerate(pairs):
+        keys, records = await everything_then(lambda: service.machine, revision, b"", None, ALL)
+        for number, (key, value) in enumerate(zip(keys, records, strict=True)):
             found = crc32(value, crc32(key, found))
             if number % HASHED_AT_ONCE == 0:
                 await asyncio.sleep(0)

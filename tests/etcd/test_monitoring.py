@@ -1,4 +1,4 @@
-"""etcd's probes and metrics."""
+"""etcd's probes, metrics and hashes."""
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -73,3 +73,15 @@ async def test_metrics_count_grpc_calls_by_method_and_code(node):
     assert total("etcd_mvcc_db_total_size_in_bytes") == len(b"keyvalue")
     assert total("etcd_server_has_leader") == 1
     assert total("etcd_server_quota_backend_bytes") > 0
+
+
+async def test_hash_of_a_revision_does_not_change_with_later_writes(node):
+    caller, path = Caller(node.api.port), "/etcdserverpb.Maintenance/HashKV"
+    for key in (b"a", b"b", b"c"):
+        await caller.ask(PUT, etcd.PutRequest(key=key, value=key), etcd.PutResponse)
+    before = await caller.ask(path, etcd.HashKVRequest(), etcd.HashKVResponse)
+    await caller.ask(PUT, etcd.PutRequest(key=b"a", value=b"later"), etcd.PutResponse)
+    then = await caller.ask(path, etcd.HashKVRequest(revision=before.header.revision), etcd.HashKVResponse)
+    now = await caller.ask(path, etcd.HashKVRequest(), etcd.HashKVResponse)
+    await caller.close()
+    assert then.hash == before.hash != now.hash
