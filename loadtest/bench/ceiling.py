@@ -33,6 +33,7 @@ from raftkv.http.app import ApiServer
 from raftkv.kv import collector, record
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.put import Written
+from raftkv.kv.tokens import TokenTable
 from raftkv.model import DEFAULT_CONTENT_TYPE, Applied
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
@@ -108,7 +109,8 @@ class ConstantService:
 
     def __init__(self, value_bytes: int) -> None:
         found = record.pack(1, REVISION, 1, DEFAULT_CONTENT_TYPE, b"x" * value_bytes)
-        self.machine = SimpleNamespace(revision=REVISION, lookup=lambda key: found)
+        self.machine = SimpleNamespace(revision=REVISION, lookup=lambda key: found, tokens=TokenTable())
+        self.writes = SimpleNamespace()
         self.consensus = self
         self._applied = Applied(REVISION, Written(REVISION, False))
 

@@ -190,6 +190,7 @@ class Http2Connection(asyncio.Protocol):
 
     def _fail(self, error: Broken) -> None:
         """Sends GOAWAY for a connection error, and closes the connection."""
+        self._ping_acks = b""  # nothing may follow this GOAWAY
         self.send(frames.goaway(self._newest, error.code, str(error)))
         self._close()
 

@@ -821,7 +821,10 @@ def test_the_schema_knows_every_value() -> None:
         if properties is None or path == "values.config":
             return
         assert schema["additionalProperties"] is False, path
-        assert set(properties) - {"global"} == set(values), path
+        deprecated = {
+            name for name, each in properties.items() if "Deprecated" in each.get("description", "")
+        }
+        assert set(properties) - {"global"} - deprecated == set(values), path
         for name, value in values.items():
             if isinstance(value, dict):
                 check(value, properties[name], f"{path}.{name}")

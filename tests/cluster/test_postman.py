@@ -84,9 +84,16 @@ def test_the_whole_collection_holds_on_a_live_cluster(local: LocalCluster, role:
 
 # --- the answers against the OpenAPI document -------------------------------------------------------------
 
-# What HTTP adds by itself, and what belongs to pages alone.
+# What HTTP and proxies need, and what belongs to pages alone.
 PAGES = {"docs", "console", "console_file"}
-UNDESCRIBED = {"date", "content-type", "content-length", "connection", "transfer-encoding"}
+UNDESCRIBED = {
+    "date",
+    "content-type",
+    "content-length",
+    "connection",
+    "transfer-encoding",
+    "x-accel-buffering",
+}
 PAGE = {"content-encoding", "content-security-policy", "referrer-policy", "vary"}
 
 

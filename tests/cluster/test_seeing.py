@@ -60,9 +60,10 @@ def test_top_shows_what_all_nodes_did_between_two_looks(nodes: LocalCluster) -> 
     assert [node["name"] for node in shown["nodes"]] == list(nodes.names)
     assert shown["leader"] == leader
     leading = next(node for node in shown["nodes"] if node["name"] == shown["leader"])
-    assert 0 < shown["puts"] < 1.5 * leading["puts"], "what the follower has passed on counts twice"
+    following = next(node for node in shown["nodes"] if node["name"] == follower)
+    assert 0 < shown["puts"] < 1.5 * following["puts"], "a forwarded write counts twice"
     assert leading["role"] == "leader"
-    assert 0 < leading["put_p50_s"] <= leading["put_p99_s"]
+    assert 0 < following["put_p50_s"] <= following["put_p99_s"]
     assert 0 < leading["sync_p50_s"] <= leading["sync_p99_s"]
     assert leading["batch_commands"] >= 1
     assert leading["memory_bytes"] > 10_000_000

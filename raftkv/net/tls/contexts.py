@@ -9,6 +9,7 @@ import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
+from typing import IO
 
 from raftkv.errors import ConfigError
 from raftkv.text_files import NotText, decode_text
@@ -89,10 +90,17 @@ def _for_openssl(flag: str, path: Path) -> Iterator[str | Path]:
     if pem in (data, data.replace(b"\r\n", b"\n")):
         yield path
         return
-    with open(os.memfd_create("pem"), "w+b") if sys.platform == "linux" else tempfile.TemporaryFile() as file:
+    with _anonymous_file() as file:
         file.write(pem)
         file.seek(0)
         yield f"/dev/fd/{file.fileno()}"
+
+
+def _anonymous_file() -> IO[bytes]:
+    if sys.platform == "linux":
+        return open(os.memfd_create("pem"), "w+b")
+    else:
+        return tempfile.TemporaryFile()
 
 
 def reason_of(error: ssl.SSLError) -> str:
