@@ -189,7 +189,7 @@ class Forward(_Message, frozen=True, tag="fw"):
     term: Number
     session: Number
     first: Number
-    timeout_s: float
+    timeout_s: Annotated[float, msgspec.Meta(ge=0)]  # which also excludes NaN
     writes: list[tuple[str, bytes]]
 
 

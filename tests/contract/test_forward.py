@@ -244,6 +244,7 @@ async def test_what_is_passed_on_takes_few_connections(
 async def test_who_waits_for_a_lock_keeps_no_other_request_waiting(follower: Node) -> None:
     """Such as the one that keeps the lock for its holder."""
     follower.api.pipeline.forwarder._connections._places.most = 1
+    follower.consensus.keep_history()
 
     def answer(request: Request) -> Silence | Reply:
         return Silence() if "/locks/" in request.target else written()

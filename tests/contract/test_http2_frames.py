@@ -150,7 +150,9 @@ def test_any_frames_in_any_order_leave_a_connection_that_goes_on_or_ends(
                 step = frames.header_frames(newest, encoder.encode(head), ends=ends)
             if isinstance(step, bytes):
                 for at in range(0, len(step), size):
-                    if not world.wire.is_closing():
+                    if served._behind:  # it has paused reading, so a real transport would deliver nothing
+                        await asyncio.sleep(0)
+                    if not world.wire.is_closing() and not served._behind:
                         served.data_received(step[at : at + size])
             else:
                 await happen(world, served, step)

@@ -137,7 +137,7 @@ class _Statements:
             event.data for event in self._other.feed(self._one.greeting) if isinstance(event, Send)
         )
         self._one.feed(greeting)
-        self._feed(self._one, self._one._keys, "answer", self._one._statement, payload)
+        self._feed(self._one, self._one._keys, "reply", self._one._statement, payload)
 
     def _feed(self, end: Acceptor | Dialer, keys: object, key: str, before: bytes, payload: bytes) -> None:
         payload = payload[: handshake.STATEMENT_BYTES_MAX]

@@ -41,17 +41,49 @@ def without_additions(found: Any, expected: Any) -> Any:
     return found
 
 
+def without_leases(response: dict[str, Any], revoked: set[str]) -> dict[str, Any]:
+    """Returns the response to expect once a restore has revoked the leases that held locks."""
+
+    def stays(item: dict[str, Any]) -> bool:
+        return item.get("lease", item.get("id")) not in revoked
+
+    first, *rest = response["body"]
+    if rest:  # an export, whose last line counts and hashes the others
+        *items, end = body = response["body"]
+        if "_end" in end and not all(map(stays, items)):
+            body = [*filter(stays, items), {"_end": True, "count": sum(map(stays, items))}]
+        return {**response, "body": list(filter(stays, body))}
+    if "leases" in first:
+        return {**response, "body": [{"leases": list(filter(stays, first["leases"]))}]}
+    if stays(first):
+        return response
+    if "waiting" in first:
+        return {**response, "body": [{"token": None, "waiting": []}]}
+    return {**response, "status": 404, "body": [{}]}
+
+
 def assert_responds_as_recorded(cluster: MixedCluster, recording: Path, *, restored: bool = False) -> None:
     cluster.start_all()
     cluster.wait_ready()
     cluster.wait_level()
     session = Session(cluster)
     differences = []
-    for check in json.loads((recording / "expected.json").read_text()):
+    checks = json.loads((recording / "expected.json").read_text())
+    bodies = (check["response"]["body"] for check in checks)
+    lock_leases = {body[0]["lease"] for body in bodies if body and "waiting" in body[0]}
+    for check in checks:
         expected = check.pop("response")
         if restored and check["request"].startswith("GET"):  # A restore moves the store's revision ahead.
             expected["body"][-1].pop("revision", None)
-        found = without_additions(session.send(**check), expected)
+            expected = without_leases(expected, lock_leases)
+        response = session.send(**check)
+        if restored and "changes" in (history := response["body"][0]):  # It begins with those revocations.
+            history["changes"] = [
+                each
+                for each in history["changes"]
+                if each["type"] != "delete" or each["previous"].get("lease") not in lock_leases
+            ]
+        found = without_additions(response, expected)
         if found != expected:
             differences.append(f"{check['request']}\n  was {expected}\n  is  {found}")
     assert not differences, "\n".join(differences)

@@ -173,6 +173,11 @@ CASES = [
         good=on_all("raftkv_peer_reachable", steady(0), steady(0), peer="n3"),  # it is away, for all
     ),
     Case(
+        "RaftkvClientUrlFailing",
+        bad=on_all("raftkv_alarm", steady(0), steady(1), alarm="client_url_failing"),
+        good=on_all("raftkv_alarm", steady(0), steady(0), alarm="client_url_failing"),
+    ),
+    Case(
         "RaftkvFollowerLagging",
         bad={**on_all("raftkv_peer_lag", "2000+10x400", peer="n2"), **REACHED},
         good={**on_all("raftkv_peer_lag", "0+0x20 50000+0x3 0+0x400", peer="n2"), **REACHED},  # for a moment
@@ -349,11 +354,6 @@ CASES = [
         "RaftkvCertificateReloadFailing",
         bad=on_all("raftkv_tls_reload_failing", steady(1), port="api"),
         good=on_all("raftkv_tls_reload_failing", steady(0), port="api"),
-    ),
-    Case(
-        "RaftkvClientUrlFailing",
-        bad=on_all("raftkv_alarm", steady(0), steady(1), alarm="client_url_failing"),
-        good=on_all("raftkv_alarm", steady(0), steady(0), alarm="client_url_failing"),
     ),
     Case(
         "RaftkvAuditFailing",

@@ -37,6 +37,7 @@ from raftkv.client import (
     parse_endpoints,
 )
 from raftkv.client.connections import _Connector
+from raftkv.client.deprecated import DeprecatedCalls
 from raftkv.clock import now_s
 from tests.certificates import Certificates
 from tests.unit.fake_node import (
@@ -810,6 +811,8 @@ def public(kind: type) -> dict[str, object]:
 def test_the_synchronous_client_has_every_call_with_the_same_arguments() -> None:
     synchronous = public(SyncClient)
     for name, call in public(Client).items():
+        if hasattr(DeprecatedCalls, name):  # no release had them in SyncClient
+            continue
         assert name in synchronous, f"SyncClient lacks {name}"
         if isinstance(call, property):
             continue

@@ -44,7 +44,7 @@ def steps_taken() -> list[str]:
         "take office": any(core.noop_index for core in cores),
         "send entries": any(isinstance(message, AppendEntries) and message.entries for message in sent),
         "append entries": any(core.last_index > 1 and not core.noop_index for core in cores),
-        "track progress": any(any(core.match_index.values()) for core in cores),
+        "track progress": any(index > 1 for core in cores for index in core.match_index.values()),
         "commit": any(core.commit_index > 1 for core in cores),
         "apply": any(core.last_applied > 1 for core in cores),
     }

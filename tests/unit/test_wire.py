@@ -160,7 +160,7 @@ def test_the_headers_of_an_answer() -> None:
         fields_of(answer, chunked=True)
         == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\nTransfer-Encoding: chunked\r\n'
     )
-    assert fields_of(answer, chunked=False) == f'{kind}ETag: "1"\r\n'
+    assert fields_of(answer, chunked=False) == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\n'
     assert fields_of(Answer(304)) == ""
 
 
