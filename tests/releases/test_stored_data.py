@@ -117,7 +117,11 @@ def test_the_store_restores_and_the_export_imports(recording: Path) -> None:
 
 
 def contents(export: str) -> list[tuple[Any, ...]]:
-    """An import keeps these fields, and assigns new revisions."""
+    """An import keeps these fields, assigns new revisions, and skips the claims of locks."""
     fields = ("key", "key_base64", "value", "value_base64", "content_type")
     items = (json.loads(line) for line in export.splitlines())
-    return [tuple(map(item.get, fields)) for item in items if "_end" not in item]
+    return [tuple(map(item.get, fields)) for item in items if "_end" not in item and not is_claim(item)]
+
+
+def is_claim(item: dict[str, Any]) -> bool:
+    return "lease" in item and item.get("key", "").endswith(f"/{item['lease']}")
