@@ -2,7 +2,7 @@
 """raftkv and its peers under the same load, one after another, round after round.
 
     scripts/bench.py                 everything: an hour and a half
-    scripts/bench.py --bars          only what the bars in docs/benchmarks.md need
+    scripts/bench.py --bars          only the cases that have a target ratio
     scripts/bench.py --quick         the same with two seconds a case and three rounds
     scripts/bench.py --redraw FILE…  tables and chart of earlier runs: rounds of one campaign
     scripts/bench.py --matrix        etcd's API beside etcd, followers, transactions: about 4 minutes
