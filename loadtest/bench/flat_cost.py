@@ -112,7 +112,8 @@ def memory_peaks(directory: Path, value_bytes: int) -> Iterator[tuple[str, int]]
         yield "catching up", peak()
 
         with SyncClient(cluster.api_url(leader)) as client:
-            client.delete_prefix("k", all=True)
+            while client.delete_prefix("k").more:
+                pass
         deadline = time.monotonic() + WAIT_SECONDS_MAX
         while put_batches(cluster, leader, value_bytes, keys_max=keys // 2) < keys // 2:
             if time.monotonic() > deadline:
