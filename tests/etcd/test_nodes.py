@@ -69,7 +69,8 @@ async def test_etcdctl_works_at_every_node(nodes: LocalCluster) -> None:
         await client.put("ours", "1")
         assert await run(nodes, "n2", "get", "--print-value-only", "ours") == "1\n"
         members = (await table(nodes, "n3", "member", "list"))["members"]
-        assert [each["name"] for each in members] == list(nodes.names)
+        assert sorted(each["name"] for each in members) == list(nodes.names)
+        assert members == sorted(members, key=lambda each: each["ID"])  # as in etcd
         status = (await table(nodes, "n3", "endpoint", "status"))[0]["Status"]
         leader = next(each for each in members if each["ID"] == status["leader"])
         assert leader["name"] == nodes.wait_leader()
