@@ -16,6 +16,7 @@ requested point, or it fails and names the points that it can restore.** Absence
     format_1.py      the first release's format, which clusters at level 1 still write; also `format_1_log.py`
     backup.py        runs all of this on the leader
     recovery.py      restores the state at a point in time
+    restorable.py    decides which objects of values the backups still need
     changes.py       finds the revisions that changed given keys
 
 **Concepts.**

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from raftkv.backup.format_1_log import CompatibleLog
 from raftkv.backup.log_shipper import LogArchive, Position
+from raftkv.backup.restorable import Restorable
 from raftkv.backup.snapshot_shipper import ArchivePolicy, Archiver, Situation
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
@@ -92,6 +93,11 @@ class Backup:
         """Returns the index up to which the store has the log, so that the journal may drop it."""
         return EVERYTHING if self._log is None else self._log.archived
 
+    @property
+    def restorable(self) -> Restorable:
+        """The moments whose values must be kept. It advances only while `advance` gets a `retired_index`."""
+        return self._archiver.restorable
+
     def request(self, manifest: Manifest, done: Done) -> None:
         """See `Archiver.request`."""
         self._archiver.request(manifest, done)
@@ -108,9 +114,11 @@ class Backup:
         remembered: StoreIdentity | None,
         *,
         level_1: bool = False,
+        retired_index: int = 0,
     ) -> bool:
         """Call this on every tick. Returns True if a new local snapshot is needed. `remembered` and `level_1`
-        describe the committed membership: its store, and whether its protocol level is 1."""
+        describe the committed membership: its store, and whether its protocol level is 1. See `Situation` for
+        `retired_index`."""
         if self._uses_format_1 and not level_1:
             self._uses_format_1 = False
             self._archiver.look_again()
@@ -123,7 +131,8 @@ class Backup:
                 may_send = remembered.url == self._store.url
             self._log.advance(now, may_send=may_send)
             gap = self._log.gap
-        return self._archiver.advance(Situation(now.term, newest, now.revision, now.log_time_ms, gap))
+        situation = Situation(now.term, newest, now.revision, now.log_time_ms, gap, retired_index)
+        return self._archiver.advance(situation)
 
     def _prepare(self) -> bool:
         """Returns False until the cluster has recorded the store. Runs on an executor thread.

@@ -192,6 +192,7 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     log: tuple[Stretch, ...] = ()
     written_by_format: int = 2  # 1: the end of the log was not recorded
     rebuilt: bool = False  # it was rebuilt from the remaining objects, and nothing was published since
+    values_floor: int = 0  # before this log index, only snapshots still have their values (`restorable.py`)
 
     @property
     def snapshots(self) -> tuple[Upload, ...]:
@@ -218,7 +219,7 @@ def restorable_since_ms(catalogue: Catalogue) -> int:
     undamaged snapshot from which the log continues without a gap.
     """
     for each in catalogue.snapshots if catalogue.log else ():
-        if each.index >= catalogue.log[-1].first - 1 and not each.damage:
+        if each.index >= max(catalogue.log[-1].first - 1, catalogue.values_floor) and not each.damage:
             return time_of(each.snapshot)
     return 0
 

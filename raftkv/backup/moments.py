@@ -62,9 +62,9 @@ class Span:
     end: Moment
 
 
-def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int) -> list[Span]:
+def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, floor: int = 0) -> list[Span]:
     """Returns the restorable spans, oldest first: contiguous parts of the log that begin at a snapshot or at
-    the log's first entry, and isolated snapshots.
+    the log's first entry, and isolated snapshots. Before the index `floor`, only snapshots count.
     """
     runs: list[list[Block]] = []
     for each in blocks:
@@ -76,9 +76,9 @@ def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int) ->
     alone = list(snapshots)
     for run in runs:
         first, last = run[0], run[-1]
-        bases = [each for each in snapshots if first.first - 1 <= each.index <= last.last]
+        bases = [each for each in snapshots if max(first.first - 1, floor) <= each.index <= last.last]
         alone = [each for each in alone if each not in bases]
-        if first.first == founded + 1:
+        if first.first == founded + 1 and floor <= founded:
             bases.insert(0, Moment(founded, 0, max(0, first.earliest_ms)))
         if bases:
             found.append(Span(bases[0], Moment(last.last, last.revision, last.latest_ms)))

@@ -318,6 +318,7 @@ class History:
             blocks,
             [Moment(each.index, each.revision, time_of(each.snapshot)) for each in good],
             FOUNDED_INDEX,
+            self.catalogue.values_floor,
         )
 
     def _times(self, block: Block) -> Iterator[tuple[int, tuple[int, int]]]:

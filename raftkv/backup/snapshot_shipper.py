@@ -20,6 +20,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from raftkv.backup.catalogue import Newest, Upload, Window, restorable_since_ms
+from raftkv.backup.restorable import Restorable
 from raftkv.backup.snapshots import Pruned, PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus
 from raftkv.backup.stored_log import ArchivedLog
@@ -49,7 +50,8 @@ class ArchivePolicy:
 @dataclass(frozen=True, slots=True)
 class Situation:
     """The node's current state. `term` is None unless it is the leader. The archived log has a gap before
-    index `gap`, unless that is 0.
+    index `gap`, unless that is 0. `retired_index` is the log index at which the newest object of values that
+    still exists was retired, or 0. It can be deleted only after a later snapshot, even in an idle cluster.
     """
 
     term: int | None
@@ -57,6 +59,7 @@ class Situation:
     revision: int  # applied
     log_time_ms: int
     gap: int = 0
+    retired_index: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,6 +72,7 @@ class _Outcome:
     pruned: Pruned | None
     since_ms: int  # see `restorable_since_ms`
     prune_error: RaftkvError | None
+    restorable: Restorable
 
 
 class Archiver:
@@ -109,6 +113,8 @@ class Archiver:
         self._log_time_ms = 0
         self._gap = 0
         self._since_ms = 0
+        self._retired_index = 0
+        self.restorable = Restorable()
         self.published: Upload | None = None
         self.uploads = 0
         self.uploaded_bytes = 0
@@ -162,6 +168,7 @@ class Archiver:
         if now.gap != self._gap:
             self._gap, self.published, self._looked_at = now.gap, None, float("-inf")
         self._term, self._log_time_ms = now.term, now.log_time_ms
+        self._retired_index = now.retired_index
         if self._stopped or self.running:
             return False
         if now.term is None:
@@ -179,7 +186,7 @@ class Archiver:
     def _is_due(self, now: Situation) -> bool:
         if self._waiting or self._look_due or self._looked_term != now.term or self.failures_in_row:
             return True
-        if self._clock() - self._looked_at >= HOUSEKEEPING_S:
+        if self._clock() - self._looked_at >= self._housekeeping_s:
             return True
         newer = now.newest is not None and (self.published is None or now.newest.index > self.published.index)
         if newer and self.open_gap:
@@ -188,6 +195,12 @@ class Archiver:
         if self._policy.interval_s:
             pause_s = min(pause_s, self._policy.interval_s)
         return newer and self._clock() - self._judged_at >= pause_s
+
+    @property
+    def _housekeeping_s(self) -> float:
+        if self._retired_index and self._policy.interval_s:
+            return min(HOUSEKEEPING_S, self._policy.interval_s)
+        return HOUSEKEEPING_S
 
     def _wants_snapshot(self, now: Situation) -> bool:
         if self._looked_term != now.term or self.failures_in_row:
@@ -200,7 +213,9 @@ class Archiver:
         since = self._looked_first if age_s is None else self._clock() - age_s
         if self._clock() - max(since, self._judged_at) < self._policy.interval_s:
             return False
-        return now.revision > (self.published.revision if self.published is not None else 0)
+        if self.published is None:
+            return bool(now.revision or now.retired_index)
+        return now.revision > self.published.revision or now.retired_index > self.published.index
 
     # --- the job -----------------------------------------------------------------------------------
 
@@ -232,13 +247,15 @@ class Archiver:
         elif there is not None and asked:
             answer = self._snapshots.manifest(there.snapshot)
         seconds = self._clock() - began
-        pruned, error, since_ms = None, None, self._since_ms
+        pruned, error, since_ms, restorable = None, None, self._since_ms, self.restorable
         try:
             pruned = self._snapshots.prune(self._policy.keep, term=term, now_log_ms=self._log_time_ms)
+            if self._retired_index:
+                restorable = self._snapshots.release_values(pruned.log_index)
             since_ms = restorable_since_ms(self._log.enter_sections())
         except RaftkvError as problem:
             error = problem
-        return _Outcome(there, answer, uploaded, newer, seconds, pruned, since_ms, error)
+        return _Outcome(there, answer, uploaded, newer, seconds, pruned, since_ms, error, restorable)
 
     def _is_worth_sending(self, target: Manifest) -> bool:
         log = self._log.newest()
@@ -278,6 +295,7 @@ class Archiver:
             self._looked_first = self._clock()
         self._looked_term, self._looked_at = term, self._clock()
         self.published, self._since_ms = outcome.published, outcome.since_ms
+        self.restorable = outcome.restorable
         if outcome.judged:
             self._judged_at = self._clock()
         if outcome.uploaded is not None:

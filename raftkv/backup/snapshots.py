@@ -28,6 +28,7 @@ from raftkv.backup.catalogue import (
     encode_with_places,
     with_places,
 )
+from raftkv.backup.restorable import Restorable, raise_floor
 from raftkv.backup.store import OBJECT_BYTES_MAX, BackupStore, parts_of
 from raftkv.backup.stored_log import ArchivedLog
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
@@ -50,10 +51,12 @@ class Listed:
 
 @dataclass(frozen=True, slots=True)
 class Pruned:
-    """The ids of the removed snapshots, and the names of the removed unfinished uploads."""
+    """The ids of the removed snapshots, and the names of the removed unfinished uploads. Retention needs no
+    log entry up to `log_index`."""
 
     snapshots: tuple[str, ...]
     unfinished: tuple[str, ...]
+    log_index: int = 0
 
 
 class PublishedSnapshots:
@@ -206,11 +209,19 @@ class PublishedSnapshots:
         with _unless_full():  # deleting snapshots makes room, and the next prune finishes this
             unfinished = self._remove_unfinished(term)
         removed: list[Upload] = []
+        log_index = 0
         if keep is not None:
             removed, log_index = self._doomed(keep, now_log_ms)
             self._remove(removed)
             ArchivedLog(self._store, self.cluster).prune(log_index)
-        return Pruned(tuple(each.snapshot for each in removed), tuple(unfinished))
+        return Pruned(tuple(each.snapshot for each in removed), tuple(unfinished), log_index)
+
+    def release_values(self, index: int) -> Restorable:
+        """Gives up the moments before `index`, except for snapshots, and returns what remains. A full store
+        can't record that, but it still applies, because deleting values makes room."""
+        with _unless_full():
+            self._change(lambda known: raise_floor(known, index))
+        return Restorable.of(raise_floor(self.catalogue(), index))
 
     def _remove_unfinished(self, term: int | None) -> list[str]:
         now_ms = self._store.now_ms()

@@ -1,0 +1,49 @@
+"""Decides whether a backup still needs an object of values (`raftkv/values`). No I/O.
+
+An object can be referenced from the log entry that reserves it until the entry that retires it. A backup
+needs it if the state after any entry in that interval can be restored:
+
+    pinned snapshot            floor
+          |                      |==========  every moment, including those that are not uploaded yet
+      [--kept--)  [--garbage--) [--kept--)    objects
+
+The log is pruned in large sections, so it usually begins long before the floor. A cluster with large values
+has a small log, and would never free anything if that log counted. The catalogue therefore records the floor,
+and `raftkv backup status` does not offer earlier moments.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from msgspec.structs import replace
+
+from raftkv.backup.catalogue import Catalogue
+
+
+@dataclass(frozen=True, slots=True)
+class Restorable:
+    """The log indexes that a restore may ask for: all from `floor` on, and those of `snapshots`.
+
+    This set only shrinks, so a stale instance is safe. The default keeps every object.
+    """
+
+    floor: int = 0
+    snapshots: tuple[int, ...] = ()
+
+    @classmethod
+    def of(cls, catalogue: Catalogue) -> Restorable:
+        indexes = (each.index for each in catalogue.uploads if each.state != "gone")
+        return cls(
+            catalogue.values_floor, tuple(index for index in indexes if index < catalogue.values_floor)
+        )
+
+    def needs(self, first_index: int, retired_index: int) -> bool:
+        """Whether to keep an object that only the states in [first_index, retired_index) can reference."""
+        return retired_index > self.floor or any(
+            first_index <= index < retired_index for index in self.snapshots
+        )
+
+
+def raise_floor(catalogue: Catalogue, index: int) -> Catalogue:
+    return replace(catalogue, values_floor=max(catalogue.values_floor, index))
