@@ -284,6 +284,30 @@ class StoreUnavailable(Unavailable):
         self.reason = reason
 
 
+class ValueLost(RaftkvError):
+    """The store responded, but the object that holds a value is "missing" or "damaged", as `reason` says."""
+
+    code = "value_lost"
+
+    def __init__(self, message: str, *, reason: str) -> None:
+        super().__init__(message)
+        self.reason = reason
+
+
+class ResultUnavailable(RaftkvError):
+    """The write was committed, but its result includes a value that could not be read from the store."""
+
+    code = "result_unavailable"
+    outcome = "unknown"
+    retryable = True
+
+
+class ValueNotInline(RaftkvError):
+    """The value is large, so only `GET /v1/kv/{key}` can return it."""
+
+    code = "value_not_inline"
+
+
 class StoreFenced(RaftkvError):
     """A later leader publishes to the store. This one's unfinished uploads no longer count."""
 

@@ -171,7 +171,8 @@ EVERYWHERE = (
     "http_version",
 )
 READ = ("no_leader", "not_ready", "too_stale")
-PAST = (*READ, "compacted")
+COLD = ("store_unavailable", "value_lost")  # of routes that may need a value from the store
+PAST = (*READ, *COLD, "compacted")
 WRITE = (
     "in_flight",
     "idempotency_mismatch",
@@ -252,7 +253,7 @@ _ON_KEY: tuple[Route, ...] = (
         (OP, *in_query(*POSTED.values()), IF_REVISION, *FENCE, TIMEOUT),
         (*CONDITION_HEADERS, "Content-Type", *WRITE_HEADERS),
         body="*/*",
-        problems=(*WRITE, *GROW, *CONDITIONAL, *FENCED, *BODY, "not_a_number"),
+        problems=(*WRITE, *GROW, *CONDITIONAL, *FENCED, *BODY, *COLD, "not_a_number"),
         access="write_key",
     ),
 )
@@ -358,7 +359,18 @@ ROUTES: tuple[Route, ...] = (
         (*FENCE, TIMEOUT),
         ("Content-Type", *WRITE_HEADERS),
         body=JSON,
-        problems=(*WRITE, *GROW, *FENCED, *BODY, "not_a_number", "lease_not_found", "too_many_leases"),
+        problems=(
+            *WRITE,
+            *GROW,
+            *FENCED,
+            *BODY,
+            *COLD,
+            "result_unavailable",
+            "value_not_inline",
+            "not_a_number",
+            "lease_not_found",
+            "too_many_leases",
+        ),
         access="operations",
     ),
     Route(

@@ -32,6 +32,8 @@ class Limits:
 
     key_bytes_max: int = 4096
     value_bytes_max: int = 1 << 20
+    large_value_bytes_max: int = 5 << 30
+    value_cache_bytes_max: int = 256 << 20
     content_type_bytes_max: int = 256
     body_bytes_max: int = 4 << 20
     batch_line_bytes_max: int = 4 << 20
@@ -84,7 +86,23 @@ LIMITS: tuple[Limit, ...] = (
         1,
         8 << 20,
         "bytes",
-        "Bytes of a value. Larger ones belong in an object store.",
+        "Bytes of a value. Larger ones need --values-in-store.",
+    ),
+    Limit(
+        "large_value_bytes_max",
+        5 << 30,
+        1,
+        1 << 40,
+        "bytes",
+        "Bytes of a value that is streamed to the store, with --values-in-store.",
+    ),
+    Limit(
+        "value_cache_bytes_max",
+        256 << 20,
+        0,
+        1 << 50,
+        "bytes",
+        "Memory for the cache of cold values, with --values-in-store.",
     ),
     Limit("content_type_bytes_max", 256, 32, 1024, "bytes", "Bytes of a stored Content-Type."),
     Limit("body_bytes_max", 4 << 20, 1024, 32 << 20, "bytes", "Bytes of a JSON body, such as a transaction."),
@@ -244,6 +262,7 @@ LASTING_HISTORY_BYTES_MAX = 2 << 30  # etcd's default quota, which its history c
 MEMORY_SHARES = {
     "quota_bytes": 24,
     "buffered_body_bytes_max": 8,
+    "value_cache_bytes_max": 4,
     "idempotency_bytes_max": 4,
     "history_bytes_max": 4,
     "snapshot_log_bytes_max": 4,

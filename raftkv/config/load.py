@@ -84,6 +84,7 @@ class Config:
     allow_host: tuple[str, ...] = ()
     allow_origin: tuple[str, ...] = ()
     snapshots: str | None = None  # URL of the backup store, if any
+    values_in_store: bool = False
     backup_key_file: Path | None = None
     backup_keys: tuple[bytes, ...] = field(default=(), repr=False)  # the first one encrypts, all decrypt
     encrypt_data_dir: bool = False
@@ -407,6 +408,8 @@ def _check_together(config: Config) -> None:
             "--encrypt-data-dir needs a key: give --backup-key-file or RAFTKV_BACKUP_KEY; `raftkv backup "
             "new-key` makes one"
         )
+    if config.values_in_store and config.snapshots is None:
+        raise ConfigError("--values-in-store needs a store for the values: set --snapshots")
     if config.drill_interval and (config.snapshots is None or not config.archive_interval):
         raise ConfigError(
             "--drill-interval needs --snapshots, and an --archive-interval above 0: a drill restores "

@@ -446,6 +446,16 @@ SETTINGS: tuple[Setting, ...] = (
         "Store for backups, the same on every member. Each node keeps its own snapshots in any case.",
     ),
     Setting(
+        "values_in_store",
+        parse_switch,
+        "true or false",
+        "true",
+        "Keep large and cold values in the store of --snapshots, with memory as their cache. The store then "
+        "holds their only copy.",
+        False,
+        switch=True,
+    ),
+    Setting(
         "route",
         one_of("forward", "redirect"),
         "forward or redirect",

@@ -50,6 +50,7 @@ from raftkv.raft.messages import Message
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import AgreementStatus, Leadership, NodeStatus
 from raftkv.snapshot.store import Store
+from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.node")
 
@@ -79,6 +80,7 @@ class NodeSettings:
     disk_keys: DiskKeys = NOT_ENCRYPTED  # for the journal; `open_store` has its own
     joining: bool = False  # wait to be added to a cluster instead of bootstrapping one
     legacy_secret: bytes | None = None  # see `Transport`
+    values_in_store: bool = False
 
 
 class RaftNode:
@@ -115,6 +117,11 @@ class RaftNode:
         self._measures = Measures()
         self.snapshots = Snapshots(
             self._workers, remote, running=self._running, cluster=lambda: self._links.cluster
+        )
+        self.values = (
+            None
+            if remote is None
+            else ValueStore(remote, self._workers.run, self._membership, enabled=settings.values_in_store)
         )
         self._drills: Drills | None = None
         self._disk: DataDirectory | None = None
@@ -250,6 +257,9 @@ class RaftNode:
                 level=known.common_protocol(self._settings.name),
                 store=None if backup is None else backup.identity,
             )
+
+    def _membership(self) -> Membership | None:
+        return None if self.engine is None else self.engine.core.committed_membership
 
     def _check_wall_clock(self, engine: Engine) -> None:
         """Log time is monotonic, so its mapping to wall time goes wrong when the system clock is set."""

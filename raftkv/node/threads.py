@@ -4,6 +4,7 @@ loop as callbacks.
     journal         writes group commits that are large or need a new segment
     snapshot        creates, receives and prunes snapshots
     snapshot-read   serves a snapshot to a follower
+    values-…        the pools of `values/store.py`
 
 A call to the backup store can block for as long as the store is unreachable. Unlike those of
 ThreadPoolExecutor, these are daemon threads, so such a call can't keep the process from exiting.
@@ -14,32 +15,34 @@ from __future__ import annotations
 import asyncio
 import queue
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkv.errors import Overloaded, StoreUnavailable
 from raftkv.futures import callback_for
-from raftkv.raft.catch_up import STORE_WORKER
 
 T = TypeVar("T")
 
-DISK_WORKERS = ("journal", "snapshot", "snapshot-read")
-STORE_WORKERS = (STORE_WORKER, "archive", "log-archive")
+DISK_WORKERS = ("journal", "snapshot", "snapshot-read")  # Every other thread calls the store.
 STORE_CALLS_MAX = 4  # concurrent client calls; each has a thread and may block for 15 s
 STORE_CALL_S = 20.0  # longer than any of the stores' own timeouts
 STOP_STORE_S = 1.0  # how long shutdown waits for the store
+STOP_IDLE_S = 0.05  # after that time, how long it still waits for each thread
 
 
 class Workers:
     def __init__(self) -> None:
-        self._workers = {name: Worker(f"raftkv-{name}") for name in DISK_WORKERS + STORE_WORKERS}
+        self._workers = {name: Worker(f"raftkv-{name}") for name in DISK_WORKERS}
         self._store_calls = 0
         self._stopping = False
 
     def run(self, worker: str, job: Callable[[], Any], done: Callable[[Any], None]) -> None:
         """Runs `job`, then calls `done` on the loop with its result or exception. A no-op after `stop`."""
         if not self._stopping:
+            if worker not in self._workers:
+                self._workers[worker] = Worker(f"raftkv-{worker}")
             self._workers[worker].submit(_reporting(job, done))
 
     async def call(self, worker: str, job: Callable[[], T]) -> T:
@@ -79,8 +82,10 @@ class Workers:
 
     async def leave_store(self) -> bool:
         """Stops the store's threads. Returns False if some are still blocked; only process exit ends them."""
-        workers = [self._workers[name] for name in STORE_WORKERS]
-        ended = all([await asyncio.to_thread(worker.close, STOP_STORE_S) for worker in workers])
+        workers = [worker for name, worker in self._workers.items() if name not in DISK_WORKERS]
+        deadline, ended = time.monotonic() + STOP_STORE_S, True
+        for worker in workers:
+            ended &= await asyncio.to_thread(worker.close, max(STOP_IDLE_S, deadline - time.monotonic()))
         return ended and not self._store_calls
 
     async def close(self) -> None:

@@ -43,6 +43,7 @@ def node_settings(config: Config) -> NodeSettings:
         disk_keys=disk_keys(config),
         secrets=config.secrets,
         legacy_secret=config.legacy_secret,
+        values_in_store=config.values_in_store,
         listen=config.raft,
         timing=Timing(
             election_timeout_s_min=config.election_timeout_ms_min / 1000,
@@ -182,6 +183,7 @@ def make_service(config: Config, node: RaftNode) -> KVService:
         list_bytes_max=limits.list_bytes_max,
         answer_bytes_max=limits.list_bytes_max + limits.value_bytes_max,  # a page, and the value that ends it
         exports_max=limits.exports_max,
+        values=node.values,
         requires_token=config.auth == "tokens",
         capacity=Capacity(
             quota_bytes=limits.quota_bytes,

@@ -27,6 +27,7 @@ from raftkv.service.reads import LINEARIZABLE, Reads
 from raftkv.service.scans import read_transaction
 from raftkv.service.watches import Watches
 from raftkv.service.writes import NODE_OWNER, Writes
+from raftkv.values.store import ValueStore
 
 LONG_BYTES = 64 << 10  # a larger value or transaction takes more than 0.1 ms
 OWN_WRITE_S = 5.0  # the timeout of a write that no client waits for
@@ -57,11 +58,13 @@ class KVService:
         answer_bytes_max: int = 9 << 20,
         exports_max: int = 4,
         capacity: Capacity | None = None,
+        values: ValueStore | None = None,
         requires_token: bool = False,
     ) -> None:
         """With `requires_token`, the node is not ready until the cluster has a token."""
         self.name = name
         self.consensus = consensus
+        self.values = values  # None if the node has no store
         self.retiring = False
         self.takes_clients: Callable[[], bool] = lambda: True  # whether any of the node's processes does
         self.list_bytes_max = list_bytes_max

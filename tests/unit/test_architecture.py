@@ -29,6 +29,7 @@ SERVING = WORDS | {
     "net",
     "raft",
     "service",
+    "values",
     "wire",
 }
 PARTS = {
@@ -49,6 +50,7 @@ PARTS = {
     "journal": WORDS | {"encryption", "kv"},
     "snapshot": WORDS | {"encryption", "kv", "journal.disk"},  # the one seam to a file system
     "backup": WORDS | {"encryption", "kv", "snapshot"},
+    "values": WORDS | {"backup", "futures", "kv", "metrics"},
     "raft": WORDS | {"kv", "journal", "snapshot", "metrics", "backup.status"},
     "peers": WORDS | {"net", "raft"},
     "node": WORDS
@@ -64,8 +66,9 @@ PARTS = {
         "peers",
         "raft",
         "snapshot",
+        "values",
     },
-    "service": WORDS | {"budget", "futures", "backup", "kv", "metrics", "raft", "snapshot"},
+    "service": WORDS | {"budget", "futures", "backup", "kv", "metrics", "raft", "snapshot", "values"},
     "access": WORDS | {"budget", "kv", "net.tls.contexts"},
     "wire": WORDS | {"access", "budget", "clock", "config.limits", "kv", "service"},
     # A node that forwards a write is a client of the leader.

@@ -1,0 +1,170 @@
+"""The objects that hold values: their format, and blocking reads and writes over a `Bucket`.
+
+An object is an immutable string of bytes with a number, which the cluster reserves through its log. It is
+stored in parts, each under its own name, so that no call to the store moves more than about 4 MiB.
+
+    name  = "values." <cluster id> "." <object number, 16 hex digits> "." <part number>
+    part  = "rkv-val" | format u8 | block*            every part but the last has 64 blocks
+    block = 64 KiB of the object | CRC-32 u32         the last block may be shorter; little endian
+
+A name does not begin with the cluster id, because `backup remove-cluster` of older releases deletes those.
+
+The CRC also covers the object's number and the block's offset, so a block in the wrong place is detected. It
+does not cover the cluster, so a restore can copy parts as they are. An encrypted bucket encrypts and
+authenticates each part under its name.
+
+Every read is verified. A whole value is checked against the digest in its reference, so that reading 4 KB
+transfers 4 KB. Any other range is read in whole blocks, and checked against their CRCs.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+import struct
+import zlib
+from collections.abc import Iterator
+from typing import Final
+
+from raftkv.backup.bucket import Bucket
+from raftkv.errors import SnapshotDamaged, SnapshotMissing, ValueLost
+
+BLOCK_BYTES: Final = 64 << 10
+PART_BYTES: Final = 4 << 20
+
+# The header also keeps a value from looking like an encrypted object.
+_HEADER: Final = b"rkv-val\x01"
+_CRC: Final = struct.Struct("<I")
+_POSITION: Final = struct.Struct("<QQ")
+_STORED_BLOCK_BYTES: Final = BLOCK_BYTES + _CRC.size
+_PART_NAME: Final = re.compile(r"values\.([0-9a-f]{32})\.([0-9a-f]{16})\.([0-9]{1,10})", re.ASCII)
+
+
+class Objects:
+    """One cluster's objects. Every method blocks, and raises StoreUnavailable if the store fails. Reads raise
+    ValueLost if a part is missing or damaged."""
+
+    def __init__(self, bucket: Bucket, cluster: str) -> None:
+        self.bucket = bucket
+        self.cluster = cluster
+
+    def part_name(self, number: int, part: int) -> str:
+        return f"values.{self.cluster}.{number:016x}.{part}"
+
+    def part_names(self, number: int, size: int) -> list[str]:
+        """Returns the names of all parts of an object of `size` bytes."""
+        return [self.part_name(number, part) for part in range(parts_in(size))]
+
+    def write(self, number: int, data: bytes) -> None:
+        """Durably writes a whole object."""
+        view = memoryview(data)
+        self.bucket.write(
+            (name, _encode(number, part, view[part * PART_BYTES :][:PART_BYTES]))
+            for part, name in enumerate(self.part_names(number, len(data)))
+        )
+
+    def write_part(self, number: int, part: int, data: bytes | bytearray | memoryview) -> None:
+        """Durably writes one part. Every part but the last must have PART_BYTES."""
+        assert len(data) <= PART_BYTES
+        self.bucket.write([(self.part_name(number, part), _encode(number, part, memoryview(data)))])
+
+    def remove(self, number: int, size: int) -> None:
+        """Removes every part that an object of up to `size` bytes can have. Missing parts are ignored."""
+        self.bucket.remove(self.part_names(number, size))
+
+    def read(self, number: int, offset: int, length: int) -> bytes:
+        """Returns a range that lies inside the object."""
+        return b"".join(piece for span in _spans(offset, length) for piece in self._verified(number, *span))
+
+    def read_part(self, number: int, part: int, size: int) -> bytes:
+        """Returns one part of an object of `size` bytes."""
+        return self.read(number, part * PART_BYTES, min(PART_BYTES, size - part * PART_BYTES))
+
+    def verify(self, number: int, size: int) -> None:
+        """Reads the whole object, one part at a time."""
+        for part in range(parts_in(size)):
+            self.read_part(number, part, size)
+
+    def read_value(self, number: int, offset: int, length: int, digest: bytes) -> bytes:
+        """Returns the value at this range, whose SHA-256 must be `digest`."""
+        value = b"".join(piece for span in _spans(offset, length) for piece in self._exact(number, *span))
+        self.check_digest(number, offset, value, digest)
+        return value
+
+    def check_digest(self, number: int, offset: int, value: bytes, digest: bytes) -> None:
+        """Raises ValueLost unless the value, which was read at `offset`, has this SHA-256."""
+        if hashlib.sha256(value).digest() != digest:
+            raise self._lost(number, offset // PART_BYTES, "damaged", "does not match the value's digest")
+
+    def _verified(self, number: int, part: int, start: int, end: int) -> Iterator[memoryview]:
+        """Yields bytes `start` to `end` of a part, after checking the CRC of each block."""
+        blocks = range(start - start % BLOCK_BYTES, end, BLOCK_BYTES)
+        stored = self._fetch(number, part, _stored_offset(blocks[0]), len(blocks) * _STORED_BLOCK_BYTES)
+        for index, at in enumerate(blocks):
+            block = stored[index * _STORED_BLOCK_BYTES :][:_STORED_BLOCK_BYTES]
+            data, crc = block[: -_CRC.size], block[-_CRC.size :]
+            if len(data) < min(BLOCK_BYTES, end - at):
+                raise self._lost(number, part, "damaged", "is truncated")
+            if crc != _checksum(number, part * PART_BYTES + at, data):
+                raise self._lost(number, part, "damaged", f"has a wrong checksum at offset {at}")
+            yield data[max(0, start - at) : end - at]
+
+    def _exact(self, number: int, part: int, start: int, end: int) -> Iterator[memoryview]:
+        """Yields bytes `start` to `end` of a part without verifying them."""
+        first = _stored_offset(start)
+        stored = self._fetch(number, part, first, _stored_offset(end - 1) + 1 - first)
+        for at in range(-(start % BLOCK_BYTES), len(stored), _STORED_BLOCK_BYTES):
+            yield stored[max(0, at) : at + BLOCK_BYTES]
+
+    def _fetch(self, number: int, part: int, offset: int, size: int) -> memoryview:
+        try:
+            return memoryview(self.bucket.read(self.part_name(number, part), offset, size))
+        except SnapshotMissing as error:
+            raise self._lost(number, part, "missing", "is missing") from error
+        except SnapshotDamaged as error:
+            raise self._lost(number, part, "damaged", "was altered since it was encrypted") from error
+
+    def _lost(self, number: int, part: int, reason: str, problem: str) -> ValueLost:
+        return ValueLost(
+            f"the object {self.part_name(number, part)} in {self.bucket.url} {problem}: restore it from a "
+            "mirror of the store, or write the key again",
+            reason=reason,
+        )
+
+
+def parts_in(size: int) -> int:
+    """Returns the number of parts of an object of `size` bytes."""
+    return max(1, -(-size // PART_BYTES))
+
+
+def parse_part_name(name: str) -> tuple[str, int, int] | None:
+    """Returns `(cluster, object number, part number)`, or None if this is not the name of a part."""
+    match = _PART_NAME.fullmatch(name)
+    return None if match is None else (match[1], int(match[2], 16), int(match[3]))
+
+
+def _encode(number: int, part: int, data: memoryview) -> bytes:
+    pieces: list[bytes | memoryview] = [_HEADER]
+    for at in range(0, len(data), BLOCK_BYTES):
+        block = data[at : at + BLOCK_BYTES]
+        pieces += block, _checksum(number, part * PART_BYTES + at, block)
+    return b"".join(pieces)
+
+
+def _checksum(number: int, offset: int, block: memoryview) -> bytes:
+    return _CRC.pack(zlib.crc32(block, zlib.crc32(_POSITION.pack(number, offset))))
+
+
+def _stored_offset(offset: int) -> int:
+    """Maps an offset in a part's content to the offset in the stored part."""
+    return len(_HEADER) + offset + offset // BLOCK_BYTES * _CRC.size
+
+
+def _spans(offset: int, length: int) -> Iterator[tuple[int, int, int]]:
+    """Splits a range of an object into `(part number, start, end)`, with offsets in each part."""
+    end = offset + length
+    while offset < end:
+        part, start = divmod(offset, PART_BYTES)
+        taken = min(end - offset, PART_BYTES - start)
+        yield part, start, start + taken
+        offset += taken
