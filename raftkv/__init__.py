@@ -21,6 +21,7 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     backup/               snapshots and the log in a store outside the cluster, and restores from it
     kv/                   the state machine: the data, and the commands that change it. No I/O
     net/                  addresses, name resolution and TLS
+    system/               the clock, control groups, threads, and files that people edit
     client/               the Python client
     embedded/             a node inside an application; `testing.py` makes it a pytest fixture
     objects/              PySyncObj's replicated objects, on top of the client
@@ -28,8 +29,7 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     model.py, errors.py   the values and errors that all layers share
     budget.py             connection slots and memory, with a share for each caller
     encryption.py         encrypts backups and data directories
-    watched_files.py      files that are reloaded when they change
-    cgroups.py, clock.py, durations.py, futures.py, metrics.py, text_files.py
+    metrics.py            counters and histograms, and their Prometheus export
 
 Imports point one way: http -> {rest, etcd} -> api -> service -> raft -> {journal, snapshot} -> kv, and
 node -> peers -> raft. `server/` sees everything. The command line is in `cluster/`, outside of this package.

@@ -15,7 +15,7 @@ from cluster.commands.connection import EXIT_UNAVAILABLE, client_settings, conne
 from cluster.commands.group import Group
 from cluster.diagnosis import bundle as contents
 from raftkv.client import Client
-from raftkv.text_files import NotText
+from raftkv.system.text_files import NotText
 
 
 @click.group(

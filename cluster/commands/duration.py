@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from raftkv.durations import Unit, parse_duration
+from raftkv.config.durations import Unit, parse_duration
 
 
 class Duration(click.FloatRange):

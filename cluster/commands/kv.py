@@ -27,7 +27,7 @@ from cluster.commands.tree import tree
 from cluster.commands.value import VALUE, bytes_of
 from raftkv.client import ClientError, HeldLock, Item, SyncClient
 from raftkv.client.answers import fields_of_key, fields_of_value, key_text, to_json
-from raftkv.text_files import NotText, decode_text, strip_json_comments
+from raftkv.system.text_files import NotText, decode_text, strip_json_comments
 
 
 @click.group(

@@ -24,7 +24,7 @@ from cluster.commands.output import print_json, print_table
 from cluster.commands.role import described, grant_options, grants_of
 from raftkv.access.secret import new_token
 from raftkv.client import SyncClient
-from raftkv.durations import parse_duration
+from raftkv.config.durations import parse_duration
 from raftkv.kv.tokens import CERTIFICATE
 
 

@@ -26,7 +26,7 @@ from cluster.deployment import templates
 from raftkv.access.secret import new_token
 from raftkv.model import Member
 from raftkv.net.addresses import parse_name
-from raftkv.text_files import read_text
+from raftkv.system.text_files import read_text
 
 PLAN_FILE = "cluster.json"
 CERTIFICATE_DAYS = 730  # Apple's systems reject server certificates that last over 825 days

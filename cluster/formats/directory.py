@@ -23,7 +23,7 @@ from cluster.formats.records import Entry, FormatError, Record, Warn, put
 from raftkv.client.answers import key_bytes, key_text
 from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.model import DEFAULT_CONTENT_TYPE
-from raftkv.text_files import read_text
+from raftkv.system.text_files import read_text
 
 MANIFEST = ".raftkv-export.json"
 FILE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].most

@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from dotenv.parser import parse_stream
 
 from cluster.formats.records import Entry, FormatError, Record, Warn, as_text, put
-from raftkv.text_files import normalize_newlines
+from raftkv.system.text_files import normalize_newlines
 
 HEADER = "# Environment variables exported from raftkv."
 _KEY_COMMENT = "# raftkv key: "

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Sequence
 from cluster.formats import ndjson, other_stores
 from cluster.formats.nested import BINARY, Tree, Unquoted, compact_json, flatten, nest
 from cluster.formats.records import Entry, FormatError, Record, Warn, decode_base64
-from raftkv.text_files import strip_json_comments
+from raftkv.system.text_files import strip_json_comments
 
 _WHITESPACE = re.compile(r"\s*")
 _SURROGATE = re.compile("[\ud800-\udfff]")

@@ -30,7 +30,7 @@ from cluster.formats import (
 )
 from cluster.formats.records import FormatError, Record, Warn, unique
 from cluster.formats.streams import check_size, utf8_chunks, whole_lines
-from raftkv.text_files import NotText, normalize_newlines
+from raftkv.system.text_files import NotText, normalize_newlines
 
 Batches = Iterator[Iterable[Record]]
 

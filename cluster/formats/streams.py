@@ -14,7 +14,7 @@ from itertools import chain
 from typing import BinaryIO
 
 from cluster.formats.records import Damaged, FormatError
-from raftkv.text_files import NotText, detect_encoding
+from raftkv.system.text_files import NotText, detect_encoding
 
 CHUNK_BYTES = 256 << 10
 # The most that is held in memory: a line, or a whole document. It also stops a decompression bomb.

@@ -36,7 +36,7 @@ from cluster.local.ports import PORTS_A_NODE
 from raftkv.access.secret import new_token
 from raftkv.config.load import cores, workers_for
 from raftkv.net.tls.contexts import client_context
-from raftkv.text_files import read_text, strip_comments
+from raftkv.system.text_files import read_text, strip_comments
 
 POLL_SECONDS = 0.05
 STATUS_TIMEOUT_SECONDS = 5.0  # a starved node is slow, not down

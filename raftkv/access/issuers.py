@@ -33,7 +33,7 @@ import jwt
 from raftkv.access.guard import Hasher, Identity
 from raftkv.errors import ConfigError, NotReady, Unauthenticated
 from raftkv.net.tls.contexts import client_context, load_ca
-from raftkv.text_files import read_text, strip_comments, strip_json_comments
+from raftkv.system.text_files import read_text, strip_comments, strip_json_comments
 
 log = logging.getLogger("raftkv.audit")
 

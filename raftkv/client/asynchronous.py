@@ -27,7 +27,7 @@ from raftkv.client.mirror import Mirrors
 from raftkv.client.nodes import Nodes
 from raftkv.client.queues import Queues
 from raftkv.client.requests import Requests
-from raftkv.clock import now_s
+from raftkv.system.clock import now_s
 
 DEFAULT_TIMEOUT_SECONDS: Final = 15.0
 

@@ -30,7 +30,7 @@ from raftkv.client.answers import (
     key_of,
 )
 from raftkv.client.requests import TIMEOUT_SECONDS_MAX, Query, Request, Requests, json_request
-from raftkv.clock import now_s
+from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.client")
 

@@ -27,7 +27,7 @@ import msgspec
 
 from raftkv.client.retry import origin_of
 from raftkv.net.tls.contexts import client_context
-from raftkv.text_files import NotText, read_text, strip_comments, strip_json_comments
+from raftkv.system.text_files import NotText, read_text, strip_comments, strip_json_comments
 
 DEFAULT_ENDPOINTS: Final = ("http://127.0.0.1:8400", "http://127.0.0.1:8410", "http://127.0.0.1:8420")
 # These have no scheme, because it depends on whether certificates are configured.

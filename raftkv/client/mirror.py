@@ -18,7 +18,7 @@ from typing import Any, Final, Self
 from raftkv.client.answers import ClientError, Problem, Unavailable
 from raftkv.client.requests import Requests
 from raftkv.client.watching import Update, follow
-from raftkv.clock import now_s
+from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.client")
 

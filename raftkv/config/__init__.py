@@ -5,5 +5,5 @@ manual, and these must never disagree.
 
 `settings.py` declares every setting and `limits.py` every limit. `load.py` reads them from flags, environment
 variables and a TOML file into a frozen `Config`. `deprecated.py` keeps the settings of earlier releases
-working, and `variables.py` warns about misspelled variables.
+working, and `variables.py` warns about misspelled variables. `durations.py` parses `30s` and `1h30m`.
 """

@@ -22,7 +22,6 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any, Literal
 
-from raftkv import cgroups
 from raftkv.access.secret import FORM, split
 from raftkv.config.deprecated import DEPRECATED, deprecation_warnings, snapshot_retention
 from raftkv.config.limits import MEMORY_BYTES_LEAST, WORKER_BYTES, Limits, within_memory, without_workers
@@ -39,7 +38,8 @@ from raftkv.config.variables import unknown_variable_warnings
 from raftkv.errors import ConfigError
 from raftkv.model import Member
 from raftkv.net.addresses import Address
-from raftkv.text_files import NotText, decode_text, read_text, strip_comments
+from raftkv.system import cgroups
+from raftkv.system.text_files import NotText, decode_text, read_text, strip_comments
 
 Route = Literal["forward", "redirect"]
 LogFormat = Literal["text", "json"]

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from raftkv.config.settings import SECRET_BYTES_MAX, SECRET_BYTES_MIN, SECRETS_MAX
 from raftkv.errors import ConfigError
-from raftkv.text_files import NotText, content_lines, decode_text
+from raftkv.system.text_files import NotText, content_lines, decode_text
 
 _EXAMPLE = "example: the output of `openssl rand -hex 32`"
 

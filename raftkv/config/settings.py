@@ -9,8 +9,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
+from raftkv.config.durations import Unit, format_duration, parse_duration
 from raftkv.config.limits import LIMITS, Limit
-from raftkv.durations import Unit, format_duration, parse_duration
 from raftkv.model import Member
 from raftkv.net.addresses import parse_address, parse_client_url, parse_name, parse_peer
 

@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import urlsplit
 
-from raftkv.clock import now_s
 from raftkv.model import Member
 from raftkv.net.resolver import Resolver
 from raftkv.net.tls.contexts import reason_of
+from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.node")
 

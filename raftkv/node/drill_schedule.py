@@ -22,10 +22,10 @@ import msgspec
 
 from raftkv.backup.status import DrillStatus
 from raftkv.errors import RaftkvError
-from raftkv.futures import callback_for
 from raftkv.node.drill import Request
 from raftkv.raft.engine import Engine
 from raftkv.snapshot.codec import Manifest
+from raftkv.system.futures import callback_for
 
 log = logging.getLogger("raftkv.backup")
 

@@ -11,7 +11,6 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftkv.clock import now_s
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember, ReleaseTooOld
 from raftkv.model import Member, Membership
 from raftkv.net.tls.credentials import Credentials
@@ -26,6 +25,7 @@ from raftkv.peers.transport import Callbacks, Limits, Transport
 from raftkv.raft import protocol
 from raftkv.raft.engine import Engine
 from raftkv.raft.messages import Forward, Message
+from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.node")
 

@@ -18,10 +18,8 @@ from typing import Any
 
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
-from raftkv.clock import now_s
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import Draining, Fatal, NotReady, RaftkvError, TransferFailed
-from raftkv.futures import callback_for
 from raftkv.journal.kernel_sync import KernelSync
 from raftkv.kv.command import encode
 from raftkv.kv.history import Window
@@ -50,6 +48,8 @@ from raftkv.raft.messages import Message
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import AgreementStatus, Leadership, NodeStatus
 from raftkv.snapshot.store import Store
+from raftkv.system.clock import now_s
+from raftkv.system.futures import callback_for
 from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.node")

@@ -11,12 +11,12 @@ from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.snapshots import Listed, PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.errors import BadRequest, NotReady
-from raftkv.futures import callback_for
 from raftkv.node.threads import Workers
 from raftkv.raft.engine import Engine
 from raftkv.snapshot.codec import Chunk, Manifest
 from raftkv.snapshot.loader import check, stored_chunk
 from raftkv.snapshot.store import Store
+from raftkv.system.futures import callback_for
 
 
 class Snapshots:

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from pathlib import Path
 
-from raftkv.clock import now_s
 from raftkv.journal.wal import Wal
 from raftkv.model import Member
 from raftkv.node import measures
@@ -13,6 +12,7 @@ from raftkv.node.links import Links
 from raftkv.raft.engine import Engine
 from raftkv.raft.quorum import Quorum, quorum_of
 from raftkv.raft.status import JournalStatus, Leadership, PeerStatus, Role, SnapshotStatus
+from raftkv.system.clock import now_s
 
 
 def journal_status(wal: Wal, data_dir: Path) -> JournalStatus:

@@ -21,7 +21,7 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from raftkv.errors import Overloaded, StoreUnavailable
-from raftkv.futures import callback_for
+from raftkv.system.futures import callback_for
 
 T = TypeVar("T")
 

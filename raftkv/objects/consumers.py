@@ -20,9 +20,9 @@ from pysyncobj import FAIL_REASON, SyncObj, SyncObjConsumer, SyncObjException
 from pysyncobj.batteries import ReplList, ReplLockManager, ReplSet
 
 from raftkv.errors import Outcome
-from raftkv.futures import Completion
 from raftkv.objects.codec import Codec
 from raftkv.objects.log import ReplicaError
+from raftkv.system.futures import Completion
 
 log = logging.getLogger("raftkv.objects")
 

@@ -20,7 +20,6 @@ from typing import Any, Final, Self
 
 from raftkv.client import BadRequest, Client, ClientError, SyncClient
 from raftkv.client.watching import Update, follow
-from raftkv.futures import Completion, raising_in_block
 from raftkv.objects.codec import Codec
 from raftkv.objects.consumers import (
     DISCARDED,
@@ -32,6 +31,7 @@ from raftkv.objects.consumers import (
     Consumers,
 )
 from raftkv.objects.log import Entry, Log
+from raftkv.system.futures import Completion, raising_in_block
 
 log = logging.getLogger("raftkv.objects")
 

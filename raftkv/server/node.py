@@ -53,7 +53,7 @@ from raftkv.server.wiring import (
 from raftkv.service import resources
 from raftkv.service.kv_service import KVService
 from raftkv.snapshot.directory import DirectoryStore
-from raftkv.watched_files import Watcher
+from raftkv.system.watched_files import Watcher
 
 log = logging.getLogger("raftkv.server")
 

@@ -27,7 +27,7 @@ from raftkv.rest.node import VERSION
 from raftkv.service import resources
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
-from raftkv.watched_files import Keys
+from raftkv.system.watched_files import Keys
 
 if TYPE_CHECKING:
     from raftkv.access.issuers import Issuers

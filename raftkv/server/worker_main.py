@@ -28,7 +28,7 @@ from raftkv.http.listeners import connections_within, raise_open_files_limit
 from raftkv.kv import collector
 from raftkv.server.log_setup import configure_log, hide_in_log
 from raftkv.server.wiring import notes_of, secrets_of, security_of, spans_of
-from raftkv.watched_files import Watcher
+from raftkv.system.watched_files import Watcher
 from raftkv.workers.server import WorkerServer, start_worker
 
 KILLED_EARLY: Final = "500"  # /proc/self/oom_score_adj: losing a worker costs only its connections

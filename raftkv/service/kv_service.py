@@ -7,7 +7,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 from raftkv.errors import Draining, NoSuchMember, NotReady, RaftkvError
-from raftkv.futures import callback_for
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, MakeHistoryLast
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
@@ -27,6 +26,7 @@ from raftkv.service.reads import LINEARIZABLE, Reads
 from raftkv.service.scans import read_transaction
 from raftkv.service.watches import Watches
 from raftkv.service.writes import NODE_OWNER, Writes
+from raftkv.system.futures import callback_for
 from raftkv.values.store import ValueStore
 
 LONG_BYTES = 64 << 10  # a larger value or transaction takes more than 0.1 ms

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 from typing import Literal
 
 from raftkv.errors import NotReady, Overloaded, RaftkvError, TooStale
-from raftkv.futures import callback_for
 from raftkv.service.consensus import Consensus
+from raftkv.system.futures import callback_for
 
 Consistency = Literal["linearizable", "stale"]
 

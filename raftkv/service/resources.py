@@ -8,8 +8,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
-from raftkv import cgroups
 from raftkv.service.capacity import Reading
+from raftkv.system import cgroups
 
 
 def read(data_dir: Path, root: Path = Path("/"), *, memory_bytes_max: int = 0) -> Reading:

@@ -15,8 +15,8 @@ from typing import Any, Final, TypeVar
 
 from raftkv.backup.store import BackupStore
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost
-from raftkv.futures import callback_for
 from raftkv.model import Membership
+from raftkv.system.futures import callback_for
 from raftkv.values.objects import Objects
 
 T = TypeVar("T")

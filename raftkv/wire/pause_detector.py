@@ -22,7 +22,7 @@ import struct
 from collections.abc import Callable
 from time import monotonic
 
-from raftkv.clock import now_s
+from raftkv.system.clock import now_s
 
 # Well below the 120 s for which outcomes are kept, and well above scheduling delays on a busy machine.
 AWAY_S = 20.0

@@ -54,7 +54,7 @@ def test_time_goes_on_while_the_machine_sleeps(monkeypatch: pytest.MonkeyPatch) 
     """CLOCK_MONOTONIC doesn't. A request that is an hour old would look new."""
     clock, slept = time.clock_gettime, {time.CLOCK_BOOTTIME: 3600.0}
     monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + slept.get(which, 0.0))
-    now_s = runpy.run_path(str(ROOT / "raftkv/clock.py"))["now_s"]
+    now_s = runpy.run_path(str(ROOT / "raftkv/system/clock.py"))["now_s"]
     assert now_s() - time.monotonic() > 3500
 
 

@@ -21,7 +21,7 @@ from raftkv.kv.operations import Put
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import ApiFiles, Credentials, Security
 from raftkv.net.tls.port import SecurePort
-from raftkv.watched_files import Watcher
+from raftkv.system.watched_files import Watcher
 from tests.certificates import Certificates, old_tls
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import DEADLINE_S, Http, read_together, request

@@ -8,8 +8,10 @@ two modules of `raftkv` import each other, not even for their types.
 from __future__ import annotations
 
 import ast
+import graphlib
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 
@@ -18,11 +20,10 @@ import pytest
 ROOT = Path(__file__).parents[2]
 
 # What each part of the house may import from the rest of it. A part is a folder or file of raftkv/.
-WORDS = {"cgroups", "durations", "errors", "model", "text_files"}
+WORDS = {"errors", "model", "system"}
 SERVING = WORDS | {
     "access",
     "budget",
-    "clock",
     "config.limits",
     "kv",
     "metrics",
@@ -35,30 +36,23 @@ SERVING = WORDS | {
 PARTS = {
     "errors": set[str](),
     "model": {"errors"},
-    "text_files": set[str](),
+    "system": {"errors"},
     "budget": set[str](),
-    "cgroups": set[str](),
-    "durations": set[str](),
     "config": WORDS | {"access.secret", "net.addresses"},
     "metrics": WORDS,
     "encryption": {"errors"},
-    "clock": set[str](),
-    "futures": set[str](),
-    "watched_files": {"errors"},
-    "net": WORDS | {"watched_files"},
+    "net": WORDS,
     "kv": WORDS,
     "journal": WORDS | {"encryption", "kv"},
     "snapshot": WORDS | {"encryption", "kv", "journal.disk"},  # the one seam to a file system
     "backup": WORDS | {"encryption", "kv", "snapshot"},
-    "values": WORDS | {"backup", "futures", "kv", "metrics"},
+    "values": WORDS | {"backup", "kv", "metrics"},
     "raft": WORDS | {"kv", "journal", "snapshot", "metrics", "backup.status"},
     "peers": WORDS | {"net", "raft"},
     "node": WORDS
     | {
         "backup",
-        "clock",
         "encryption",
-        "futures",
         "journal",
         "kv",
         "metrics",
@@ -68,18 +62,18 @@ PARTS = {
         "snapshot",
         "values",
     },
-    "service": WORDS | {"budget", "futures", "backup", "kv", "metrics", "raft", "snapshot", "values"},
+    "service": WORDS | {"budget", "backup", "kv", "metrics", "raft", "snapshot", "values"},
     "access": WORDS | {"budget", "kv", "net.tls.contexts"},
-    "wire": WORDS | {"access", "budget", "clock", "config.limits", "kv", "service"},
+    "wire": WORDS | {"access", "budget", "config.limits", "kv", "service"},
     # A node that forwards a write is a client of the leader.
     "api": SERVING | {"backup", "client.answers", "client.retry"},
     "rest": SERVING | {"api", "backup", "snapshot"},
     "etcd": SERVING | {"api", "rest.leases"},
     "http": SERVING | {"api", "rest"},
-    "workers": SERVING | {"api", "futures", "http", "rest"},
-    "client": WORDS | {"clock", "net.resolver", "net.tls"},
-    "embedded": {"client", "config", "errors", "futures", "peers.identity", "server.node"},
-    "objects": {"client", "errors", "futures"},
+    "workers": SERVING | {"api", "http", "rest"},
+    "client": WORDS | {"net.resolver", "net.tls"},
+    "embedded": {"client", "config", "errors", "peers.identity", "server.node", "system"},
+    "objects": {"client", "errors", "system"},
     "testing": {"client", "embedded"},
     "__main__": set(),
 }
@@ -224,6 +218,24 @@ def test_every_part_of_the_house_has_its_row() -> None:
     """A new folder or file of raftkv/ is a decision: it gets a row above, or the test above can't see it."""
     parts = {name.split(".")[1] for name, _ in modules() if name.startswith("raftkv.")}
     assert parts <= PARTS.keys() | COMPOSITION_ROOTS
+
+
+def test_no_import_is_allowed_to_run_upward() -> None:
+    """The table must have no cycle, or "one way" would mean nothing."""
+    graph = {part: {place.split(".")[0] for place in places} for part, places in PARTS.items()}
+    graphlib.TopologicalSorter(graph).prepare()
+
+
+def test_few_modules_lie_at_the_top() -> None:
+    assert len(list(ROOT.glob("raftkv/*.py"))) <= 9
+
+
+def test_no_folder_dominates_the_package() -> None:
+    lines = Counter[str]()
+    for path in ROOT.glob("raftkv/**/*.py"):
+        lines[path.relative_to(ROOT).parts[1]] += len(path.read_text().splitlines())
+    [(folder, largest)] = lines.most_common(1)
+    assert largest <= 0.12 * lines.total(), f"raftkv/{folder} has too many jobs: split it"
 
 
 @pytest.mark.parametrize(

@@ -38,7 +38,7 @@ from raftkv.client import (
 )
 from raftkv.client.connections import _Connector
 from raftkv.client.deprecated import DeprecatedCalls
-from raftkv.clock import now_s
+from raftkv.system.clock import now_s
 from tests.certificates import Certificates
 from tests.unit.fake_node import (
     Drop,

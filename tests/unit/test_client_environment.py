@@ -109,7 +109,8 @@ def test_a_key_without_its_certificate_is_refused(environment: pytest.MonkeyPatc
 # --- what it brings in -------------------------------------------------------------------------------------
 
 OWN = {
-    *("raftkv", "raftkv.clock", "raftkv.errors", "raftkv.model", "raftkv.text_files", "raftkv.net.resolver"),
+    *("raftkv", "raftkv.errors", "raftkv.model", "raftkv.net.resolver"),
+    *("raftkv.system", "raftkv.system.clock", "raftkv.system.text_files"),
     *("raftkv.net", "raftkv.net.tls", "raftkv.net.tls.contexts"),
 }
 # aiohttp with what it needs or uses if it is there, and msgspec.

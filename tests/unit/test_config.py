@@ -127,10 +127,10 @@ def test_the_tightest_cpu_quota_of_any_cgroup_version_counts(
 
 
 def test_a_cgroup_memory_limit_reduces_the_default_workers(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("raftkv.cgroups.cpu_quota", lambda _: None)
+    monkeypatch.setattr("raftkv.system.cgroups.cpu_quota", lambda _: None)
     monkeypatch.setattr("os.sched_getaffinity", lambda _: range(16), raising=False)
     for limit, workers in ((None, 4), (512 << 20, 2), (256 << 20, 0)):
-        monkeypatch.setattr("raftkv.cgroups.memory_limit", lambda _, limit=limit: limit)
+        monkeypatch.setattr("raftkv.system.cgroups.memory_limit", lambda _, limit=limit: limit)
         assert configured().workers == workers
 
 

@@ -16,7 +16,7 @@ from cluster import certificate_authority
 from cluster.certificate_authority import Authority, Pair
 from raftkv.errors import ConfigError
 from raftkv.net.tls.credentials import ApiFiles, Certificate, Credentials, Loaded, PeerFiles, names_member
-from raftkv.watched_files import Watcher
+from raftkv.system.watched_files import Watcher
 from tests.certificates import Certificates
 
 NAME = "n1"

@@ -7,7 +7,6 @@ from pathlib import Path
 
 import pytest
 
-from raftkv.clock import now_s
 from raftkv.config.load import Config
 from raftkv.errors import DiskLost, Fatal, IdentityRefused, NotAMember
 from raftkv.journal.disk import OsDisk
@@ -20,6 +19,7 @@ from raftkv.peers.handshake import Standing
 from raftkv.raft.membership import Remove, changed
 from raftkv.server.node import REPLACING, replace_lost_member
 from raftkv.snapshot.directory import DirectoryStore
+from raftkv.system.clock import now_s
 from tests.unit.fake_node import Drop, FakeNode, Reply, problem
 from tests.unit.raft_port import SECRET, Node, instance_of, until
 

@@ -12,7 +12,7 @@ from raftkv.config.load import load
 from raftkv.net.tls.contexts import client_context
 from raftkv.net.tls.credentials import ApiFiles
 from raftkv.rest.bodies import parse_lines, parse_transaction
-from raftkv.text_files import NotText, content_lines, decode_text, strip_json_comments
+from raftkv.system.text_files import NotText, content_lines, decode_text, strip_json_comments
 from tests.certificates import Certificates
 
 SAVED_AS = {

@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from raftkv.config.load import read_secrets
-from raftkv.watched_files import Keys, Watcher
+from raftkv.system.watched_files import Keys, Watcher
 
 OLD, NEW = b"the old secret of it", b"the new secret of it"
 

@@ -26,9 +26,9 @@ from urllib.parse import urlsplit
 
 from raftkv.api.request import Streamed
 from raftkv.budget import Budget, Holder, Part
-from raftkv.clock import now_s
 from raftkv.errors import CommitTimeout, Overloaded, RaftkvError
 from raftkv.net.resolver import Resolver
+from raftkv.system.clock import now_s
 from raftkv.wire.pause_detector import AWAY_S
 from raftkv.wire.responses import JSON, Answer
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import IO
 
 from raftkv.errors import ConfigError
-from raftkv.text_files import NotText, decode_text
+from raftkv.system.text_files import NotText, decode_text
 
 
 def client_context(

@@ -7,7 +7,7 @@
   TLS 1.2 can resume without a ticket, and Python can't forbid that. So members speak TLS 1.3 with each other,
   and the API checks the certificate's expiry itself.
 
-A `Watcher` reads the files (`watched_files.py`).
+A `Watcher` reads the files (`system/watched_files.py`).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from typing import Any, Literal
 
 from raftkv.errors import ConfigError
 from raftkv.net.tls.contexts import client_context, harden, load_ca, load_pair, read_pem, reason_of
-from raftkv.watched_files import Changes, Keys
+from raftkv.system.watched_files import Changes, Keys
 
 log = logging.getLogger("raftkv.tls")
 

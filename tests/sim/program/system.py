@@ -64,7 +64,6 @@ def _install_in_libraries() -> None:
     import aiohappyeyeballs
     from aiohttp import connector
 
-    from raftkv import watched_files
     from raftkv.http import app
     from raftkv.journal.disk import OsDisk
     from raftkv.journal.kernel_sync import KernelSync
@@ -72,6 +71,7 @@ def _install_in_libraries() -> None:
     from raftkv.node import measures, threads
     from raftkv.peers import transport
     from raftkv.service import resources
+    from raftkv.system import watched_files
     from raftkv.workers import following, lending
     from tests.sim.program.workers import Child, Socket
 

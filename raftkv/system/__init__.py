@@ -1,0 +1,12 @@
+"""What a node and the client need from the operating system, apart from sockets and the data directory.
+
+**The problem.** The obvious calls mislead. A container has less memory than its host reports, the monotonic
+clock stops during a suspend, and editors save text in several encodings. Each module here hides one such
+trap from the layers above, all of which may import it.
+
+    cgroups.py        the CPU and memory limits of this process
+    clock.py          a monotonic clock that keeps running during a suspend
+    futures.py        bridges between callbacks, threads and coroutines
+    text_files.py     reads text files in any common encoding
+    watched_files.py  reloads files when they change
+"""
