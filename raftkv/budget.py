@@ -29,7 +29,7 @@ class Holder(Protocol):
         """Whether it is only waiting for its client."""
         ...
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         """Evicts this holder for another caller. Returns False if that is not possible now."""
         ...
 
@@ -137,7 +137,7 @@ class Budget:
 
 
 def _ended(part: Part) -> bool:
-    if not part.holder.give_way():
+    if not part.holder.evict():
         return False
     part.release()
     return True

@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
-from raftkv.client.answers import key_bytes, key_text
+from raftkv.client.responses import key_bytes, key_text
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key

@@ -30,7 +30,7 @@ from cluster.commands.duration import Duration
 from cluster.commands.group import Group
 from cluster.commands.output import preview, print_json, print_row, print_table, print_text
 from raftkv.client import Lock, LockLost, SyncClient
-from raftkv.client.answers import fields_of_key, fields_of_value
+from raftkv.client.responses import fields_of_key, fields_of_value
 
 LOOK_S = 0.1
 KILL_AFTER_S = 5.0

@@ -11,7 +11,7 @@ import click
 
 from cluster.commands.output import PREVIEW_CHARACTERS, preview, print_json, print_table
 from cluster.formats.records import FormatError, Record, as_text, decode_base64
-from raftkv.client.answers import bytes_of, fields_of_key, fields_of_value, json_bytes
+from raftkv.client.responses import bytes_of, fields_of_key, fields_of_value, json_bytes
 from raftkv.model import DEFAULT_CONTENT_TYPE
 
 

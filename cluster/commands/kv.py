@@ -26,7 +26,7 @@ from cluster.commands.output import preview, print_bytes, print_done, print_json
 from cluster.commands.tree import tree
 from cluster.commands.value import VALUE, bytes_of
 from raftkv.client import ClientError, HeldLock, Item, SyncClient
-from raftkv.client.answers import fields_of_key, fields_of_value, key_text, to_json
+from raftkv.client.responses import fields_of_key, fields_of_value, key_text, to_json
 from raftkv.system.text_files import NotText, decode_text, strip_json_comments
 
 

@@ -17,7 +17,7 @@ from cluster.commands.progress import Progress
 from cluster.formats import EXPORT_FORMATS, format_of_name, ndjson
 from cluster.formats.records import Entry, FormatError, is_claim
 from raftkv.client import SyncClient
-from raftkv.client.answers import key_bytes, key_text
+from raftkv.client.responses import key_bytes, key_text
 
 STDOUT = Path("-")
 

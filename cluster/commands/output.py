@@ -11,7 +11,7 @@ from typing import Any
 import click
 import msgspec
 
-from raftkv.client.answers import key_bytes
+from raftkv.client.responses import key_bytes
 
 PREVIEW_CHARACTERS = 60
 # This includes bidirectional controls, and the surrogates for key bytes that are not UTF-8.

@@ -46,9 +46,9 @@ from cluster.commands.progress import Progress
 from cluster.commands.store import cluster_option, moment, opened, store_option, target_options
 from raftkv.backup.changes import Changed, Changes
 from raftkv.backup.moments import NotRestorable, text_of
-from raftkv.backup.recovery import History, Recovered, Say, Target, read_history
+from raftkv.backup.recovery import History, Recovered, Reporter, Target, read_history
 from raftkv.client import BadRequest, Client, ClientError, LineResult, PreconditionFailed
-from raftkv.client.answers import key_bytes, key_text
+from raftkv.client.responses import key_bytes, key_text
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView
@@ -99,7 +99,7 @@ def _bar() -> ProgressBar:
     return ProgressBar(lambda text: click.echo(escaped(text), err=True))
 
 
-def _tell_newest(history: History, target: Target, say: Say) -> None:
+def _tell_newest(history: History, target: Target, say: Reporter) -> None:
     """Reports how recent the backup is. It lags behind the cluster if the store was unreachable."""
     if target == Target(cluster=target.cluster) and history.as_of_ms:
         say(f"the store has what was written up to {text_of(history.as_of_ms)}")

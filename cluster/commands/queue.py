@@ -19,8 +19,8 @@ from cluster.commands.duration import Duration
 from cluster.commands.group import Group
 from cluster.commands.output import escaped, preview, print_json, print_table
 from raftkv.client import Job, LockLost, SyncClient
-from raftkv.client.answers import fields_of_value
 from raftkv.client.queues import ATTEMPTS_MAX, BACKOFF_S, BACKOFF_S_MAX, JobState
+from raftkv.client.responses import fields_of_value
 
 _ID = click.IntRange(1)
 

@@ -31,7 +31,7 @@ from cluster.commands.connection import (
 )
 from cluster.commands.duration import Duration
 from raftkv.client import ClientError, NotFound, OutcomeUnknown, SyncClient, Unavailable
-from raftkv.client.answers import Problem
+from raftkv.client.responses import Problem
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.model import Member
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from raftkv.client.answers import key_bytes, key_of
+from raftkv.client.responses import key_bytes, key_of
 from raftkv.model import DEFAULT_CONTENT_TYPE
 
 Warn = Callable[[str], None]

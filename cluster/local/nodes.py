@@ -295,9 +295,9 @@ class LocalCluster:
 
     def leader(self) -> str | None:
         """Returns the node that claims to be leader, and of several the one with the highest term."""
-        answers = [(name, status) for name, status in self.statuses().items() if status is not None]
+        responses = [(name, status) for name, status in self.statuses().items() if status is not None]
         leading = [
-            (status.get("term", 0), name) for name, status in answers if status.get("role") == "leader"
+            (status.get("term", 0), name) for name, status in responses if status.get("role") == "leader"
         ]
         return max(leading)[1] if leading else None
 
@@ -408,8 +408,8 @@ def get(
         if token is not None:
             headers["Authorization"] = f"Bearer {token}"
         connection.request("GET", parts.path, headers=headers)
-        answer = connection.getresponse()
-        return answer.status, answer.read()
+        response = connection.getresponse()
+        return response.status, response.read()
     except (OSError, http.client.HTTPException):
         return 0, b""
     finally:

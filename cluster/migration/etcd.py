@@ -113,10 +113,10 @@ class Etcd:
     async def changes(self, start: bytes, end: bytes | None, after: int) -> AsyncGenerator[list[Pair]]:
         """Yields the changes after that revision until the connection closes. Raises Compacted."""
         asked = {"create_request": {**_range(start, end), "start_revision": str(after + 1)}}
-        async with self._send("/v3/watch", asked, timeout_s=None) as answer:
-            if answer.status != 200:
-                raise await self._refusal(answer)
-            async for line in _lines(answer):
+        async with self._send("/v3/watch", asked, timeout_s=None) as response:
+            if response.status != 200:
+                raise await self._refusal(response)
+            async for line in _lines(response):
                 told = msgspec.json.decode(line)
                 if "error" in told:
                     return  # this member is about to stop
@@ -151,19 +151,19 @@ class Etcd:
         if self._user and not self._headers:
             name, _, password = self._user.partition(":")
             asked_in = {"name": name, "password": password}
-            async with self._send("/v3/auth/authenticate", asked_in, timeout_s=attempt_s) as answer:
-                if answer.status != 200:
-                    raise await self._refusal(answer)
-                self._headers["Authorization"] = (await answer.json())["token"]
-        async with self._send(path, asked, timeout_s=attempt_s) as answer:
-            if answer.status == 200:
-                return msgspec.json.decode(await answer.read(), type=Json)
-            if answer.status == 401 and self._headers:  # etcd's tokens expire after 5 minutes
+            async with self._send("/v3/auth/authenticate", asked_in, timeout_s=attempt_s) as response:
+                if response.status != 200:
+                    raise await self._refusal(response)
+                self._headers["Authorization"] = (await response.json())["token"]
+        async with self._send(path, asked, timeout_s=attempt_s) as response:
+            if response.status == 200:
+                return msgspec.json.decode(await response.read(), type=Json)
+            if response.status == 401 and self._headers:  # etcd's tokens expire after 5 minutes
                 self._headers.clear()
                 raise aiohttp.ClientError("the token has ended")
-            if answer.status >= 500:
-                raise aiohttp.ClientError(f"status {answer.status}")
-            raise await self._refusal(answer)
+            if response.status >= 500:
+                raise aiohttp.ClientError(f"status {response.status}")
+            raise await self._refusal(response)
 
     def _send(self, path: str, asked: Json, *, timeout_s: float | None) -> Any:
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=self._timeout_s)
@@ -171,13 +171,13 @@ class Etcd:
             self._endpoint + path, data=msgspec.json.encode(asked), headers=self._headers, timeout=timeout
         )
 
-    async def _refusal(self, answer: aiohttp.ClientResponse) -> EtcdFailed | Compacted:
-        text = (await answer.content.read(1000)).decode(errors="replace").strip()
+    async def _refusal(self, response: aiohttp.ClientResponse) -> EtcdFailed | Compacted:
+        text = (await response.content.read(1000)).decode(errors="replace").strip()
         if "required revision has been compacted" in text:
             return Compacted()
-        if answer.status == 404:
+        if response.status == 404:
             text = "there is no /v3; etcd has it since 3.4, unless --enable-grpc-gateway=false"
-        return EtcdFailed(f"{self._endpoint} refused the request: {text or answer.status}")
+        return EtcdFailed(f"{self._endpoint} refused the request: {text or response.status}")
 
     def next_endpoint(self) -> None:
         self._endpoint = next(self._endpoints)
@@ -202,11 +202,11 @@ def _changed(event: Json) -> Pair:
     return Pair(pair.key, None, 0) if event.get("type") == "DELETE" else pair
 
 
-async def _lines(answer: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+async def _lines(response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
     """Yields lines of up to MESSAGE_BYTES_MAX bytes."""
     parts: list[bytes] = []
     size = 0
-    async for chunk in answer.content.iter_any():
+    async for chunk in response.content.iter_any():
         *lines, rest = chunk.split(b"\n")
         for line in lines:
             yield b"".join([*parts, line])

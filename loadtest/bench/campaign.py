@@ -36,11 +36,11 @@ WARM_UP_SECONDS = 1
 SYNC_PROBES = 200
 FAILURES = (StartFailed, NodeFailed, Refused, LoadFailed, OSError)
 
-Say = Callable[[str], None]
+Reporter = Callable[[str], None]
 
 
 def play_round(
-    number: int, plan: Sequence[tuple[System, Sequence[Case]]], directory: Path, seconds: int, say: Say
+    number: int, plan: Sequence[tuple[System, Sequence[Case]]], directory: Path, seconds: int, say: Reporter
 ) -> list[Sample]:
     samples: list[Sample] = []
     for system, cases in plan:
@@ -50,7 +50,7 @@ def play_round(
 
 
 def play_system(
-    number: int, system: System, cases: Sequence[Case], directory: Path, seconds: int, say: Say
+    number: int, system: System, cases: Sequence[Case], directory: Path, seconds: int, say: Reporter
 ) -> list[Sample]:
     """A system that does not start, or dies, gives failed samples rather than an end of the whole run."""
     samples: list[Sample] = []

@@ -114,7 +114,9 @@ class ConstantService:
         self.consensus = self
         self._applied = Applied(REVISION, Written(REVISION, False))
 
-    def reach_soon(self, freshness: Freshness, done: Callable[[Any], None], *, timeout_s: float) -> None:
+    def read_barrier_soon(
+        self, freshness: Freshness, done: Callable[[Any], None], *, timeout_s: float
+    ) -> None:
         done(None)
 
     def write_soon(self, commands: Sequence[Command], done: Done, **options: object) -> int:

@@ -53,7 +53,7 @@ SNAPSHOT_LOG_BYTES = 64 << 20  # --snapshot-log-bytes-max as it is by default
 SETTLE_SECONDS = 90  # a snapshot of a million keys takes 10 s where nothing else is to do
 DUTY_SECONDS = 0.05  # a slow follower is stopped for so long, and runs for so long
 
-Say = Callable[[str], None]
+Reporter = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
@@ -165,10 +165,10 @@ class Loaded:
                 json.dumps({"key": key(number), "value": value(number, "fill", VALUE_BYTES)}) + "\n"
                 for number in range(start, min(start + FILL_LINES, count))
             )
-            answers = ask(
+            responses = ask(
                 self.url.removeprefix("http://"), "POST", "/v1/batch", lines, "application/x-ndjson"
             )
-            assert answers.count(b'"revision"') == lines.count("\n"), answers[-300:]
+            assert responses.count(b'"revision"') == lines.count("\n"), responses[-300:]
 
     def settle(self) -> None:
         """Until no node is making a snapshot, and all have applied the same."""
@@ -220,7 +220,7 @@ def operations(operation: Operation, numbers: Sequence[int], tag: str) -> list[b
 # --- the probes ------------------------------------------------------------------------------------------
 
 
-def knee(directory: Path, rounds: int, seconds: int, say: Say) -> tuple[list[Seen], list[Bound]]:
+def knee(directory: Path, rounds: int, seconds: int, say: Reporter) -> tuple[list[Seen], list[Bound]]:
     overload = f"{OVERLOAD_CONNECTIONS * PIPELINE} under way, {PIPELINE} pipelined"
     puts = operations("put", range(FEW), "knee")
     pipelines = [b"".join(puts[at : at + PIPELINE]) for at in range(0, len(puts) - PIPELINE, PIPELINE)]
@@ -242,7 +242,7 @@ def knee(directory: Path, rounds: int, seconds: int, say: Say) -> tuple[list[See
     ]
 
 
-def follower(directory: Path, rounds: int, seconds: int, say: Say) -> tuple[list[Seen], list[Bound]]:
+def follower(directory: Path, rounds: int, seconds: int, say: Reporter) -> tuple[list[Seen], list[Bound]]:
     puts = operations("put", range(FEW), "follower")
     seen: list[Seen] = []
 
@@ -271,7 +271,7 @@ def follower(directory: Path, rounds: int, seconds: int, say: Say) -> tuple[list
     return seen, [Bound(each, each, base, "rate", 0.8) for each in others]
 
 
-def hop(directory: Path, rounds: int, seconds: int, say: Say) -> tuple[list[Seen], list[Bound]]:
+def hop(directory: Path, rounds: int, seconds: int, say: Reporter) -> tuple[list[Seen], list[Bound]]:
     puts = operations("put", range(FEW), "hop")
     seen: list[Seen] = []
     with Loaded(directory) as loaded:
@@ -319,7 +319,7 @@ CASES: tuple[tuple[Operation, int], ...] = (("put", 256), ("get", 64), ("stale",
 NAMES: dict[Operation, str] = {"put": "PUT, 256", "get": "linearizable GET, 64", "stale": "stale GET, 64"}
 
 
-def growth(directory: Path, rounds: int, seconds: int, say: Say) -> tuple[list[Seen], list[Bound]]:
+def growth(directory: Path, rounds: int, seconds: int, say: Reporter) -> tuple[list[Seen], list[Bound]]:
     """The same requests beside few keys and beside many. Asked for are as many of the many as there are few:
     neighbours, which says what the number of keys costs alone; then spread over all of them, each on pages of
     memory of its own; and then a larger sample drawn at random, which no cache of the processor holds. The
@@ -409,7 +409,7 @@ class Without(LocalCluster):
         return words
 
 
-def instruments(directory: Path, rounds: int, seconds: int, say: Say) -> tuple[list[Seen], list[Bound]]:
+def instruments(directory: Path, rounds: int, seconds: int, say: Reporter) -> tuple[list[Seen], list[Bound]]:
     seen: list[Seen] = []
     with contextlib.ExitStack() as stack:
         counted = stack.enter_context(Loaded(directory / "counted"))
@@ -439,7 +439,7 @@ def instruments(directory: Path, rounds: int, seconds: int, say: Say) -> tuple[l
     ]
 
 
-def history(directory: Path, rounds: int, seconds: int, say: Say) -> tuple[list[Seen], list[Bound]]:
+def history(directory: Path, rounds: int, seconds: int, say: Reporter) -> tuple[list[Seen], list[Bound]]:
     puts = operations("put", range(FEW), "history")
     seen: list[Seen] = []
     with contextlib.ExitStack() as stack:
@@ -465,8 +465,8 @@ def scraped(urls: Sequence[str]) -> Iterator[None]:
     def scrape() -> None:
         while not ended.wait(1.0):
             for url in urls:
-                with urllib.request.urlopen(f"{url}/metrics", timeout=10) as answer:
-                    answer.read()
+                with urllib.request.urlopen(f"{url}/metrics", timeout=10) as response:
+                    response.read()
 
     thread = threading.Thread(target=scrape, name="scrape")
     thread.start()
@@ -477,7 +477,7 @@ def scraped(urls: Sequence[str]) -> Iterator[None]:
         thread.join()
 
 
-PROBES: dict[str, Callable[[Path, int, int, Say], tuple[list[Seen], list[Bound]]]] = {
+PROBES: dict[str, Callable[[Path, int, int, Reporter], tuple[list[Seen], list[Bound]]]] = {
     "knee": knee,
     "follower": follower,
     "hop": hop,

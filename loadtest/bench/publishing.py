@@ -98,8 +98,8 @@ def load(url: str, keys: int, value_bytes: int) -> None:
 
 def ask(url: str, method: str, path: str, body: bytes = b"", kind: str = "application/json") -> bytes:
     request = urllib.request.Request(url + path, body or None, {"Content-Type": kind}, method=method)
-    with urllib.request.urlopen(request, timeout=120) as answer:
-        return bytes(answer.read())
+    with urllib.request.urlopen(request, timeout=120) as response:
+        return bytes(response.read())
 
 
 def writes(url: str, options: argparse.Namespace, beside: Callable[[], Any]) -> tuple[float, float, int]:

@@ -120,14 +120,14 @@ def ask(
     sent = {**({"Content-Type": content_type} if content_type else {}), **(headers or {})}
     try:
         connection.request(method, target, body.encode() or None, sent)
-        answer = connection.getresponse()
-        content = answer.read()
+        response = connection.getresponse()
+        content = response.read()
     except (OSError, http.client.HTTPException) as error:
         raise Refused(f"{method} {target}: {error!r}") from error
     finally:
         connection.close()
-    if answer.status // 100 != 2:
-        raise Refused(f"{method} {target}: {answer.status} {content[:200]!r}")
+    if response.status // 100 != 2:
+        raise Refused(f"{method} {target}: {response.status} {content[:200]!r}")
     return content
 
 
@@ -412,10 +412,10 @@ class Etcd(WithChildren):
 
     def _post(self, address: str, target: str, document: dict[str, Any]) -> dict[str, Any]:
         body, headers = json.dumps(document), self._headers
-        answer: dict[str, Any] = json.loads(
+        response: dict[str, Any] = json.loads(
             ask(address, "POST", target, body, "application/json", headers=headers, tls=self._tls)
         )
-        return answer
+        return response
 
     def store(self, number: int, content: str) -> None:
         self._post(self.address, "/v3/kv/put", {"key": encoded(key(number)), "value": encoded(content)})
@@ -707,14 +707,14 @@ class Redis(WithChildren):
         with socket.create_connection((host, int(port)), timeout=TIMEOUT_SECONDS) as connection:
             text = f"*{len(words)}\r\n" + "".join(f"${len(word)}\r\n{word}\r\n" for word in words)
             connection.sendall(text.encode())
-            with connection.makefile("rb") as answers:
-                line = answers.readline().decode().strip()
+            with connection.makefile("rb") as responses:
+                line = responses.readline().decode().strip()
                 if line.startswith("-") or not line:
                     raise Refused(f"redis {words[0]}: {line}")
                 if not line.startswith("$"):
                     return line[1:]
                 size = int(line[1:])
-                return None if size < 0 else answers.read(size).decode()
+                return None if size < 0 else responses.read(size).decode()
 
     def _info(self, section: str) -> str:
         return self._command("INFO", section) or ""

@@ -207,8 +207,8 @@ async def watch(url: str, ca_file: str, token: str, count: int) -> None:
         async with opening:
             reader, writer = await asyncio.open_connection(parts.hostname, parts.port, ssl=context)
             writer.write(asked.encode())
-            answer = await reader.readuntil(b"\r\n")
-            assert b" 200 " in answer, answer
+            response = await reader.readuntil(b"\r\n")
+            assert b" 200 " in response, response
             return reader
 
     async with asyncio.timeout(STAND_SECONDS_MAX):

@@ -8,7 +8,7 @@
   work.
 - The cache is bounded, and holds only hashes under a per-process key. An entry is dropped when the token's
   record changes, so a node rejects a revoked token as soon as it has applied the revocation. A linearizable
-  read checks again after its wait (`check_still`).
+  read checks again after its wait (`recheck_token`).
 - Ids are not secret. Unknown ids are rejected without scrypt. Known ids with wrong secrets wait for one
   thread, in a bounded queue with a share for each address and id. After each failure, callers that have
   failed before are throttled, so that guessed secrets cost a node at most a tenth of a core.
@@ -72,7 +72,7 @@ class Turn:
     def __init__(self) -> None:
         self.comes = asyncio.get_running_loop().create_future()
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         if self.comes.done():
             return False
         self.comes.set_exception(Overloaded(f"{WAITING_MAX} tokens wait to be verified; try again shortly"))
@@ -271,7 +271,7 @@ class Guard:
         if caller.bucket is not None:
             caller.bucket.take(time.monotonic())
 
-    def check_still(self, caller: Caller) -> None:
+    def recheck_token(self, caller: Caller) -> None:
         """Raises Unauthenticated if the token is no longer valid. Call this after a wait."""
         epoch = self.current()  # must come first, since it renews the callers' epochs
         if (caller.origin or caller).epoch is not epoch:

@@ -247,8 +247,8 @@ class Reader:
         except ConfigError as error:
             raise ValueError(str(error)) from error
         opener = build_opener(HTTPSHandler(context=tls), NoRedirects())
-        with opener.open(Request(place, headers=headers), timeout=READ_SECONDS_MAX) as answer:
-            data: bytes = answer.read(READ_BYTES_MAX + 1)
+        with opener.open(Request(place, headers=headers), timeout=READ_SECONDS_MAX) as response:
+            data: bytes = response.read(READ_BYTES_MAX + 1)
         if len(data) > READ_BYTES_MAX:
             raise ValueError(f"{place} has more than {READ_BYTES_MAX} bytes")
         return data

@@ -26,7 +26,7 @@ from raftkv.kv.operations import Command, Get, GetRange
 from raftkv.kv.operations.operation import KeyRole, Rights
 from raftkv.service.coordination import lock_prefix
 from raftkv.service.kv_service import KVService
-from raftkv.wire.origins import Sites
+from raftkv.wire.origins import AllowedSites
 
 if TYPE_CHECKING:
     from raftkv.wire.request_head import Head
@@ -41,7 +41,7 @@ class Admission:
         self,
         guard: Guard,
         service: KVService,
-        sites: Sites,
+        sites: AllowedSites,
         audit: Audit | None = None,
         notes: Notes | None = None,
         *,
@@ -71,7 +71,7 @@ class Admission:
         if head.from_browser and (route.access != "open" or route.method != "GET"):
             self.sites.check(route.method, head.host, head.headers)
 
-    def shown(self, head: Head, certificate: Certificate | None) -> str | None:
+    def credentials(self, head: Head, certificate: Certificate | None) -> str | None:
         """Returns the Authorization header, or a bearer note that stands for the client certificate."""
         proof = self._proof(head, certificate)
         if self._notes is None or not isinstance(proof, Certificate):
@@ -97,7 +97,7 @@ class Admission:
         try:
             caller = self.known_caller(head, certificate)
         except Unverified:
-            authorization = self.shown(head, certificate)
+            authorization = self.credentials(head, certificate)
             caller = await self._guard.identify(authorization, timeout_s=timeout_s, address=address)
         self._guard.check_rate(caller)
         return caller
@@ -111,7 +111,7 @@ class Admission:
         if caller is not None and (caller.origin or caller).epoch is guard.current():
             guard.check_time(caller)
         else:
-            caller = proof.caller = guard.caller(self.shown(head, certificate))
+            caller = proof.caller = guard.caller(self.credentials(head, certificate))
         return caller
 
     def check_rate(self, caller: Caller) -> None:
@@ -167,7 +167,7 @@ class Admission:
     def operation(self, caller: Caller, operation: Command | Get | GetRange) -> None:
         """Raises Forbidden, or Unauthenticated if the token has been revoked in the meantime."""
         if self.guard is not None:
-            self._guard.check_still(caller)
+            self._guard.recheck_token(caller)
             operation.permit(caller)
 
     def line(self, caller: Caller, operation: Command | Get | GetRange) -> None:
@@ -181,10 +181,10 @@ class Admission:
             operation.permit(touched)
             self.audit.check_touched(touched)
 
-    def still(self, caller: Caller) -> None:
+    def recheck_token(self, caller: Caller) -> None:
         """Raises Unauthenticated if the token is no longer valid."""
         if self.guard is not None:
-            self._guard.check_still(caller)
+            self._guard.recheck_token(caller)
 
     def denied(self, caller: Caller, what: str, error: RaftkvError, request_id: str) -> None:
         """Records the error in the audit log if it is a denial. Call this with every error."""

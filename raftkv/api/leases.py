@@ -5,14 +5,14 @@ from __future__ import annotations
 from contextlib import closing
 from typing import Final
 
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.kv.leases import Lease
 from raftkv.kv.record import Key
 
 PER_STEP: Final = 1_000  # leases or keys
 
 
-async def visible_leases(call: Call, after: int, count: int) -> list[Lease]:
+async def visible_leases(request: Request, after: int, count: int) -> list[Lease]:
     """Returns up to `count` leases whose ids follow `after`.
 
     Anyone who knows the id of an empty lease can revoke it, or attach keys so that its owner can no longer
@@ -20,25 +20,25 @@ async def visible_leases(call: Call, after: int, count: int) -> list[Lease]:
     """
     found: list[Lease] = []
     while len(found) < count:
-        leases = call.service.machine.leases
+        leases = request.service.machine.leases
         some = leases.after(after, PER_STEP)
         if not some:
             break
         for lease in some:
             keys = leases.keys_of(lease.id, 1)
-            if call.caller.may("read", keys[0]) if keys else call.caller.may_all("read", b""):
+            if request.caller.may("read", keys[0]) if keys else request.caller.may_all("read", b""):
                 found.append(lease)
         after = some[-1].id
-        await call.turn()
-        call.admission.still(call.caller)
+        await request.turn()
+        request.admission.recheck_token(request.caller)
     return found[:count]
 
 
-async def visible_keys(call: Call, lease: int) -> list[Key]:
+async def visible_keys(request: Request, lease: int) -> list[Key]:
     """Returns the keys that are attached to the lease now, in order."""
     found: list[Key] = []
-    with closing(call.service.machine.leases.keys_in_steps(lease, PER_STEP)) as steps:
+    with closing(request.service.machine.leases.keys_in_steps(lease, PER_STEP)) as steps:
         for keys in steps:
-            found += (key for key in keys if call.caller.may("read", key))
-            await call.next_turn()
+            found += (key for key in keys if request.caller.may("read", key))
+            await request.next_turn()
     return found

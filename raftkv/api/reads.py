@@ -4,48 +4,50 @@ from __future__ import annotations
 
 from time import monotonic
 
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.errors import BadRequest
 from raftkv.service.past import check_after
 from raftkv.service.reads import Freshness
-from raftkv.wire.responses import Answer
+from raftkv.wire.responses import Response
 
 
-async def reach(call: Call, *, is_long: bool = True) -> None:
+async def read_barrier(request: Request, *, is_long: bool = True) -> None:
     """Waits until this node's state is as fresh as the request requires. If the response may be large
     (`is_long`), also waits for the caller's turn."""
-    freshness: Freshness = call.freshness()
+    freshness: Freshness = request.freshness()
     stale = freshness.consistency == "stale"
     if freshness.max_staleness_ms is not None and not stale:
         raise BadRequest(
             "query parameter max_staleness_ms: a linearizable read is never stale; "
             "allowed with consistency=stale"
         )
-    call.add_header("Raftkv-Consistency", freshness.consistency)
-    await call.service.reach(freshness, timeout_s=call.timeout_s)
+    request.add_header("Raftkv-Consistency", freshness.consistency)
+    await request.service.read_barrier(freshness, timeout_s=request.timeout_s)
     if is_long:
-        await call.turn()
-    call.admission.still(call.caller)
+        await request.turn()
+    request.admission.recheck_token(request.caller)
     if stale:
-        call.add_header("Raftkv-Applied-Revision", str(call.service.machine.revision))
+        request.add_header("Raftkv-Applied-Revision", str(request.service.machine.revision))
 
 
-async def has_changed(call: Call, start: bytes, end: bytes | None) -> bool:
+async def has_changed(request: Request, start: bytes, end: bytes | None) -> bool:
     """Waits for a change if the request is a long poll (`after`). Returns False if the wait times out."""
-    after = call.query.get("after")
+    after = request.query.get("after")
     if after is None:
         return True
-    service = call.service
-    after = check_after(service.machine, after, linearizable=call.freshness().consistency == "linearizable")
+    service = request.service
+    after = check_after(
+        service.machine, after, linearizable=request.freshness().consistency == "linearizable"
+    )
     began = monotonic()
-    changed = await service.watches.changed(((start, end),), after, timeout_s=call.timeout_s)
-    call.waited(monotonic() - began)
+    changed = await service.watches.changed(((start, end),), after, timeout_s=request.timeout_s)
+    request.waited(monotonic() - began)
     if changed:  # the change may have woken many requests
-        await call.turn()
-    call.admission.still(call.caller)
+        await request.turn()
+    request.admission.recheck_token(request.caller)
     return changed
 
 
-def not_changed(revision: int) -> Answer:
+def not_changed(revision: int) -> Response:
     """Returns a 304 response with `revision` as the ETag."""
-    return Answer(304, headers=(("ETag", f'"{revision}"'),))
+    return Response(304, headers=(("ETag", f'"{revision}"'),))

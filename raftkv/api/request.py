@@ -16,7 +16,7 @@ from raftkv.access.caller import ANYONE, Caller
 from raftkv.access.certificates import Certificate
 from raftkv.api.admission import Admission
 from raftkv.api.routes import CONDITION_HEADERS, Effect, Route
-from raftkv.api.scheduler import Turns
+from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import AnySpan
 from raftkv.api.telemetry.trace import TraceContext
 from raftkv.config.limits import Limits
@@ -34,12 +34,12 @@ from raftkv.wire.parsing import (
     check_key,
     decoded,
     media_type,
+    quoted,
     route_of,
-    shown,
 )
 from raftkv.wire.problems import NotImplementedHere, UnsupportedMediaType
 from raftkv.wire.request_head import GOES_ON, Head
-from raftkv.wire.responses import JSON, Answer
+from raftkv.wire.responses import JSON, Response
 
 # Event loop time per byte that each node spends to receive, log, send and apply a large write.
 SECONDS_A_BYTE: Final = 4e-9
@@ -57,21 +57,21 @@ class Streamed:
     """A response whose body is generated while it is sent. `holds` is the memory that it pins, in bytes.
     `size_bytes` is the length of the body, if gRPC is to send it as one message."""
 
-    answer: Answer
+    head: Response
     chunks: AsyncIterator[bytes]
     then: Callable[[bool], asyncio.Protocol] | None = None  # takes over afterwards; True means chunked
     holds: int = 0
     size_bytes: int | None = None
 
 
-Handler = Callable[["Call"], Awaitable[Answer | Streamed]]
+Handler = Callable[["Request"], Awaitable[Response | Streamed]]
 
 
 class Write(msgspec.Struct, gc=False):
     """The plan of a request that is one command. `encode` gets its result if it succeeds."""
 
     command: Command
-    encode: Callable[[Call, Any], Answer]
+    encode: Callable[[Request, Any], Response]
     size_bytes: int = 0
 
 
@@ -80,26 +80,26 @@ class Lookup(msgspec.Struct, gc=False):
     authorize, unless the route covers it."""
 
     key: bytes
-    encode: Callable[[Call, bytes, Record | None], Answer]
+    encode: Callable[[Request, bytes, Record | None], Response]
     freshness: Freshness
     operation: Get | None = None
 
 
 # A request with several steps decodes to a coroutine function.
-Plan = Write | Lookup | Callable[[], Awaitable[Answer | Streamed]]
+Plan = Write | Lookup | Callable[[], Awaitable[Response | Streamed]]
 
 
 @dataclass(frozen=True, slots=True)
 class Planned:
-    """A handler in two parts. `receive` reads the body, which becomes `Call.value`. `decode` must have no
+    """A handler in two parts. `receive` reads the body, which becomes `Request.value`. `decode` must have no
     side effects: the pipeline may call it twice."""
 
-    receive: Callable[[Call], Awaitable[bytes]]
-    decode: Callable[[Call], Plan]
+    receive: Callable[[Request], Awaitable[bytes]]
+    decode: Callable[[Request], Plan]
 
-    async def __call__(self, call: Call) -> Answer | Streamed:
-        call.value = await self.receive(call)
-        return await call.pipeline.execute(call, self.decode(call))
+    async def __call__(self, request: Request) -> Response | Streamed:
+        request.value = await self.receive(request)
+        return await request.pipeline.execute(request, self.decode(request))
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,7 +108,7 @@ class OtherApi:
     its clients expect."""
 
     handlers: Sequence[tuple[Route, Handler]]
-    render: Callable[[Call, Answer], Answer]
+    render: Callable[[Request, Response], Response]
     grpc: Callable[[Any], Grpc]
     derive_metrics: Derive | None = None
 
@@ -124,8 +124,8 @@ class Endpoint:
     uses_store: bool = False
     route: Route | None = None
     handler: Handler | None = None
-    decode: Callable[[Call], Plan] | None = None  # of a `Planned` handler
-    render: Callable[[Call, Answer], Answer] | None = None  # see `OtherApi`
+    decode: Callable[[Request], Plan] | None = None  # of a `Planned` handler
+    render: Callable[[Request, Response], Response] | None = None  # see `OtherApi`
 
 
 class Query:
@@ -143,25 +143,25 @@ class Query:
         )
 
 
-class CallPipeline(Protocol):
+class RequestPipeline(Protocol):
     """The part of `pipeline.Pipeline` that a call uses."""
 
     service: KVService
     admission: Admission
     limits: Limits
     route: str
-    turns: Turns
+    turns: Scheduler
 
-    async def execute(self, call: Call, plan: Plan) -> Answer | Streamed: ...
+    async def execute(self, request: Request, plan: Plan) -> Response | Streamed: ...
 
 
-class CallConnection(Carrier, Protocol):
+class RequestConnection(Carrier, Protocol):
     """The interface of the connection or stream that a call arrived on."""
 
     caller: Caller
     certificate: Certificate | None
 
-    def answered(self, call: Call) -> None:
+    def responded(self, request: Request) -> None:
         """Called when the response is ready."""
         ...
 
@@ -169,21 +169,21 @@ class CallConnection(Carrier, Protocol):
         """Slows down a client that sends too many requests."""
         ...
 
-    def identified(self, call: Call) -> None: ...
-    def is_next(self, call: Call) -> bool:
+    def identified(self, request: Request) -> None: ...
+    def is_next(self, request: Request) -> bool:
         """Whether no other response has to be written before this call's."""
         ...
 
 
-class Call(msgspec.Struct, eq=False, gc=False):
+class Request(msgspec.Struct, eq=False, gc=False):
     """One request and its context.
 
     The garbage collector skips it, since one is made for each request. So nothing that it refers to may refer
     back to it, except the connection, which drops the call after the response.
     """
 
-    pipeline: CallPipeline
-    connection: CallConnection
+    pipeline: RequestPipeline
+    connection: RequestConnection
     endpoint: Endpoint
     head: Head
     target: bytes  # the path and the query
@@ -197,8 +197,8 @@ class Call(msgspec.Struct, eq=False, gc=False):
     stream: Body | None = None
     caller: Caller = ANYONE
     plan: Plan | None = None
-    deferred: Callable[[Call], None] | None = None  # the connection calls it once this response is next
-    answer: Answer | None = None
+    deferred: Callable[[Request], None] | None = None  # the connection calls it once this response is next
+    response: Response | None = None
     extra: str = ""  # header lines for the response, even for an error
     revision: int | None = None  # the revision that was read, which may not be the newest
     trace: TraceContext | None = None  # for the node that the request is relayed to
@@ -289,7 +289,7 @@ class Call(msgspec.Struct, eq=False, gc=False):
     def freshness(self) -> Freshness:
         return self.parsed.freshness
 
-    def serve(self) -> Awaitable[Answer | Streamed]:
+    def serve(self) -> Awaitable[Response | Streamed]:
         """Runs the handler on this node."""
         assert self.endpoint.handler is not None
         self.sent_on = False
@@ -383,80 +383,82 @@ class Call(msgspec.Struct, eq=False, gc=False):
         """Adds a header to the response, even if that is an error response."""
         self.extra += f"{name}: {value}\r\n"
 
-    def reply(self, answer: Answer) -> None:
-        self.answer = answer
-        self.connection.answered(self)
+    def reply(self, response: Response) -> None:
+        self.response = response
+        self.connection.responded(self)
 
 
 # --- helpers for handlers --------------------------------------------------------------------------------
 
 
-def key_of(call: Call) -> bytes:
+def key_of(request: Request) -> bytes:
     """Returns the key from the path or from `?key=`. Raises BadRequest or KeyTooLarge."""
-    rest = call.rest
+    rest = request.rest
     if rest is None:
-        key: bytes = call.query["key"]
+        key: bytes = request.query["key"]
         return key
-    limits = call.pipeline.limits
+    limits = request.pipeline.limits
     if PERCENT not in rest and 0 < len(rest) <= limits.key_bytes_max:  # a request line is ASCII
         return rest
     return check_key(decoded(rest, "path: key"), "path: key", limits)
 
 
-def refuse_conditions(call: Call) -> None:
+def refuse_conditions(request: Request) -> None:
     """Rejects conditional headers that the route would ignore, making the write unconditional."""
     for name in CONDITION_HEADERS:
-        if name in call.headers and call.route.effect == "write" and name not in call.route.headers:
+        if name in request.headers and request.route.effect == "write" and name not in request.route.headers:
             raise BadRequest(
-                f"header {name}: {call.what} does not take it; allowed is a condition on a write of one key, "
-                "or compare in /v1/txn"
+                f"header {name}: {request.what} does not take it; conditions apply to a write of one key, "
+                "or use compare in /v1/txn"
             )
 
 
-async def no_body(call: Call, instead: str = "allowed is none") -> None:
+async def no_body(request: Request, instead: str = "allowed is none") -> None:
     """Rejects a body that the route would ignore."""
 
     def not_allowed(size: int | None) -> RaftkvError:
-        return BadRequest(f"body: {call.method} takes no body here; {instead}")
+        return BadRequest(f"body: {request.method} takes no body here; {instead}")
 
-    await call.body.read(0, not_allowed)
+    await request.body.read(0, not_allowed)
 
 
-async def read_body(call: Call, shape: type[_Body], allowed: str) -> _Body:
+async def read_body(request: Request, shape: type[_Body], allowed: str) -> _Body:
     """Decodes the JSON body, or `{}` if empty. Raises BadRequest, BodyTooLarge or UnsupportedMediaType."""
-    refuse_media_type(call, JSON)
-    limits = call.limits
-    data = await call.body.read(limits.body_bytes_max, partial(body_too_large, limits))
+    refuse_media_type(request, JSON)
+    limits = request.limits
+    data = await request.body.read(limits.body_bytes_max, partial(body_too_large, limits))
     try:
         return msgspec.json.decode(data.removeprefix(BOM_UTF8) or b"{}", type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
         raise BadRequest(f"body: {error}; allowed is {allowed}") from error
 
 
-def refuse_encoding(call: Call) -> None:
+def refuse_encoding(request: Request) -> None:
     """Rejects a Content-Encoding. It is not stored, so readers could not decode the value."""
-    encoding = call.headers.get("Content-Encoding")
+    encoding = request.headers.get("Content-Encoding")
     if encoding is not None and encoding.lower() != "identity":
         raise UnsupportedMediaType(
-            f"header Content-Encoding: {shown(encoding)} is not supported; allowed is identity, or none"
+            f"header Content-Encoding: {quoted(encoding)} is not supported; allowed is identity, or none"
         )
 
 
-def refuse_media_type(call: Call, *allowed: str) -> None:
-    refuse_encoding(call)
-    sent = call.headers.get("Content-Type")
+def refuse_media_type(request: Request, *allowed: str) -> None:
+    refuse_encoding(request)
+    sent = request.headers.get("Content-Type")
     kind = media_type(sent)
     if kind is not None and kind not in allowed:
         raise UnsupportedMediaType(
-            f"header Content-Type: {shown(sent or '')} is not supported here; allowed: {', '.join(allowed)}"
+            f"header Content-Type: {quoted(sent or '')} is not supported here; allowed: {', '.join(allowed)}"
         )
 
 
-def bounded(call: Call, name: str, limit_name: str) -> int:
+def bounded(request: Request, name: str, limit_name: str) -> int:
     """Returns a query parameter, which defaults to its limit."""
-    value: int = call.query.get(name, getattr(call.limits, limit_name))
+    value: int = request.query.get(name, getattr(request.limits, limit_name))
     return value
 
 
-async def not_implemented(call: Call) -> Answer:
-    raise NotImplementedHere(f"{call.route.method} {call.route.template} is not implemented in this release")
+async def not_implemented(request: Request) -> Response:
+    raise NotImplementedHere(
+        f"{request.route.method} {request.route.template} is not implemented in this release"
+    )

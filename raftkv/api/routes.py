@@ -17,7 +17,7 @@ from raftkv.errors import BadRequest
 from raftkv.kv.operations import Delete, KeyWrites, Put
 from raftkv.kv.operations.parameter import VALUE, Parameter
 from raftkv.model import DEFAULT_CONTENT_TYPE
-from raftkv.wire.parsing import shown
+from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import MethodNotAllowed, NoSuchRoute, NotImplementedHere
 from raftkv.wire.responses import EVENTS, JSON, NDJSON
 
@@ -49,15 +49,15 @@ METHODS = ("GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS", "TRACE", 
 
 @dataclass(frozen=True, slots=True)
 class Route:
-    """One API operation. `answers` describes each status that is not an error, and `problems` lists the error
-    codes. Without an `access`, nobody may use the route."""
+    """One API operation. `responses` describes each status that is not an error, and `problems` lists the
+    error codes. Without an `access`, nobody may use the route."""
 
     name: str
     method: str
     template: str
     summary: str
     effect: Effect
-    answers: Mapping[int, str]
+    responses: Mapping[int, str]
     parameters: tuple[Parameter, ...] = ()
     headers: tuple[str, ...] = ()
     body: str | None = None
@@ -870,7 +870,7 @@ BY_QUERY: dict[str, Route] = {
         STORE_TEMPLATE,
         route.summary,
         route.effect,
-        route.answers,
+        route.responses,
         (KEY, *route.parameters),
         route.headers,
         route.body,
@@ -928,7 +928,7 @@ def match(
         if named is not None:
             return Match(_choose(method, BY_TEMPLATE[template], template), b"/".join(named.groups()))
     raise NoSuchRoute(
-        f"there is nothing at {shown(path)}; keys are at /v1/kv/KEY, "
+        f"there is nothing at {quoted(path)}; keys are at /v1/kv/KEY, "
         "and /openapi.json and /docs say what else there is"
     )
 
@@ -939,7 +939,7 @@ def _choose(method: str, routes: Mapping[str, Route], template: str) -> Route:
         return route
     if method not in METHODS:
         raise NotImplementedHere(
-            f"method {shown(method)} is not implemented; allowed: {', '.join(_allow(routes))}"
+            f"method {quoted(method)} is not implemented; allowed: {', '.join(_allow(routes))}"
         )
     allow = _allow(routes)
     raise MethodNotAllowed(f"{template} does not take {method}; allowed: {', '.join(allow)}", allow=allow)

@@ -28,11 +28,11 @@ from typing import Final
 ROUND_S: Final = 0.005
 LONG_S: Final = 0.002  # shorter requests cause no throttling
 REST_TIMES: Final = 3
-RESTING_MAX: Final = 256  # at this many throttled callers, expired entries are dropped
+THROTTLED_MAX: Final = 256  # at this many throttled callers, expired entries are dropped
 OTHERS_S: Final = 0.1  # how long other callers count as active after a short request
 
 
-class Turns:
+class Scheduler:
     """`soon` schedules a callback for the next loop iteration, and `later` after a delay in seconds. `shared`
     returns whether several callers are connected. `asked` returns the last caller to send a short request
     since it was last called."""
@@ -84,7 +84,7 @@ class Turns:
         if seconds < LONG_S:
             return
         now = self._clock()
-        if len(self._resting) >= RESTING_MAX:
+        if len(self._resting) >= THROTTLED_MAX:
             self._resting = {each: until for each, until in self._resting.items() if until > now}
         self._resting[caller] = max(self._resting.get(caller, now), now) + REST_TIMES * seconds
 

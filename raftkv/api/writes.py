@@ -12,7 +12,7 @@ import msgspec
 from raftkv.access.caller import Caller
 from raftkv.access.guard import Guard
 from raftkv.api.admission import Admission
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.errors import BadRequest, Forbidden, NotReady
 from raftkv.kv.operations import Command, Condition, EndLease, Fenced, KeyWrites, Put
 from raftkv.kv.operations.operation import KeyWrite
@@ -33,7 +33,7 @@ FAILURES: Final = (Refused, IdempotencyMismatch, IdempotencyExpired)
 
 
 async def write(
-    call: Call,
+    request: Request,
     command: Command,
     conditions: WriteConditions | None = None,
     size_bytes: int = 0,
@@ -46,58 +46,58 @@ async def write(
     `asked` is as for `keyed`. A handler that writes more than once numbers its attempts. Each has its own
     outcome under the request's idempotency key, so a repeated request takes the same steps.
     """
-    command = permitted(call, command)
+    command = permitted(request, command)
     alternatives = conditions.revisions if conditions is not None else ()
-    if "Idempotency-Key" in call.headers:
+    if "Idempotency-Key" in request.headers:
         extra = repr(alternatives).encode() if alternatives else b""
-        add_key = partial(under_key, call, command, extra, asked and fenced(call, asked), attempt)
+        add_key = partial(under_key, request, command, extra, asked and fenced(request, asked), attempt)
         command = await asyncio.to_thread(add_key) if size_bytes > HASHED_BYTES_MAX else add_key()
     if alternatives:
-        command = await choose_revision(call, command, alternatives)
-    keys = 0 if command.only_reads else await call.range_turn(command)
-    applied = await call.service.write(
+        command = await choose_revision(request, command, alternatives)
+    keys = 0 if command.only_reads else await request.range_turn(command)
+    applied = await request.service.write(
         command,
-        timeout_s=call.timeout_s,
+        timeout_s=request.timeout_s,
         size_bytes=size_bytes,
-        owner=call.caller.id,
-        turn=call.turn,
-        forward=call.may_forward,
+        owner=request.caller.id,
+        turn=request.turn,
+        forward=request.may_forward,
     )
     if command.only_reads:
-        call.admission.still(call.caller)
-    call.wrote(size_bytes, max(keys, getattr(applied.result, "deleted", 0)))
-    return result_of(call, applied, first=not attempt)
+        request.admission.recheck_token(request.caller)
+    request.wrote(size_bytes, max(keys, getattr(applied.result, "deleted", 0)))
+    return result_of(request, applied, first=not attempt)
 
 
-def is_short(call: Call, command: Command) -> bool:
+def is_short(request: Request, command: Command) -> bool:
     """Whether the command goes into the log and can be applied without waiting for a turn."""
-    if call.parsed.values:
-        command = fenced(call, command)
-    return isinstance(command, KeyWrite) or not (command.only_reads or call.many_range_keys(command))
+    if request.parsed.values:
+        command = fenced(request, command)
+    return isinstance(command, KeyWrite) or not (command.only_reads or request.many_range_keys(command))
 
 
-def permitted(call: Call, command: Command) -> Command:
-    """Returns the command, fenced if requested. Raises NotReady and the errors of `Call.permit`."""
-    if call.parsed.values:
-        command = fenced(call, command)
-    call.permit(command)
-    check_history_and_leases(call, command)
+def permitted(request: Request, command: Command) -> Command:
+    """Returns the command, fenced if requested. Raises NotReady and the errors of `Request.permit`."""
+    if request.parsed.values:
+        command = fenced(request, command)
+    request.permit(command)
+    check_history_and_leases(request, command)
     return command
 
 
 def under_key(
-    call: Call, command: Command, extra: bytes = b"", asked: Command | None = None, attempt: int = 0
+    request: Request, command: Command, extra: bytes = b"", asked: Command | None = None, attempt: int = 0
 ) -> Command:
     """Returns the command under the request's idempotency key. Raises BadRequest if that is malformed."""
-    key = idempotency_key_of(call.headers)
+    key = idempotency_key_of(request.headers)
     assert key is not None
-    return keyed(command, b"%b\0%d" % (key, attempt) if attempt else key, extra, asked, owner=call.owner)
+    return keyed(command, b"%b\0%d" % (key, attempt) if attempt else key, extra, asked, owner=request.owner)
 
 
-def result_of(call: Call, applied: Applied, *, first: bool = True) -> Result:
+def result_of(request: Request, applied: Applied, *, first: bool = True) -> Result:
     """Returns the command's result, or raises it as an error if nothing was written."""
     if applied.replayed and first:
-        call.add_header("Raftkv-Replayed", "true")
+        request.add_header("Raftkv-Replayed", "true")
     result = applied.result
     if isinstance(result, FAILURES) and (error := refusal(result)) is not None:
         raise error
@@ -119,39 +119,41 @@ def authorize_forwarded(service: KVService, guard: Guard, owner: str, command: C
         _check_lease_keys(service, caller, lease, lambda put: put.permit(caller))
 
 
-def check_history_and_leases(call: Call, command: Command) -> None:
+def check_history_and_leases(request: Request, command: Command) -> None:
     """Raises NotReady while a member's release may not know the command, and Forbidden (`permit_lease`)."""
     level = command.level
     if level < WITH_HISTORY:
         return
-    if level > WITH_HISTORY and level > call.service.leadership.level:
+    if level > WITH_HISTORY and level > request.service.leadership.level:
         raise NotReady("a member runs a release that doesn't know this yet: upgrade all members first")
-    check_kept(call.service.machine)
+    check_kept(request.service.machine)
     for lease in command.leases():
-        permit_lease(call, lease)
+        permit_lease(request, lease)
 
 
-def permit_lease(call: Call, lease: int, *, ends: bool = False) -> None:
+def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
     """Checks that the caller may write all keys of a lease, as attaching, renewing and revoking require.
 
     Otherwise anyone who may write some key could hold others' locks forever, or keep their holders from
     renewing them. `ends` means that the keys are deleted with the lease. Raises Forbidden without naming a
     key, since the caller may not be allowed to know it."""
-    if call.admission.guard is None or not call.service.leads:
+    if request.admission.guard is None or not request.service.leads:
         return  # the leader checks again, with the newest state
-    check = call.permit if ends else partial(call.admission.operation, call.caller)
-    _check_lease_keys(call.service, call.caller, lease, check, each=ends and call.touched is not None)
+    check = request.permit if ends else partial(request.admission.operation, request.caller)
+    _check_lease_keys(
+        request.service, request.caller, lease, check, each=ends and request.touched is not None
+    )
 
 
-def permit_renewal(call: Call, ids: Iterable[int]) -> None:
+def permit_renewal(request: Request, ids: Iterable[int]) -> None:
     """Like `permit_lease`, for writes that the node makes on the caller's behalf, which the leader does not
     check again. Raises NotLeader if the request must not be forwarded."""
-    if not call.may_forward:
-        call.service.check_leads()
-    if call.admission.guard is not None:
+    if not request.may_forward:
+        request.service.check_leads()
+    if request.admission.guard is not None:
         for lease in ids:
             _check_lease_keys(
-                call.service, call.caller, lease, partial(call.admission.operation, call.caller)
+                request.service, request.caller, lease, partial(request.admission.operation, request.caller)
             )
 
 
@@ -175,35 +177,35 @@ def _check_lease_keys(
         raise Forbidden(f"token {caller.who} has no write for all keys of the lease {lease:x}") from None
 
 
-def fenced(call: Call, command: Command) -> Command:
+def fenced(request: Request, command: Command) -> Command:
     """Limits the write to the holder of a lock, if the request asks for that."""
-    fence = fence_of(call)
+    fence = fence_of(request)
     return command if fence is None else Fenced(*fence, command)
 
 
-def fence_of(call: Call) -> tuple[Key, int] | None:
+def fence_of(request: Request) -> tuple[Key, int] | None:
     """Returns the prefix of the request's lock and its fencing token, or None."""
-    if "lock" not in call.route.by_name:
+    if "lock" not in request.route.by_name:
         return None
-    lock, token = call.query.get("lock"), call.query.get("token")
+    lock, token = request.query.get("lock"), request.query.get("token")
     if (lock is None) != (token is None):
         raise BadRequest("query parameters lock and token: one of them is missing; allowed are both, or none")
     return None if lock is None or token is None else (lock_prefix(lock), token)
 
 
-async def choose_revision(call: Call, command: Command, revisions: tuple[int, ...]) -> Command:
+async def choose_revision(request: Request, command: Command, revisions: tuple[int, ...]) -> Command:
     """Picks one of the revisions in If-Match, since a command takes only one: the key's current revision if
     it is listed, or else one that will fail. The command is proposed either way, because it may be a retry of
     a request that was applied. If that outcome is known, the revision does not matter."""
-    if command.idempotency is not None and call.service.machine.outcome(command.idempotency) is not None:
+    if command.idempotency is not None and request.service.machine.outcome(command.idempotency) is not None:
         return command
     if isinstance(command, Fenced):
-        inner = await choose_revision(call, command.command, revisions)
+        inner = await choose_revision(request, command.command, revisions)
         return msgspec.structs.replace(command, command=inner)
     assert isinstance(command, KeyWrites)
-    call.check_writable()
-    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    item = call.service.machine.get(command.key)
+    request.check_writable()
+    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    item = request.service.machine.get(command.key)
     current = 0 if item is None else item.mod_revision
     exists = None if command.condition is None else command.condition.exists
     chosen = Condition(current if current in revisions else revisions[0], exists)

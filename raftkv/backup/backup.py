@@ -16,9 +16,9 @@ from dataclasses import replace
 from typing import Any, Final
 
 from raftkv.backup.format_1_log import CompatibleLog
-from raftkv.backup.log_shipper import LogArchive, Position
+from raftkv.backup.log_shipper import LogShipper, Position
 from raftkv.backup.restorable import Restorable
-from raftkv.backup.snapshot_shipper import ArchivePolicy, Archiver, Situation
+from raftkv.backup.snapshot_shipper import ArchivePolicy, ShipperInput, SnapshotShipper
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus, LogArchiveStatus
 from raftkv.backup.store import BackupStore
@@ -67,7 +67,7 @@ class Backup:
         self._uses_format_1 = False
         self.identity: StoreIdentity | None = None
         archived = CompatibleLog(store, cluster)
-        self._archiver = Archiver(
+        self._archiver = SnapshotShipper(
             PublishedSnapshots(store, cluster),
             archived,
             local,
@@ -77,9 +77,9 @@ class Backup:
             prepare=self._prepare,
             clock=clock,
         )
-        self._log: LogArchive | None = None
+        self._log: LogShipper | None = None
         if interval_s:
-            self._log = LogArchive(
+            self._log = LogShipper(
                 archived,
                 node=node,
                 interval_s=interval_s,
@@ -99,7 +99,7 @@ class Backup:
         return self._archiver.restorable
 
     def request(self, manifest: Manifest, done: Done) -> None:
-        """See `Archiver.request`."""
+        """See `SnapshotShipper.request`."""
         self._archiver.request(manifest, done)
 
     def stop(self) -> None:
@@ -117,11 +117,11 @@ class Backup:
         retired_index: int = 0,
     ) -> bool:
         """Call this on every tick. Returns True if a new local snapshot is needed. `remembered` and `level_1`
-        describe the committed membership: its store, and whether its protocol level is 1. See `Situation` for
-        `retired_index`."""
+        describe the committed membership: its store, and whether its protocol level is 1. See `ShipperInput`
+        for `retired_index`."""
         if self._uses_format_1 and not level_1:
             self._uses_format_1 = False
-            self._archiver.look_again()
+            self._archiver.check_again()
         self._remembered, self._level_1 = remembered, level_1
         gap = 0
         if self._log is not None:
@@ -131,7 +131,7 @@ class Backup:
                 may_send = remembered.url == self._store.url
             self._log.advance(now, may_send=may_send)
             gap = self._log.gap
-        situation = Situation(now.term, newest, now.revision, now.log_time_ms, gap, retired_index)
+        situation = ShipperInput(now.term, newest, now.revision, now.log_time_ms, gap, retired_index)
         return self._archiver.advance(situation)
 
     def _prepare(self) -> bool:
@@ -171,4 +171,4 @@ class Backup:
     def log_status(self) -> LogArchiveStatus | None:
         if self._log is None:
             return None
-        return replace(self._log.status(), open_gap=self._archiver.open_gap and self._archiver.has_looked)
+        return replace(self._log.status(), open_gap=self._archiver.open_gap and self._archiver.has_checked)

@@ -72,7 +72,7 @@ class Run(msgspec.Struct, frozen=True, array_like=True):
     there: int
 
 
-Place = tuple[str, int]  # a chunk's location: (the upload that sent it, its number in that upload)
+ChunkLocation = tuple[str, int]  # a chunk's location: (the upload that sent it, its number in that upload)
 Shared = dict[str, tuple[Run, ...]]  # by the name of the upload that sent these chunks
 
 
@@ -125,7 +125,7 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     def runs(self) -> Iterator[Run]:
         return chain.from_iterable(self.shared.values())
 
-    def places(self) -> list[Place]:
+    def places(self) -> list[ChunkLocation]:
         """Returns the location of each chunk."""
         found = [(self.name, number) for number in range(self.chunks)]
         for name, runs in self.shared.items():
@@ -258,20 +258,20 @@ def checked(data: bytes, kind: type[T]) -> T:
         raise SnapshotDamaged(f"it can't be read: {error}") from error
 
 
-def encode_with_places(manifest: Manifest, shared: Shared) -> bytes:
+def encode_with_locations(manifest: Manifest, shared: Shared) -> bytes:
     """Encodes the manifest object: the usual manifest, then `encode(shared)` if any chunks are shared."""
     return encode_manifest(manifest) + (encode(shared) if shared else b"")
 
 
-def decode_with_places(data: bytes) -> tuple[Manifest, Shared]:
+def decode_with_locations(data: bytes) -> tuple[Manifest, Shared]:
     """Raises SnapshotDamaged."""
     text, digest, places = (*data.split(b"\n", 2), b"", b"")[:3]
     return decode_manifest(text + b"\n" + digest + b"\n"), checked(places, Shared) if places else {}
 
 
-def with_places(upload: Upload, manifest: Manifest, shared: Shared) -> Upload:
+def with_locations(upload: Upload, manifest: Manifest, shared: Shared) -> Upload:
     """Returns the upload with the fields that derive from `manifest` and `shared` filled in."""
-    data = encode_with_places(manifest, shared)
+    data = encode_with_locations(manifest, shared)
     upload = replace(upload, shared=shared, manifest_sha256=hashlib.sha256(data).hexdigest())
     sent_bytes = sum(manifest.chunks[number].bytes for number in upload.own_chunks())
     return replace(upload, shared_bytes=manifest.bytes - sent_bytes)
@@ -465,7 +465,7 @@ class Newest:
 
 
 @dataclass(frozen=True, slots=True)
-class Doomed:
+class Superseded:
     """`upload` may be removed once `heir`, which replaces it, was read back completely."""
 
     upload: Upload
@@ -474,14 +474,14 @@ class Doomed:
 
 def doomed(
     catalogue: Catalogue, keep: Window | Newest, now_log_ms: int, now_ms: int = 0
-) -> tuple[list[Doomed], int]:
+) -> tuple[list[Superseded], int]:
     """Returns the snapshots that may be removed, and the index up to which the log may be removed. Damaged
     snapshots don't count as backups, and are removed together with older ones.
     """
     good = [each for each in catalogue.snapshots if not each.damage]
     if not good:
         return [], 0
-    thinned: list[Doomed] = []
+    thinned: list[Superseded] = []
     match keep:
         case Newest():
             young = (each for each in good[-keep.count :] if now_ms - each.time_ms <= keep.age_s * 1000)
@@ -494,22 +494,22 @@ def doomed(
                 return thinned, 0
             base = good[before - 1]
     old = [
-        Doomed(each, base)
+        Superseded(each, base)
         for each in catalogue.snapshots
         if not each.pinned and (each.index < base.index or (each.damage and each.index == base.index))
     ]
     return [*old, *thinned], base.index
 
 
-def _thinned(catalogue: Catalogue, good: Sequence[Upload], now_log_ms: int) -> list[Doomed]:
+def _thinned(catalogue: Catalogue, good: Sequence[Upload], now_log_ms: int) -> list[Superseded]:
     """Returns the snapshots to thin out. The first and the last of `good` are always kept."""
-    found: list[Doomed] = []
+    found: list[Superseded] = []
     before = good[0]
     for each, after in pairwise(good[1:]):
         spacing_ms = (now_log_ms - each.log_time_ms) * SPACING_SHARE
         close = after.log_time_ms - before.log_time_ms <= spacing_ms
         if close and not each.pinned and _log_leads(catalogue, before.index, each.index):
-            found.append(Doomed(each, before))
+            found.append(Superseded(each, before))
         else:
             before = each
     return found

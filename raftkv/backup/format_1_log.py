@@ -17,15 +17,15 @@ from raftkv.backup.catalogue import Catalogue
 from raftkv.backup.format_1 import Chain, Index
 from raftkv.backup.ranges import Head, Range
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, ArchivedLog, Newest, head_after
+from raftkv.backup.stored_log import Addition, Newest, StoredLog, head_after
 from raftkv.errors import SnapshotMissing, StoreFenced
 
 MARK_RANGES: Final = 64
 TIME_STEP_MS: Final = 10  # Times are rounded up to this step, which bounds the size of a range's head.
 
 
-class CompatibleLog(ArchivedLog):
-    """An `ArchivedLog` that the first release can read and continue, until the store is converted."""
+class CompatibleLog(StoredLog):
+    """An `StoredLog` that the first release can read and continue, until the store is converted."""
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
         super().__init__(store, cluster)

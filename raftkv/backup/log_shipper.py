@@ -27,7 +27,7 @@ from typing import Any, Final, Protocol
 from raftkv.backup.ranges import Clock, Entry
 from raftkv.backup.recovery import FOUNDED_INDEX
 from raftkv.backup.status import LogArchiveStatus
-from raftkv.backup.stored_log import Addition, ArchivedLog, Newest, clocks_from, other_history
+from raftkv.backup.stored_log import Addition, Newest, StoredLog, clocks_from, other_history
 from raftkv.errors import RaftkvError, StoreFenced, StoreUnavailable
 
 log = logging.getLogger("raftkv.backup")
@@ -67,12 +67,12 @@ class Position:
     log_time_ms: int = 0
 
 
-class LogArchive:
+class LogShipper:
     """`clock` is monotonic and `wall_clock` is Unix time, in seconds. `lease_s` is an election timeout."""
 
     def __init__(
         self,
-        archived: ArchivedLog,
+        archived: StoredLog,
         *,
         node: str,
         interval_s: float,

@@ -26,7 +26,7 @@ from raftkv.backup.moments import Block, Moment, NotRestorable, Span, index_at, 
 from raftkv.backup.ranges import Range
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import ArchivedLog
+from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
 from raftkv.kv.command import decode_entry
 from raftkv.kv.image import Section
@@ -71,13 +71,13 @@ class Recovered:
     target: Target
 
 
-Say = Callable[[str], None]
+Reporter = Callable[[str], None]
 Progress = Callable[[str, int, int], None]  # (current step, amount done, total)
 _Found = TypeVar("_Found")
 
 
 def recover(
-    store: BackupStore, target: Target, say: Say = lambda _: None, progress: Progress = lambda *_: None
+    store: BackupStore, target: Target, say: Reporter = lambda _: None, progress: Progress = lambda *_: None
 ) -> Recovered:
     """Raises NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
     return read_history(store, target.cluster, lambda history: history.recover(target), say, progress)
@@ -87,7 +87,7 @@ def read_history(
     store: BackupStore,
     cluster: str,
     read: Callable[[History], _Found],
-    say: Say = lambda _: None,
+    say: Reporter = lambda _: None,
     progress: Progress = lambda *_: None,
 ) -> _Found:
     """Calls `read` with the cluster's history, and retries if retention removed data meanwhile. Raises
@@ -143,7 +143,7 @@ class History:
         self,
         store: BackupStore,
         cluster: str,
-        say: Say = lambda _: None,
+        say: Reporter = lambda _: None,
         progress: Progress = lambda *_: None,
     ) -> None:
         self._say = say
@@ -152,7 +152,7 @@ class History:
         self._earlier: Recovered | None = None  # a state to continue from
         self.cluster = cluster
         self.snapshots = PublishedSnapshots(store, cluster)
-        self.log = ArchivedLog(store, cluster)
+        self.log = StoredLog(store, cluster)
         # Read the register before the catalogue: ranges sealed in between are then found after the newest
         # range.
         self.newest = self.log.newest()

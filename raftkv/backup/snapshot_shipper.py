@@ -23,7 +23,7 @@ from raftkv.backup.catalogue import Newest, Upload, Window, restorable_since_ms
 from raftkv.backup.restorable import Restorable
 from raftkv.backup.snapshots import Pruned, PublishedSnapshots
 from raftkv.backup.status import ArchiveStatus
-from raftkv.backup.stored_log import ArchivedLog
+from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import RaftkvError, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import Store
@@ -48,7 +48,7 @@ class ArchivePolicy:
 
 
 @dataclass(frozen=True, slots=True)
-class Situation:
+class ShipperInput:
     """The node's current state. `term` is None unless it is the leader. The archived log has a gap before
     index `gap`, unless that is 0. `retired_index` is the log index at which the newest object of values that
     still exists was retired, or 0. It can be deleted only after a later snapshot, even in an idle cluster.
@@ -65,7 +65,7 @@ class Situation:
 @dataclass(frozen=True, slots=True)
 class _Outcome:
     published: Upload | None  # the newest in the store
-    answer: Manifest | None  # the result for callers of `request`
+    result: Manifest | None  # the result for callers of `request`
     uploaded: Manifest | None
     judged: bool  # a new snapshot was uploaded or deliberately skipped
     seconds: float
@@ -75,7 +75,7 @@ class _Outcome:
     restorable: Restorable
 
 
-class Archiver:
+class SnapshotShipper:
     """`prepare` runs on the executor thread before each job. It returns False if the store isn't ready yet,
     which is not a failure. `clock` is monotonic, in seconds.
     """
@@ -83,7 +83,7 @@ class Archiver:
     def __init__(
         self,
         snapshots: PublishedSnapshots,
-        archived: ArchivedLog,
+        archived: StoredLog,
         local: Store,
         *,
         node: str,
@@ -144,7 +144,7 @@ class Archiver:
         return self._gap > (0 if self.published is None else self.published.index)
 
     @property
-    def has_looked(self) -> bool:
+    def has_checked(self) -> bool:
         """Whether this node knows which snapshots the store has."""
         return self._looked_at > float("-inf")
 
@@ -155,7 +155,7 @@ class Archiver:
         self._waiting.append((manifest, done))
         self._not_before = float("-inf")
 
-    def look_again(self) -> None:
+    def check_again(self) -> None:
         """Reads the store as soon as the running job has ended, as a new leader does."""
         self._look_due = True
 
@@ -163,7 +163,7 @@ class Archiver:
         self._stopped = True
         self._answer(StoreFenced("the node is stopping"))
 
-    def advance(self, now: Situation) -> bool:
+    def advance(self, now: ShipperInput) -> bool:
         """Starts any job that is due. Returns True if a new local snapshot is needed."""
         if now.gap != self._gap:
             self._gap, self.published, self._looked_at = now.gap, None, float("-inf")
@@ -183,7 +183,7 @@ class Archiver:
 
     # --- what is due: decisions ------------------------------------------------------------------------
 
-    def _is_due(self, now: Situation) -> bool:
+    def _is_due(self, now: ShipperInput) -> bool:
         if self._waiting or self._look_due or self._looked_term != now.term or self.failures_in_row:
             return True
         if self._clock() - self._looked_at >= self._housekeeping_s:
@@ -202,7 +202,7 @@ class Archiver:
             return min(HOUSEKEEPING_S, self._policy.interval_s)
         return HOUSEKEEPING_S
 
-    def _wants_snapshot(self, now: Situation) -> bool:
+    def _wants_snapshot(self, now: ShipperInput) -> bool:
         if self._looked_term != now.term or self.failures_in_row:
             return False
         if self.open_gap:
@@ -231,7 +231,7 @@ class Archiver:
             return None
         began = self._clock()
         there = self._newest()
-        uploaded = answer = None
+        uploaded = result = None
         newer = target is not None and (there is None or there.index < target.index)
         if target is not None and newer and (asked or self._is_worth_sending(target)):
             # Hold the snapshot, because compaction may supersede it during the upload.
@@ -243,9 +243,9 @@ class Archiver:
                     publisher=self._node,
                     going_on=lambda: self._going_on(term),
                 )
-            answer = uploaded = target
+            result = uploaded = target
         elif there is not None and asked:
-            answer = self._snapshots.manifest(there.snapshot)
+            result = self._snapshots.manifest(there.snapshot)
         seconds = self._clock() - began
         pruned, error, since_ms, restorable = None, None, self._since_ms, self.restorable
         try:
@@ -255,7 +255,7 @@ class Archiver:
             since_ms = restorable_since_ms(self._log.enter_sections())
         except RaftkvError as problem:
             error = problem
-        return _Outcome(there, answer, uploaded, newer, seconds, pruned, since_ms, error, restorable)
+        return _Outcome(there, result, uploaded, newer, seconds, pruned, since_ms, error, restorable)
 
     def _is_worth_sending(self, target: Manifest) -> bool:
         log = self._log.newest()
@@ -326,8 +326,8 @@ class Archiver:
             self.failures_in_row, self.error = 0, None
         waiting, self._waiting = self._waiting, []
         for manifest, done in waiting:
-            if outcome.answer is not None and outcome.answer.index >= manifest.index:
-                done(outcome.answer)
+            if outcome.result is not None and outcome.result.index >= manifest.index:
+                done(outcome.result)
             else:  # requested while the job was running
                 self._waiting.append((manifest, done))
 

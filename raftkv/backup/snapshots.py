@@ -24,13 +24,13 @@ from raftkv.backup.catalogue import (
     Shared,
     Upload,
     Window,
-    decode_with_places,
-    encode_with_places,
-    with_places,
+    decode_with_locations,
+    encode_with_locations,
+    with_locations,
 )
 from raftkv.backup.restorable import Restorable, raise_floor
 from raftkv.backup.store import OBJECT_BYTES_MAX, BackupStore, parts_of
-from raftkv.backup.stored_log import ArchivedLog
+from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.model import Membership
 from raftkv.snapshot import codec
@@ -107,7 +107,7 @@ class PublishedSnapshots:
         try:
             upload = self._claim(manifest, upload)
             self._bucket.write(_objects(source, manifest, upload, going_on))
-            self._create(upload.manifest_object, encode_with_places(manifest, upload.shared))
+            self._create(upload.manifest_object, encode_with_locations(manifest, upload.shared))
             self._change(lambda known: decisions.commit(known, upload))
         except (StoreFenced, SnapshotDamaged, SnapshotMissing, StoreUnavailable) as error:
             self._clean_up(upload, may_be_committed=not _is_full(error))
@@ -117,7 +117,7 @@ class PublishedSnapshots:
     def is_worth_sending(self, manifest: Manifest, log_index: int) -> bool:
         """Whether the store needs this snapshot, given that it has the log up to `log_index`."""
         _, shared = self._to_share(manifest)
-        upload = with_places(self._upload(manifest, manifest.term, ""), manifest, shared)
+        upload = with_locations(self._upload(manifest, manifest.term, ""), manifest, shared)
         return decisions.is_worth_sending(self.catalogue(), upload, log_index)
 
     def copy(self, source: Reader, snapshot: str) -> Upload:
@@ -137,7 +137,7 @@ class PublishedSnapshots:
         shared = next(each.shared for each in after.uploads if each.name == upload.name)
         if other is not None and shared:
             self._bucket.read(other.manifest_object)  # see `_discard` for the reason
-        return with_places(upload, manifest, shared)
+        return with_locations(upload, manifest, shared)
 
     def _to_share(self, manifest: Manifest) -> tuple[Upload | None, Shared]:
         """Returns an earlier snapshot to share with, and the chunks that the two have in common."""
@@ -213,7 +213,7 @@ class PublishedSnapshots:
         if keep is not None:
             removed, log_index = self._doomed(keep, now_log_ms)
             self._remove(removed)
-            ArchivedLog(self._store, self.cluster).prune(log_index)
+            StoredLog(self._store, self.cluster).prune(log_index)
         return Pruned(tuple(each.snapshot for each in removed), tuple(unfinished), log_index)
 
     def release_values(self, index: int) -> Restorable:
@@ -329,7 +329,7 @@ class PublishedSnapshots:
         if hashlib.sha256(data).hexdigest() != upload.manifest_sha256:
             raise damaged(self, name, "it is not the manifest that the catalogue knows")
         try:
-            manifest, _ = decode_with_places(data)
+            manifest, _ = decode_with_locations(data)
         except SnapshotDamaged as error:
             raise damaged(self, name, error) from error
         if manifest.id != upload.snapshot or len(manifest.chunks) != upload.chunks:

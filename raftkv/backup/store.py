@@ -35,9 +35,9 @@ from raftkv.backup.catalogue import (
     Upload,
     checked,
     decode,
-    decode_with_places,
+    decode_with_locations,
     encode,
-    with_places,
+    with_locations,
 )
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
@@ -290,7 +290,7 @@ class BackupStore:
         except SnapshotDamaged as error:
             return replace(found, state="whole", damage=str(error))
         with contextlib.suppress(SnapshotDamaged):
-            if decode_with_places(data)[0].cluster != cluster:
+            if decode_with_locations(data)[0].cluster != cluster:
                 return None
         return described(replace(found, state="whole"), data)
 
@@ -366,7 +366,7 @@ class BackupStore:
 def described(upload: Upload, data: bytes) -> Upload:
     """Returns the upload, completed from its encoded manifest."""
     try:
-        manifest, shared = decode_with_places(data)
+        manifest, shared = decode_with_locations(data)
     except SnapshotDamaged:
         return replace(upload, damage="its manifest is damaged")
     upload = replace(
@@ -378,7 +378,7 @@ def described(upload: Upload, data: bytes) -> Upload:
         bytes=manifest.bytes,
     )
     # An older release may have written the manifest with fewer fields, so its hash is that of `data`.
-    return replace(with_places(upload, manifest, shared), manifest_sha256=hashlib.sha256(data).hexdigest())
+    return replace(with_locations(upload, manifest, shared), manifest_sha256=hashlib.sha256(data).hexdigest())
 
 
 def parts_of(manifest: Manifest) -> dict[str, int]:

@@ -62,7 +62,7 @@ class Addition:
     as_of_ms: int = 0
 
 
-class ArchivedLog:
+class StoredLog:
     """Its methods block, so call them on executor threads. Only one thread may write at a time."""
 
     def __init__(self, store: BackupStore, cluster: str) -> None:

@@ -32,14 +32,15 @@ The request path (start with `requests.py` to follow a `put`):
     nodes.py           chooses the next node                                    PURE
     connections.py     manages connections, and tracks whether a failed request was sent
     cache.py           caches values and tracks their age                       PURE
-    answers.py         defines results and errors                               PURE
+    responses.py         defines results and errors                               PURE
     environment.py     finds the endpoints, the token and the certificates
 """
 
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from raftkv.client.answers import (
+from raftkv.client.environment import DEFAULT_ENDPOINTS, parse_endpoints
+from raftkv.client.responses import (
     Appended,
     BadRequest,
     ClientError,
@@ -60,7 +61,6 @@ from raftkv.client.answers import (
     Value,
     Written,
 )
-from raftkv.client.environment import DEFAULT_ENDPOINTS, parse_endpoints
 from raftkv.net.tls.contexts import client_context as tls_context
 
 if TYPE_CHECKING:

@@ -9,8 +9,8 @@ from urllib.parse import quote
 
 from yarl import URL
 
-from raftkv.client.answers import Json, Problem, Unavailable, integer_of
 from raftkv.client.requests import Request, Requests, json_request
+from raftkv.client.responses import Json, Problem, Unavailable, integer_of
 
 OPERATION_POLL_SECONDS: Final = 0.1
 
@@ -121,8 +121,8 @@ class Administration:
         >>> await client.transfer_leadership("n2")
         """
         request = json_request("POST", "/v1/cluster/leader", {} if to is None else {"to": to})
-        answer = await self._requests.ask(request, self._requests.deadline(timeout_s), to_leader=True)
-        return answer.json()
+        response = await self._requests.ask(request, self._requests.deadline(timeout_s), to_leader=True)
+        return response.json()
 
     # --- tokens -------------------------------------------------------------------------------------
 
@@ -290,11 +290,11 @@ class Administration:
     async def _operation(self, path: str, endpoint: str | None, timeout_s: float | None) -> Json:
         """Starts a long-running operation and polls for its result."""
         requests, deadline = self._requests, self._requests.deadline(timeout_s)
-        answer = await requests.ask(Request("POST", path), deadline, only=endpoint)
-        location = URL(answer.headers.get("location", ""))
+        response = await requests.ask(Request("POST", path), deadline, only=endpoint)
+        location = URL(response.headers.get("location", ""))
         # Operations are local to a node: the one in Location, or else the one that responded.
         node = str(location.origin()) if location.absolute else endpoint or requests.nodes.current
-        document = answer.json()
+        document = response.json()
         while document.get("state") == "running":
             await asyncio.sleep(OPERATION_POLL_SECONDS)
             document = (await requests.ask(Request("GET", location.path), deadline, only=node)).json()

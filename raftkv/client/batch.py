@@ -19,16 +19,16 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
-from raftkv.client.answers import (
-    Answer,
+from raftkv.client.requests import Request, Requests
+from raftkv.client.responses import (
     ClientError,
     Json,
+    Response,
     from_json,
     key_of,
     not_a_raftkv,
     to_json,
 )
-from raftkv.client.requests import Request, Requests
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers
 
 IN_FLIGHT_BYTES_MAX: Final = 8 << 20
@@ -152,7 +152,7 @@ class Batch:
                 case Fail(error):
                     raise error
                 case Again(delay_s):
-                    nodes.pass_over(origin)
+                    nodes.skip_node(origin)
                     origin = nodes.choose(to_leader=True)
                     await asyncio.sleep(delay_s)
                 case Accept():
@@ -223,7 +223,7 @@ class Batch:
         except (msgspec.MsgspecError, KeyError, TypeError):
             raise not_a_raftkv("a batch's answer without a status") from None
         self._answered = True
-        step = line.attempts.answered(Answer(status, _PROBLEM, text))
+        step = line.attempts.responded(Response(status, _PROBLEM, text))
         if isinstance(step, Again) and document.get("retryable") is False:
             step = Fail(line.attempts.out_of_time())  # retries would stall the other lines until its deadline
         match step:

@@ -10,15 +10,15 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from raftkv.client.answers import (
+from raftkv.client.batch import LINE_BYTES_MAX, Batch, LineResult, Operation
+from raftkv.client.requests import Requests
+from raftkv.client.responses import (
     Item,
     Problem,
     StreamCut,
     fields_of_key,
     item_of,
 )
-from raftkv.client.batch import LINE_BYTES_MAX, Batch, LineResult, Operation
-from raftkv.client.requests import Requests
 
 SILENCE_S: Final = 25.0  # the read timeout during an export
 

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
 
-from raftkv.client.answers import Value
+from raftkv.client.responses import Value
 
 ENTRY_BYTES = 400  # the estimated overhead of an entry, excluding its key and value
 

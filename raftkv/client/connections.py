@@ -23,7 +23,7 @@ from aiohttp.payload import TOO_LARGE_BYTES_BODY  # aiohttp warns of larger bodi
 from aiohttp.tracing import Trace
 from yarl import URL
 
-from raftkv.client.answers import Answer
+from raftkv.client.responses import Response
 from raftkv.client.retry import CUT_OFF
 from raftkv.net.resolver import Resolver
 
@@ -33,7 +33,7 @@ CONNECTIONS_MAX: Final = 512
 CLOSED: Final = "this client is closed; make another one"
 
 
-class NotAnswered(Exception):
+class NoResponse(Exception):
     """No complete response arrived. If `connected` is false, no node received any of the request."""
 
     def __init__(self, detail: str, *, connected: bool) -> None:
@@ -59,8 +59,8 @@ class Connections:
 
     async def ask(
         self, method: str, url: URL, body: bytes, headers: Mapping[str, str], *, fresh: bool, timeout_s: float
-    ) -> Answer:
-        """Returns the complete response, whatever its status. Raises NotAnswered."""
+    ) -> Response:
+        """Returns the complete response, whatever its status. Raises NoResponse."""
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(CONNECT_SECONDS, timeout_s))
         with _attempt(method, url) as link:
             async with self.session(fresh=fresh).request(
@@ -82,9 +82,9 @@ class Connections:
         headers: Mapping[str, str],
         *,
         timeout_s: float = STREAM_OPEN_SECONDS,
-    ) -> aiohttp.ClientResponse | Answer:
+    ) -> aiohttp.ClientResponse | Response:
         """Starts a streaming request. On success returns the open response, which the caller must close.
-        Otherwise returns the complete error response. Raises NotAnswered if the connection fails or the
+        Otherwise returns the complete error response. Raises NoResponse if the connection fails or the
         response does not begin within `timeout_s`."""
         timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS)
         with _attempt(method, url) as link:
@@ -144,9 +144,9 @@ class Connections:
                 await connector.abort()
 
 
-async def _answer_of(response: aiohttp.ClientResponse) -> Answer:
+async def _answer_of(response: aiohttp.ClientResponse) -> Response:
     body = await response.read()
-    return Answer(response.status, {name.lower(): value for name, value in response.headers.items()}, body)
+    return Response(response.status, {name.lower(): value for name, value in response.headers.items()}, body)
 
 
 # --- tracking whether a request was sent -------------------------------------------------------------------
@@ -165,7 +165,7 @@ def _attempt(method: str, url: URL) -> Iterator[_Link]:
     try:
         yield link
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
-        raise NotAnswered(f"{method} {url.origin()}: {_reason(error)}", connected=link.made) from error
+        raise NoResponse(f"{method} {url.origin()}: {_reason(error)}", connected=link.made) from error
 
 
 def _reason(error: Exception) -> str:

@@ -20,7 +20,8 @@ from types import TracebackType
 from typing import Any, Final, Literal, Self
 from urllib.parse import quote
 
-from raftkv.client.answers import (
+from raftkv.client.requests import TIMEOUT_SECONDS_MAX, Query, Request, Requests, json_request
+from raftkv.client.responses import (
     Json,
     LockHeld,
     LockLost,
@@ -29,7 +30,6 @@ from raftkv.client.answers import (
     integer_of,
     key_of,
 )
-from raftkv.client.requests import TIMEOUT_SECONDS_MAX, Query, Request, Requests, json_request
 from raftkv.system.clock import now_s
 
 log = logging.getLogger("raftkv.client")
@@ -75,8 +75,8 @@ class Coordination:
         >>> await client.end_lease(lease)
         1
         """
-        answer = await self._requests.write(Request("DELETE", f"/v1/leases/{lease}"), timeout_s=timeout_s)
-        return integer_of(answer.json(), "deleted")
+        response = await self._requests.write(Request("DELETE", f"/v1/leases/{lease}"), timeout_s=timeout_s)
+        return integer_of(response.json(), "deleted")
 
     async def _leave(self, lease: str, ttl_s: float) -> None:
         """Revokes a lease, so that others need not wait for it to expire. If this task is or gets cancelled,
@@ -239,12 +239,12 @@ class Lock:
                 asked = now_s()
                 left_s = patience_s if give_up is None else max(0.0, min(patience_s, give_up - asked))
                 try:
-                    answer = await self._ask(left_s)
+                    response = await self._ask(left_s)
                 except (LockHeld, NotFound):  # NotFound: the lease expired while this process was paused
                     if give_up is not None and now_s() >= give_up:
                         raise
                     continue
-                self.token = int(answer["token"])
+                self.token = int(response["token"])
                 self._until = asked + self._ttl_s
         except BaseException:
             await self._end()

@@ -34,7 +34,7 @@ class DeprecatedCalls:
     def forget(self, origin: str) -> None:
         """Deprecated. Sends the next request to another node than this one."""
         _warn("forget", "the client moves on from a failed node by itself")
-        self._requests.nodes.pass_over(origin)
+        self._requests.nodes.skip_node(origin)
 
     def key_of(self, number: int) -> str:
         """Deprecated. Returns the idempotency key for a number from `numbered`."""

@@ -10,14 +10,16 @@ import re
 from collections.abc import AsyncIterator
 from typing import Any, Final, TypeVar
 
-from raftkv.client.answers import (
-    Answer,
+from raftkv.client.coordination import HeldLock, Lock, fence
+from raftkv.client.requests import Query, Request, Requests
+from raftkv.client.responses import (
     Appended,
     Deleted,
     Incremented,
     Item,
     Json,
     NotFound,
+    Response,
     Value,
     Written,
     bytes_of,
@@ -29,8 +31,6 @@ from raftkv.client.answers import (
     revision_of,
     store_revision_of,
 )
-from raftkv.client.coordination import HeldLock, Lock, fence
-from raftkv.client.requests import Query, Request, Requests
 
 Default = TypeVar("Default")
 RAISE: Final[Any] = NotFound  # the sentinel for "no default"
@@ -98,14 +98,14 @@ class Keys:
         with cache.reading(key) as read:
             headers = {} if read.known is None else {"If-None-Match": f'"{read.known.revision}"'}
             try:
-                answer = await self._read_key(key, query, headers=headers, timeout_s=timeout_s)
+                response = await self._read_key(key, query, headers=headers, timeout_s=timeout_s)
             except NotFound as error:
                 cache.absent(read, error.revision)
                 raise
-            confirmed = answer.status == 304 and read.known is not None
-            value = read.known if confirmed else _value_of(answer)
+            confirmed = response.status == 304 and read.known is not None
+            value = read.known if confirmed else _value_of(response)
             assert value is not None
-            cache.keep(read, value, store_revision_of(answer.headers))
+            cache.keep(read, value, store_revision_of(response.headers))
             return value
 
     async def get_json(
@@ -192,7 +192,7 @@ class Keys:
         """
         query: dict[str, str | int] = {"prev": "true"} if previous else {}
         query |= _lifetime(ttl_s, lease)
-        answer = await self._write_key(
+        response = await self._write_key(
             "PUT",
             key,
             query,
@@ -204,9 +204,9 @@ class Keys:
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
         )
-        document = answer.json()
+        document = response.json()
         return Written(
-            integer_of(document, "revision"), answer.status == 201, _previous(document), answer.replayed
+            integer_of(document, "revision"), response.status == 201, _previous(document), response.replayed
         )
 
     async def put_json(
@@ -260,7 +260,7 @@ class Keys:
         >>> (await client.delete("hello")).deleted
         0
         """
-        answer = await self._write_key(
+        response = await self._write_key(
             "DELETE",
             key,
             {"prev": "true"} if previous else {},
@@ -270,7 +270,7 @@ class Keys:
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
         )
-        return _deleted(answer)
+        return _deleted(response)
 
     async def append(
         self,
@@ -291,7 +291,7 @@ class Keys:
         >>> (await client.append("log", "ended")).length
         14
         """
-        answer = await self._write_key(
+        response = await self._write_key(
             "POST",
             key,
             {"op": "append"},
@@ -303,8 +303,8 @@ class Keys:
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
         )
-        document = answer.json()
-        return Appended(integer_of(document, "revision"), integer_of(document, "length"), answer.replayed)
+        document = response.json()
+        return Appended(integer_of(document, "revision"), integer_of(document, "length"), response.replayed)
 
     async def touch(
         self,
@@ -324,7 +324,7 @@ class Keys:
         >>> (await client.touch("session", ttl_s=60)).revision > revision
         True
         """
-        answer = await self._write_key(
+        response = await self._write_key(
             "POST",
             key,
             {"op": "touch", **_lifetime(ttl_s, lease)},
@@ -334,7 +334,7 @@ class Keys:
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
         )
-        return Written(integer_of(answer.json(), "revision"), False, None, answer.replayed)
+        return Written(integer_of(response.json(), "revision"), False, None, response.replayed)
 
     async def incr(
         self,
@@ -355,7 +355,7 @@ class Keys:
         >>> (await client.incr("visits", by=10)).value
         11
         """
-        answer = await self._write_key(
+        response = await self._write_key(
             "POST",
             key,
             {"op": "incr", "by": by},
@@ -365,8 +365,8 @@ class Keys:
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
         )
-        document = answer.json()
-        return Incremented(integer_of(document, "revision"), integer_of(document, "value"), answer.replayed)
+        document = response.json()
+        return Incremented(integer_of(document, "revision"), integer_of(document, "value"), response.replayed)
 
     async def list(
         self,
@@ -439,7 +439,7 @@ class Keys:
 
     async def _read_key(
         self, key: str, query: Query, *, headers: dict[str, str] | None = None, timeout_s: float | None
-    ) -> Answer:
+    ) -> Response:
         return await self._requests.read(*_at_key(key, query), headers=headers, timeout_s=timeout_s)
 
     async def _write_key(
@@ -455,7 +455,7 @@ class Keys:
         *,
         idempotency_key: str | None,
         timeout_s: float | None,
-    ) -> Answer:
+    ) -> Response:
         conditions = fence(lock) if if_revision is None else {**fence(lock), "if_revision": if_revision}
         headers = {} if content_type is None else {"Content-Type": content_type}
         if if_exists is not None:
@@ -481,11 +481,11 @@ def _freshness(
     return query | {name: value for name, value in numbers.items() if value is not None}
 
 
-def _value_of(answer: Answer) -> Value:
-    revision = revision_of(answer.headers)
-    if revision is None or answer.status != 200:
-        raise not_a_raftkv(f"status {answer.status}, or no ETag, where a value was asked for")
-    return Value(answer.body, answer.headers.get("content-type", ""), revision)
+def _value_of(response: Response) -> Value:
+    revision = revision_of(response.headers)
+    if revision is None or response.status != 200:
+        raise not_a_raftkv(f"status {response.status}, or no ETag, where a value was asked for")
+    return Value(response.body, response.headers.get("content-type", ""), revision)
 
 
 def _previous(document: Json) -> Item | None:
@@ -493,14 +493,14 @@ def _previous(document: Json) -> Item | None:
     return item_of(previous) if isinstance(previous, dict) else None
 
 
-def _deleted(answer: Answer) -> Deleted:
-    document = answer.json()
+def _deleted(response: Response) -> Deleted:
+    document = response.json()
     return Deleted(
         integer_of(document, "revision"),
         integer_of(document, "deleted"),
         bool(document.get("more", False)),
         _previous(document),
-        answer.replayed,
+        response.replayed,
     )
 
 

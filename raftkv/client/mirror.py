@@ -15,8 +15,8 @@ from contextlib import aclosing
 from types import TracebackType
 from typing import Any, Final, Self
 
-from raftkv.client.answers import ClientError, Problem, Unavailable
 from raftkv.client.requests import Requests
+from raftkv.client.responses import ClientError, Problem, Unavailable
 from raftkv.client.watching import Update, follow
 from raftkv.system.clock import now_s
 

@@ -23,12 +23,12 @@ class Nodes:
     def choose(self, *, to_leader: bool) -> str:
         return (self.leader if to_leader else None) or self.current
 
-    def pass_over(self, origin: str) -> None:
+    def skip_node(self, origin: str) -> None:
         """Fails over from this node, so that the next attempt goes to another one."""
         if self.leader == origin:
             self.leader = None
         if self.current == origin:
             self._at += 1
 
-    def hear_of_leader(self, origin: str) -> None:
+    def note_leader(self, origin: str) -> None:
         self.leader = origin if origin in self.endpoints else None

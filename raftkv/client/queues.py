@@ -25,9 +25,9 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, Literal
 
-from raftkv.client.answers import ClientError, Compacted, Item, Json, LockLost, NotFound, Problem
 from raftkv.client.coordination import KEEPS_A_TTL, WAIT_S, Coordination
 from raftkv.client.keys import Keys
+from raftkv.client.responses import ClientError, Compacted, Item, Json, LockLost, NotFound, Problem
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions
 from raftkv.client.watching import Watching
 

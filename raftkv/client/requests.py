@@ -26,10 +26,10 @@ import aiohttp
 import msgspec
 from yarl import URL
 
-from raftkv.client.answers import Answer, Json
 from raftkv.client.cache import Cache
-from raftkv.client.connections import Connections, NotAnswered
+from raftkv.client.connections import Connections, NoResponse
 from raftkv.client.nodes import Nodes
+from raftkv.client.responses import Json, Response
 from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step, origin_of
 
 TIMEOUT_SECONDS_MAX: Final = 100.0  # the cluster retains an idempotency key's outcome for 2 minutes
@@ -100,7 +100,7 @@ class Requests:
         headers: Mapping[str, str] | None = None,
         only: str | None = None,
         timeout_s: float | None = None,
-    ) -> Answer:
+    ) -> Response:
         """Sends a GET to any node, or to the node with the URL `only`."""
         attempts = Attempts(write=False, keyed=False, random=self.random, patient=self._patient)
         request = Request("GET", path, query or {}, b"", headers or {})
@@ -108,7 +108,7 @@ class Requests:
 
     async def ask(
         self, request: Request, deadline: float, *, to_leader: bool = False, only: str | None = None
-    ) -> Answer:
+    ) -> Response:
         """Sends a request that is safe to retry without an idempotency key."""
         attempts = Attempts(write=False, keyed=False, random=self.random)
         return await self._run(attempts, request, deadline, to_leader=to_leader, only=only)
@@ -120,7 +120,7 @@ class Requests:
         key: str | None = None,
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
-    ) -> Answer:
+    ) -> Response:
         """Sends a write of `key`. None stands for several keys."""
         deadline = self.deadline(timeout_s)
         with self.writing(key):
@@ -131,12 +131,12 @@ class Requests:
             async with self.numbered(deadline) as number:
                 return await self._write_under(f"{self.client_id}/{number}", request, deadline)
 
-    async def write_once(self, request: Request, deadline: float) -> Answer:
+    async def write_once(self, request: Request, deadline: float) -> Response:
         """Sends a write without an idempotency key. Retries only if it was certainly not applied."""
         attempts = Attempts(write=True, keyed=False, random=self.random)
         return await self._run(attempts, request, deadline, to_leader=True)
 
-    async def _write_under(self, idempotency_key: str, request: Request, deadline: float) -> Answer:
+    async def _write_under(self, idempotency_key: str, request: Request, deadline: float) -> Response:
         attempts = Attempts(write=True, keyed=True, random=self.random)
         headers = {**request.headers, "Idempotency-Key": idempotency_key}
         keyed = Request(request.method, request.path, request.query, request.body, headers)
@@ -176,7 +176,7 @@ class Requests:
         *,
         to_leader: bool = False,
         only: str | None = None,
-    ) -> Answer:
+    ) -> Response:
         """Makes one attempt after another until `attempts` says to stop, or the deadline passes."""
         loop = asyncio.get_running_loop()
         patience_s = ATTEMPT_SECONDS_FIRST if attempts.repeatable else TIMEOUT_SECONDS_MAX
@@ -185,37 +185,37 @@ class Requests:
             left_s = deadline - loop.time()
             if left_s <= 0:
                 raise attempts.out_of_time()
-            answer, step = await self._attempt(attempts, request, origin, min(left_s, patience_s))
+            response, step = await self._attempt(attempts, request, origin, min(left_s, patience_s))
             match step:
                 case Accept():
-                    assert answer is not None
-                    return answer
+                    assert response is not None
+                    return response
                 case Fail(error):
                     raise error
                 case Again(delay_s):
-                    patience_s = min(2 * patience_s, ATTEMPT_SECONDS_MAX) if answer is None else patience_s
-                    self.nodes.pass_over(origin)
+                    patience_s = min(2 * patience_s, ATTEMPT_SECONDS_MAX) if response is None else patience_s
+                    self.nodes.skip_node(origin)
                     origin = only or self.nodes.current
                     await asyncio.sleep(min(delay_s, max(0.0, deadline - loop.time())))
 
     async def _attempt(
         self, attempts: Attempts, request: Request, origin: str, timeout_s: float
-    ) -> tuple[Answer | None, Step]:
+    ) -> tuple[Response | None, Step]:
         url = request.url(origin)
         fresh = not attempts.repeatable
         try:
-            answer = await self.connections.ask(
+            response = await self.connections.ask(
                 request.method, url, request.body, request.headers, fresh=fresh, timeout_s=timeout_s
             )
-        except NotAnswered as failure:
+        except NoResponse as failure:
             return None, _failed(attempts, failure)
-        self._learn(answer)
-        return answer, attempts.answered(answer)
+        self._learn(response)
+        return response, attempts.responded(response)
 
-    def _learn(self, answer: Answer) -> None:
-        leader = origin_of(answer.headers.get("raftkv-leader", ""))
+    def _learn(self, response: Response) -> None:
+        leader = origin_of(response.headers.get("raftkv-leader", ""))
         if leader is not None:
-            self.nodes.hear_of_leader(leader)
+            self.nodes.note_leader(leader)
 
     # --- streams ------------------------------------------------------------------------------------
 
@@ -238,7 +238,7 @@ class Requests:
                 case Fail(error):
                     raise error
                 case Again(delay_s):
-                    self.nodes.pass_over(origin)
+                    self.nodes.skip_node(origin)
                     origin = self.nodes.current
                     await asyncio.sleep(min(delay_s, left_s))
 
@@ -255,18 +255,18 @@ class Requests:
         must close."""
         url = request.url(origin)
         try:
-            answer = await self.connections.open(
+            response = await self.connections.open(
                 request.method, url, body, request.headers, timeout_s=timeout_s
             )
-        except NotAnswered as failure:
+        except NoResponse as failure:
             return None, _failed(attempts, failure)
-        if isinstance(answer, aiohttp.ClientResponse):
-            return answer, Accept()
-        self._learn(answer)
-        return None, attempts.answered(answer)
+        if isinstance(response, aiohttp.ClientResponse):
+            return response, Accept()
+        self._learn(response)
+        return None, attempts.responded(response)
 
 
-def _failed(attempts: Attempts, failure: NotAnswered) -> Step:
+def _failed(attempts: Attempts, failure: NoResponse) -> Step:
     return attempts.lost(str(failure)) if failure.connected else attempts.not_sent(str(failure))
 
 

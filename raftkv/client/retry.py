@@ -18,11 +18,11 @@ from dataclasses import dataclass
 from random import Random
 from urllib.parse import urlsplit
 
-from raftkv.client.answers import (
-    Answer,
+from raftkv.client.responses import (
     ClientError,
     OutcomeUnknown,
     Problem,
+    Response,
     Unavailable,
     error_of,
     not_a_raftkv,
@@ -74,13 +74,13 @@ class Attempts:
         self._last: Problem | None = None
         self._waits = 0
 
-    def answered(self, answer: Answer) -> Step:
+    def responded(self, response: Response) -> Step:
         """Returns the next step after a response."""
-        if answer.status < 300 or answer.status == 304:
+        if response.status < 300 or response.status == 304:
             return Accept()
-        if answer.status < 400:
-            return Fail(_redirected(answer))
-        return self.refused(problem_of(answer, write=self._write), answer.headers)
+        if response.status < 400:
+            return Fail(_redirected(response))
+        return self.refused(problem_of(response, write=self._write), response.headers)
 
     def refused(self, problem: Problem, headers: Mapping[str, str]) -> Step:
         """Returns the next step after a rejection."""
@@ -134,11 +134,11 @@ class Attempts:
         return Again(max(least_s, ceiling * self._random.uniform(0.5, 1.0)))
 
 
-def _redirected(answer: Answer) -> ClientError:
+def _redirected(response: Response) -> ClientError:
     """Nodes redirect only clients that opt in, and this one doesn't. So the redirect comes from another
     server, which must not choose who receives the request and its token."""
-    target = answer.headers.get("location", "nowhere")[:200]
-    return not_a_raftkv(f"status {answer.status}, a redirect to {target}, which the client doesn't follow")
+    target = response.headers.get("location", "nowhere")[:200]
+    return not_a_raftkv(f"status {response.status}, a redirect to {target}, which the client doesn't follow")
 
 
 def _retry_after(problem: Problem, headers: Mapping[str, str]) -> float:

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Final, Literal
 
-from raftkv.client.answers import Json, TransactionResult, from_json, integer_of, to_json
 from raftkv.client.coordination import HeldLock, Lock, fence
 from raftkv.client.requests import Requests, json_request
+from raftkv.client.responses import Json, TransactionResult, from_json, integer_of, to_json
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,15 +97,15 @@ class Transactions:
         """
         parts = {"compare": compare, "success": success, "failure": failure}
         document = {name: [to_json(_as_dict(each)) for each in part] for name, part in parts.items()}
-        answer = await self._requests.write(
+        response = await self._requests.write(
             json_request("POST", "/v1/txn", document, fence(lock)),
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
         )
-        done = answer.json()
+        done = response.json()
         responses = tuple(from_json(done.get("responses", [])))
         return TransactionResult(
-            bool(done.get("succeeded")), integer_of(done, "revision"), responses, answer.replayed
+            bool(done.get("succeeded")), integer_of(done, "revision"), responses, response.replayed
         )
 
 

@@ -11,9 +11,9 @@ from typing import Any, Final, Literal, Self
 import aiohttp
 import msgspec
 
-from raftkv.client.answers import Compacted, Item, Problem, fields_of_key, integer_of, item_of, key_of
 from raftkv.client.coordination import WAIT_S
 from raftkv.client.requests import Query, Requests
+from raftkv.client.responses import Compacted, Item, Problem, fields_of_key, integer_of, item_of, key_of
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
 
@@ -178,7 +178,7 @@ async def _watch(
                     yield Change(message["revision"], "delete", key, None, "deleted")
                 cut.clear()
                 listed.clear()
-        requests.nodes.pass_over(origin)
+        requests.nodes.skip_node(origin)
 
 
 async def follow(requests: Requests, prefix: str, after: int | None) -> AsyncGenerator[Update, None]:
@@ -206,7 +206,7 @@ async def follow(requests: Requests, prefix: str, after: int | None) -> AsyncGen
                     after = message["revision"]
                     yield Update(message["revision"], changes, is_listing="ready" in message)
                     changes = []
-        requests.nodes.pass_over(origin)
+        requests.nodes.skip_node(origin)
 
 
 async def _messages(response: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:

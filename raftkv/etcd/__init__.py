@@ -20,7 +20,7 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     cluster.py    status, alarms, hashes
     auth.py       users, roles, sign-in and `auth enable`
     probes.py     health probes; `metrics.py`: metrics under etcd's names
-    answers.py    the parts of a response: headers, items and IDs
+    conversions.py    the parts of a response: headers, items and IDs
     encoding.py   stored records as protobuf, for lists and watches; `responses.py`: whole responses
     errors.py     maps raftkv's errors to etcd's codes and strings
     gateway.py    the JSON gateway; `grpc.py`: the gRPC transport
@@ -30,5 +30,5 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
 
 - A **range** is `key` and `range_end`: one key, an interval, or all keys from `key` on (`ranges.bounds`).
 - etcd's **compacted** revision is the one after the floor of raftkv's history
-  (`answers.compacted`).
+  (`responses.compacted`).
 """

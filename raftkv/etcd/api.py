@@ -11,5 +11,5 @@ def etcd_api() -> OtherApi:
     handlers = (*gateway.handlers(), *probes.handlers())
     metrics = EtcdMetrics([*ROUTES, *(route for route, _ in handlers)])
     return OtherApi(
-        handlers, gateway.in_etcds_words, lambda server: EtcdGrpc(server, metrics).grpc(), metrics.derive
+        handlers, gateway.render_etcd_error, lambda server: EtcdGrpc(server, metrics).grpc(), metrics.derive
     )

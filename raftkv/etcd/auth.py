@@ -14,12 +14,12 @@ from urllib.parse import quote
 from raftkv.access.caller import ANYONE, roles_of
 from raftkv.access.guard import unknown_token
 from raftkv.access.secret import COST_OF_RANDOM, TOKEN, new_token, with_password
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, RaftkvError, TooManyRoles, TooManyTokens, Unauthenticated
 from raftkv.etcd import errors
 from raftkv.etcd import messages_pb2 as pb
-from raftkv.etcd.answers import header
+from raftkv.etcd.conversions import header
 from raftkv.etcd.errors import Refused
 from raftkv.kv.operations import users
 from raftkv.kv.tokens import PERMISSIONS_MAX, ROLES_MAX, ROOT, TOKENS_MAX, Permission, TokenTable, User
@@ -53,122 +53,124 @@ _TYPE_OF: Final = {access: kind for kind, access in _TYPES.items()}
 # --- signing in ------------------------------------------------------------------------------------------
 
 
-async def authenticate(call: Call, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
+async def authenticate(current: Request, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
     """Accepts a user's name and password, or a token's id and secret. Returns a token for both APIs."""
-    token = await _sign_in_as_token(call, request) or await _sign_in_as_user(call, request)
+    token = await _sign_in_as_token(current, request) or await _sign_in_as_user(current, request)
     if token is None:
-        call.admission.denied(call.caller, call.what, unknown_token(), call.request_id)
+        current.admission.denied(current.caller, current.what, unknown_token(), current.request_id)
         raise Refused(errors.WRONG_PASSWORD)
-    return pb.AuthenticateResponse(header=header(call.service), token=token)
+    return pb.AuthenticateResponse(header=header(current.service), token=token)
 
 
-async def _sign_in_as_token(call: Call, request: pb.AuthenticateRequest) -> str | None:
+async def _sign_in_as_token(current: Request, request: pb.AuthenticateRequest) -> str | None:
     """Needs no leader if this node knows the token."""
-    if call.admission.guard is None:
-        await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    guard = call.admission.guard
+    if current.admission.guard is None:
+        await current.service.read_barrier(LINEARIZABLE, timeout_s=current.timeout_s)
+    guard = current.admission.guard
     if guard is None:
         raise Refused(errors.NO_AUTH)
     token = f"rkv_{request.name}_{request.password}"
     if TOKEN.fullmatch(token):
         with suppress(Unauthenticated):
-            await guard.identify(token, timeout_s=call.timeout_s, address=call.connection.who)
+            await guard.identify(token, timeout_s=current.timeout_s, address=current.connection.who)
             return token
     return None
 
 
-async def _sign_in_as_user(call: Call, request: pb.AuthenticateRequest) -> str | None:
-    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    guard = call.admission.guard
+async def _sign_in_as_user(current: Request, request: pb.AuthenticateRequest) -> str | None:
+    await current.service.read_barrier(LINEARIZABLE, timeout_s=current.timeout_s)
+    guard = current.admission.guard
     if guard is None:
         raise Refused(errors.NO_AUTH)
     user = guard.user(request.name)
     if user is None:
         return None
     if user.no_password:
-        call.admission.denied(call.caller, call.what, unknown_token(), call.request_id)
+        current.admission.denied(current.caller, current.what, unknown_token(), current.request_id)
         raise Refused(errors.NO_PASSWORD_USER)
-    return await guard.hasher.sign_in(user, request.password, f"{call.connection.who} {user.id}")
+    return await guard.hasher.sign_in(user, request.password, f"{current.connection.who} {user.id}")
 
 
-async def status(call: Call, request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
-    if not call.admission.required:
-        await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+async def status(current: Request, request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
+    if not current.admission.required:
+        await current.service.read_barrier(LINEARIZABLE, timeout_s=current.timeout_s)
     return pb.AuthStatusResponse(
-        header=header(call.service),
-        enabled=call.admission.guard is not None,
-        authRevision=call.service.machine.tokens.state.revision,
+        header=header(current.service),
+        enabled=current.admission.guard is not None,
+        authRevision=current.service.machine.tokens.state.revision,
     )
 
 
-async def enable(call: Call, request: pb.AuthEnableRequest) -> pb.AuthEnableResponse:
-    return pb.AuthEnableResponse(header=await _change(call, users.SwitchAuth(_anonymous(call), True)))
+async def enable(current: Request, request: pb.AuthEnableRequest) -> pb.AuthEnableResponse:
+    return pb.AuthEnableResponse(header=await _change(current, users.SwitchAuth(_anonymous(current), True)))
 
 
-async def disable(call: Call, request: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
-    if call.admission.required:
+async def disable(current: Request, request: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
+    if current.admission.required:
         raise Refused(errors.AUTH_REQUIRED)
-    return pb.AuthDisableResponse(header=await _change(call, users.SwitchAuth(_anonymous(call), False)))
+    return pb.AuthDisableResponse(header=await _change(current, users.SwitchAuth(_anonymous(current), False)))
 
 
 # --- users -----------------------------------------------------------------------------------------------
 
 
-async def add_user(call: Call, request: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
+async def add_user(current: Request, request: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
     _check_name(request.name, errors.NO_USER)
-    user = _new_user(call, request.name, no_password=request.options.no_password)
+    user = _new_user(current, request.name, no_password=request.options.no_password)
     if not user.no_password:
-        user = await _with_password(call, user, request.password)
+        user = await _with_password(current, user, request.password)
     return pb.AuthUserAddResponse(
-        header=await _change(call, users.AddUser(_anonymous(call), user), user.name)
+        header=await _change(current, users.AddUser(_anonymous(current), user), user.name)
     )
 
 
 async def change_password(
-    call: Call, request: pb.AuthUserChangePasswordRequest
+    current: Request, request: pb.AuthUserChangePasswordRequest
 ) -> pb.AuthUserChangePasswordResponse:
     """As in etcd, an empty password locks the user out."""
     if request.hashedPassword:
         raise BadRequest("hashedPassword is not supported, because raftkv does not use bcrypt; send password")
-    source = _new_user(call, request.name)
+    source = _new_user(current, request.name)
     if request.password:
-        source = await _with_password(call, source, request.password)
-    command = users.SetPassword(_anonymous(call), source)
-    return pb.AuthUserChangePasswordResponse(header=await _change(call, command, request.name))
+        source = await _with_password(current, source, request.password)
+    command = users.SetPassword(_anonymous(current), source)
+    return pb.AuthUserChangePasswordResponse(header=await _change(current, command, request.name))
 
 
-async def delete_user(call: Call, request: pb.AuthUserDeleteRequest) -> pb.AuthUserDeleteResponse:
-    command = users.DeleteUser(_anonymous(call), request.name)
-    return pb.AuthUserDeleteResponse(header=await _change(call, command, request.name))
+async def delete_user(current: Request, request: pb.AuthUserDeleteRequest) -> pb.AuthUserDeleteResponse:
+    command = users.DeleteUser(_anonymous(current), request.name)
+    return pb.AuthUserDeleteResponse(header=await _change(current, command, request.name))
 
 
-async def grant_role(call: Call, request: pb.AuthUserGrantRoleRequest) -> pb.AuthUserGrantRoleResponse:
-    command = users.GrantRole(_anonymous(call), request.user, request.role)
-    return pb.AuthUserGrantRoleResponse(header=await _change(call, command, request.user, request.role))
+async def grant_role(current: Request, request: pb.AuthUserGrantRoleRequest) -> pb.AuthUserGrantRoleResponse:
+    command = users.GrantRole(_anonymous(current), request.user, request.role)
+    return pb.AuthUserGrantRoleResponse(header=await _change(current, command, request.user, request.role))
 
 
-async def revoke_role(call: Call, request: pb.AuthUserRevokeRoleRequest) -> pb.AuthUserRevokeRoleResponse:
-    command = users.RevokeRole(_anonymous(call), request.name, request.role)
-    return pb.AuthUserRevokeRoleResponse(header=await _change(call, command, request.name, request.role))
+async def revoke_role(
+    current: Request, request: pb.AuthUserRevokeRoleRequest
+) -> pb.AuthUserRevokeRoleResponse:
+    command = users.RevokeRole(_anonymous(current), request.name, request.role)
+    return pb.AuthUserRevokeRoleResponse(header=await _change(current, command, request.name, request.role))
 
 
-async def get_user(call: Call, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
+async def get_user(current: Request, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
     """Users may look themselves up."""
-    tokens, own = await _newest(call), call.caller.token
+    tokens, own = await _newest(current), current.caller.token
     if not (isinstance(own, User) and own.name == request.name):
-        call.caller.check_cluster()
+        current.caller.check_cluster()
     user = tokens.users.get(request.name)
     if user is None:
         raise Refused(errors.USER_NOT_FOUND)
-    return pb.AuthUserGetResponse(header=header(call.service), roles=user.roles)
+    return pb.AuthUserGetResponse(header=header(current.service), roles=user.roles)
 
 
-async def list_users(call: Call, request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
-    tokens = await _newest(call)
-    return pb.AuthUserListResponse(header=header(call.service), users=sorted(tokens.users))
+async def list_users(current: Request, request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
+    tokens = await _newest(current)
+    return pb.AuthUserListResponse(header=header(current.service), users=sorted(tokens.users))
 
 
-def _new_user(call: Call, name: str, *, no_password: bool = False) -> User:
+def _new_user(request: Request, name: str, *, no_password: bool = False) -> User:
     """Returns a user that accepts no password yet."""
     token_id, now_ms = new_token()[0], int(time.time() * 1000)
     return User(
@@ -179,59 +181,61 @@ def _new_user(call: Call, name: str, *, no_password: bool = False) -> User:
         b"",
         COST_OF_RANDOM,
         now_ms,
-        created_by=call.caller.id,
+        created_by=request.caller.id,
         no_password=no_password,
     )
 
 
-async def _with_password(call: Call, user: User, password: str) -> User:
+async def _with_password(request: Request, user: User, password: str) -> User:
     if len(password.encode()) > PASSWORD_BYTES_MAX:
         raise BadRequest(f"a password may have {PASSWORD_BYTES_MAX} bytes")
-    call.service.check_leads()  # don't waste a hash on a follower
-    return await call.admission.hasher.run(lambda: with_password(user, password), call.connection.who)
+    request.service.check_leads()  # don't waste a hash on a follower
+    return await request.admission.hasher.run(lambda: with_password(user, password), request.connection.who)
 
 
 # --- roles -----------------------------------------------------------------------------------------------
 
 
-async def add_role(call: Call, request: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:
+async def add_role(current: Request, request: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:
     _check_name(request.name, errors.ROLE_EMPTY)
-    command = users.AddRole(_anonymous(call), request.name)
-    return pb.AuthRoleAddResponse(header=await _change(call, command, request.name))
+    command = users.AddRole(_anonymous(current), request.name)
+    return pb.AuthRoleAddResponse(header=await _change(current, command, request.name))
 
 
-async def delete_role(call: Call, request: pb.AuthRoleDeleteRequest) -> pb.AuthRoleDeleteResponse:
-    command = users.RemoveRole(_anonymous(call), request.role)
-    return pb.AuthRoleDeleteResponse(header=await _change(call, command, request.role))
+async def delete_role(current: Request, request: pb.AuthRoleDeleteRequest) -> pb.AuthRoleDeleteResponse:
+    command = users.RemoveRole(_anonymous(current), request.role)
+    return pb.AuthRoleDeleteResponse(header=await _change(current, command, request.role))
 
 
 async def grant_permission(
-    call: Call, request: pb.AuthRoleGrantPermissionRequest
+    current: Request, request: pb.AuthRoleGrantPermissionRequest
 ) -> pb.AuthRoleGrantPermissionResponse:
     if not request.HasField("perm"):
         raise Refused(errors.PERMISSION_NOT_GIVEN)
     key, range_end, kind = request.perm.key, request.perm.range_end, request.perm.permType
     if not key or kind not in _TYPES or (range_end not in (b"", b"\0") and range_end <= key):
         raise Refused(errors.INVALID_AUTH_MANAGEMENT)
-    check_key(key, "perm.key", call.limits)
-    check_key(range_end or key, "perm.range_end", call.limits)
-    command = users.GrantPermission(_anonymous(call), request.name, Permission(key, range_end, *_TYPES[kind]))
-    return pb.AuthRoleGrantPermissionResponse(header=await _change(call, command, request.name))
+    check_key(key, "perm.key", current.limits)
+    check_key(range_end or key, "perm.range_end", current.limits)
+    command = users.GrantPermission(
+        _anonymous(current), request.name, Permission(key, range_end, *_TYPES[kind])
+    )
+    return pb.AuthRoleGrantPermissionResponse(header=await _change(current, command, request.name))
 
 
 async def revoke_permission(
-    call: Call, request: pb.AuthRoleRevokePermissionRequest
+    current: Request, request: pb.AuthRoleRevokePermissionRequest
 ) -> pb.AuthRoleRevokePermissionResponse:
-    command = users.RevokePermission(_anonymous(call), request.role, request.key, request.range_end)
-    return pb.AuthRoleRevokePermissionResponse(header=await _change(call, command, request.role))
+    command = users.RevokePermission(_anonymous(current), request.role, request.key, request.range_end)
+    return pb.AuthRoleRevokePermissionResponse(header=await _change(current, command, request.role))
 
 
-async def get_role(call: Call, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
+async def get_role(current: Request, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
     """Callers may look up their own roles. A grant for a prefix is shown as its range."""
-    roles = (await _newest(call)).roles
+    roles = (await _newest(current)).roles
     role = roles.get(request.role)
-    if role not in roles_of(call.caller.token, roles):
-        call.caller.check_cluster()
+    if role not in roles_of(current.caller.token, roles):
+        current.caller.check_cluster()
     if role is None:
         raise Refused(errors.ROLE_NOT_FOUND)
     found = [*filter(None, map(users.as_permission, role.grants)), *role.permissions]
@@ -241,12 +245,12 @@ async def get_role(call: Call, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGet
         pb.Permission(permType=_TYPE_OF[each.reads, each.writes], key=each.key, range_end=each.range_end)
         for each in found
     ]
-    return pb.AuthRoleGetResponse(header=header(call.service), perm=permissions)
+    return pb.AuthRoleGetResponse(header=header(current.service), perm=permissions)
 
 
-async def list_roles(call: Call, request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
-    tokens = await _newest(call)
-    return pb.AuthRoleListResponse(header=header(call.service), roles=list(tokens.roles))
+async def list_roles(current: Request, request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
+    tokens = await _newest(current)
+    return pb.AuthRoleListResponse(header=header(current.service), roles=list(tokens.roles))
 
 
 # --- shared steps ----------------------------------------------------------------------------------------
@@ -259,23 +263,23 @@ def _check_name(name: str, if_empty: str) -> None:
         raise BadRequest(f"a name must consist of at most {NAME_CHARACTERS_MAX} printable characters")
 
 
-def _anonymous(call: Call) -> bool:
-    return call.caller is ANYONE
+def _anonymous(request: Request) -> bool:
+    return request.caller is ANYONE
 
 
-async def _newest(call: Call) -> TokenTable:
-    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    call.admission.still(call.caller)
-    return call.service.machine.tokens
+async def _newest(request: Request) -> TokenTable:
+    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    request.admission.recheck_token(request.caller)
+    return request.service.machine.tokens
 
 
-async def _change(call: Call, command: users.UserCommand, *names: str) -> pb.ResponseHeader:
+async def _change(request: Request, command: users.UserCommand, *names: str) -> pb.ResponseHeader:
     """Runs the command, and returns the header of its response. `names` go into the audit log."""
-    call.target_id = "/".join(quote(name[:NAME_CHARACTERS_MAX], safe="@") for name in names)
-    result = await write(call, command)
+    request.target_id = "/".join(quote(name[:NAME_CHARACTERS_MAX], safe="@") for name in names)
+    result = await write(request, command)
     if isinstance(result, users.AuthRefused):
         raise _error(result.reason)
-    return header(call.service)
+    return header(request.service)
 
 
 def _error(reason: users.Reason) -> RaftkvError:

@@ -7,9 +7,9 @@ from contextlib import closing
 from typing import Final
 from zlib import crc32
 
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.errors import Compacted
-from raftkv.etcd.answers import compacted, header, member_id
+from raftkv.etcd.conversions import compacted, header, member_id
 from raftkv.etcd.errors import (
     FUTURE_REVISION,
     NO_SERVICE,
@@ -36,7 +36,7 @@ from raftkv.etcd.messages_pb2 import (
     StatusResponse,
 )
 from raftkv.service.kv_service import KVService
-from raftkv.service.past import everything_then
+from raftkv.service.past import scan_at
 from raftkv.service.reads import LINEARIZABLE
 
 # The etcd release that raftkv reports. Clients use it to decide which features to request.
@@ -49,8 +49,8 @@ HASHED_AT_ONCE: Final = 1_000  # keys
 # --- the node --------------------------------------------------------------------------------------------
 
 
-async def status(call: Call, asked: StatusRequest) -> StatusResponse:
-    service = call.service
+async def status(request: Request, asked: StatusRequest) -> StatusResponse:
+    service = request.service
     known, machine = service.consensus.status(), service.machine
     return StatusResponse(
         header=header(service),
@@ -69,26 +69,26 @@ async def status(call: Call, asked: StatusRequest) -> StatusResponse:
     )
 
 
-async def check_health(call: Call, asked: HealthCheckRequest) -> HealthCheckResponse:
+async def check_health(request: Request, asked: HealthCheckRequest) -> HealthCheckResponse:
     """A liveness check. As in etcd, it needs no leader, since a restart would not bring one back."""
     if asked.service:
         raise Refused(NO_SERVICE)
     return HealthCheckResponse(status=HealthCheckResponse.SERVING)
 
 
-async def defragment(call: Call, asked: DefragmentRequest) -> DefragmentResponse:
+async def defragment(request: Request, asked: DefragmentRequest) -> DefragmentResponse:
     """Does nothing: the data is in memory, and snapshots truncate the journal."""
     return DefragmentResponse()  # etcd's has no header either
 
 
-async def hash_all(call: Call, asked: HashRequest) -> HashResponse:
-    _, found = await _hash(call.service, 0)
-    return HashResponse(header=header(call.service), hash=found)
+async def hash_all(request: Request, asked: HashRequest) -> HashResponse:
+    _, found = await _hash(request.service, 0)
+    return HashResponse(header=header(request.service), hash=found)
 
 
-async def hash_keys(call: Call, asked: HashKVRequest) -> HashKVResponse:
+async def hash_keys(request: Request, asked: HashKVRequest) -> HashKVResponse:
     """Nodes whose keys are equal at a revision have the same hash for it."""
-    service = call.service
+    service = request.service
     if asked.revision > service.machine.revision:
         raise Refused(FUTURE_REVISION)
     oldest = compacted(service.machine)
@@ -103,7 +103,7 @@ async def _hash(service: KVService, revision: int) -> tuple[int, int]:
     machine = service.machine
     found = 0
     if 0 < revision < machine.revision:
-        keys, records = await everything_then(lambda: service.machine, revision, b"", None, ALL)
+        keys, records = await scan_at(lambda: service.machine, revision, b"", None, ALL)
         for number, (key, value) in enumerate(zip(keys, records, strict=True)):
             found = crc32(value, crc32(key, found))
             if number % HASHED_AT_ONCE == 0:
@@ -127,18 +127,20 @@ class Alarms:
     def __init__(self) -> None:
         self._raised: dict[tuple[int, AlarmType], None] = {}
 
-    async def alarm(self, call: Call, asked: AlarmRequest) -> AlarmResponse:
+    async def alarm(self, request: Request, asked: AlarmRequest) -> AlarmResponse:
         """Any caller may list alarms, which `etcdctl endpoint health` does. Changes need an operator."""
         changes = asked.action != AlarmRequest.GET
         if changes:
-            call.caller.check_operator()
-        call.service.check_leads()
-        await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-        call.admission.still(call.caller)
+            request.caller.check_operator()
+        request.service.check_leads()
+        await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+        request.admission.recheck_token(request.caller)
         if changes:
-            audit, revision = call.admission.audit, call.service.machine.revision
+            audit, revision = request.admission.audit, request.service.machine.revision
             audit.check()
-            audit.done(call.caller.who, call.what, status=200, revision=revision, request_id=call.request_id)
+            audit.done(
+                request.caller.who, request.what, status=200, revision=revision, request_id=request.request_id
+            )
         if asked.action == AlarmRequest.ACTIVATE:
             self._raised[asked.memberID, asked.alarm] = None
             shown = [(asked.memberID, asked.alarm)]
@@ -148,10 +150,12 @@ class Alarms:
                 del self._raised[each]
         else:
             shown = [
-                each for each in (*self._raised, *own_alarms(call.service)) if asked.alarm in (NONE, each[1])
+                each
+                for each in (*self._raised, *own_alarms(request.service))
+                if asked.alarm in (NONE, each[1])
             ]
         alarms = [AlarmMember(memberID=member, alarm=kind) for member, kind in dict.fromkeys(shown)]
-        return AlarmResponse(header=header(call.service), alarms=alarms)
+        return AlarmResponse(header=header(request.service), alarms=alarms)
 
 
 def own_alarms(service: KVService) -> list[tuple[int, AlarmType]]:

@@ -16,7 +16,7 @@ import msgspec
 from google.protobuf.json_format import MessageToDict, Parse, ParseError
 from google.protobuf.message import DecodeError, Message
 
-from raftkv.api.request import Call, Handler, Plan, Planned, Streamed
+from raftkv.api.request import Handler, Plan, Planned, Request, Streamed
 from raftkv.api.routes import TIMEOUT, WRITE_HEADERS, Route
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.etcd import locks
@@ -29,7 +29,7 @@ from raftkv.etcd.watching import WatchStream
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire.parsing import body_too_large
 from raftkv.wire.problems import PROBLEM
-from raftkv.wire.responses import JSON, Answer, encode_json, json_answer
+from raftkv.wire.responses import JSON, Response, encode_json, json_response
 
 VERSIONS: Final = ("/v3", "/v3beta", "/v3alpha")
 STRANGERS_BYTES_MAX: Final = 4 << 10  # the body limit without a token
@@ -95,28 +95,28 @@ def _stream_route(path: str, produces: str) -> Route:
 # --- unary calls -----------------------------------------------------------------------------------------
 
 
-def _decode(method: Method, call: Call) -> Plan:
+def _decode(method: Method, current: Request) -> Plan:
     try:
-        request = method.request.FromString(call.value)
+        request = method.request.FromString(current.value)
     except DecodeError as error:
         raise BadRequest(f"body: it is not a {method.request.DESCRIPTOR.name} ({error})") from error
     if method.keeps_history:
-        call.service.make_history_last()
-    return (method.plan and method.plan(call, request)) or partial(_respond, method, call, request)
+        current.service.make_history_last()
+    return (method.plan and method.plan(current, request)) or partial(_respond, method, current, request)
 
 
-async def _respond(method: Method, call: Call, request: Message) -> Answer | Streamed:
+async def _respond(method: Method, current: Request, request: Message) -> Response | Streamed:
     if method.responses is not None:
-        messages = method.responses(call, request)
+        messages = method.responses(current, request)
         first = await anext(messages)  # so that a rejection is audited and counted like any other
-        return Streamed(Answer(200, content_type=MESSAGE), _encode_each(first, messages))
-    assert method.answer is not None
-    response = await method.answer(call, request)
+        return Streamed(Response(200, content_type=MESSAGE), _encode_each(first, messages))
+    assert method.handler is not None
+    response = await method.handler(current, request)
     if isinstance(response, LargeMessage):
         return Streamed(
-            Answer(200, content_type=MESSAGE), response.chunks, None, response.holds, response.size_bytes
+            Response(200, content_type=MESSAGE), response.chunks, None, response.holds, response.size_bytes
         )
-    return Answer(200, _encode(response), MESSAGE)
+    return Response(200, _encode(response), MESSAGE)
 
 
 def _encode(message: Message | bytes) -> bytes:
@@ -132,28 +132,30 @@ async def _encode_each(
             yield _encode(message)
 
 
-async def _respond_in_json(method: Method, call: Call) -> Answer | Streamed:
-    request = await _read_json(call, method.request)
+async def _respond_in_json(method: Method, current: Request) -> Response | Streamed:
+    request = await _read_json(current, method.request)
     if method.keeps_history:
-        call.service.make_history_last()
-    plan = (method.plan and method.plan(call, request)) or partial(_respond, method, call, request)
-    response = await call.pipeline.execute(call, plan)
+        current.service.make_history_last()
+    plan = (method.plan and method.plan(current, request)) or partial(_respond, method, current, request)
+    response = await current.pipeline.execute(current, plan)
     if isinstance(response, Streamed):
-        return Streamed(Answer(200, content_type=JSON), _range_in_json(response.chunks), holds=response.holds)
+        return Streamed(
+            Response(200, content_type=JSON), _range_in_json(response.chunks), holds=response.holds
+        )
     if response.status != 200:
         return response
-    return Answer(200, await _in_json(method.response, response.body, wrapped=method.streams), JSON)
+    return Response(200, await _in_json(method.response, response.body, wrapped=method.streams), JSON)
 
 
-async def request_body(call: Call) -> bytes:
+async def request_body(request: Request) -> bytes:
     """Reads the body. Some clients of etcd send one even with a GET."""
-    if call.route.access == "open":
-        if len(call.value) > STRANGERS_BYTES_MAX:  # over gRPC, it has already arrived
+    if request.route.access == "open":
+        if len(request.value) > STRANGERS_BYTES_MAX:  # over gRPC, it has already arrived
             raise _too_long_for_a_stranger(None)
-        return await call.body.read(STRANGERS_BYTES_MAX, _too_long_for_a_stranger)
-    body = await call.body.read(call.limits.body_bytes_max, partial(body_too_large, call.limits))
+        return await request.body.read(STRANGERS_BYTES_MAX, _too_long_for_a_stranger)
+    body = await request.body.read(request.limits.body_bytes_max, partial(body_too_large, request.limits))
     if len(body) > LONG_BYTES:
-        await call.turn()  # 4 MiB of tiny parts take 100 ms
+        await request.turn()  # 4 MiB of tiny parts take 100 ms
     return body
 
 
@@ -161,10 +163,10 @@ def _too_long_for_a_stranger(size: int | None) -> RaftkvError:
     return BadRequest(f"body: it is too long; allowed are {STRANGERS_BYTES_MAX} bytes without a token")
 
 
-async def _read_json(call: Call, kind: type[Message]) -> Any:
+async def _read_json(request: Request, kind: type[Message]) -> Any:
     """Parses the body as JSON whatever its Content-Type, since etcd's clients send all kinds."""
-    body = await request_body(call)
-    most = 3 * call.limits.transaction_operations_max * PARTS_AN_OPERATION  # a transaction has three lists
+    body = await request_body(request)
+    most = 3 * request.limits.transaction_operations_max * PARTS_AN_OPERATION  # a transaction has three lists
     if sum(map(body.count, (b"{", b"[", b","))) > most:
         raise BadRequest(f"body: it has too many parts; allowed are {most} braces and commas")
     try:
@@ -202,31 +204,31 @@ def _as_json(message: Message) -> dict[str, Any]:
 # --- streams ---------------------------------------------------------------------------------------------
 
 
-async def opened(call: Call) -> Answer:
+async def opened(request: Request) -> Response:
     """Accepts a gRPC stream. The pipeline has already admitted the caller."""
-    return Answer(200)
+    return Response(200)
 
 
-async def watch(call: Call) -> Streamed:
+async def watch(current: Request) -> Streamed:
     """Serves one watch, whose request is the whole body."""
-    request = await _read_json(call, messages.WatchRequest)
-    wants_leader = call.headers.get("Grpc-Metadata-Hasleader") == "true"
+    request = await _read_json(current, messages.WatchRequest)
+    wants_leader = current.headers.get("Grpc-Metadata-Hasleader") == "true"
     watching = WatchStream(
-        call.service, call.permit, partial(_check_listens, call), wants_leader=wants_leader
+        current.service, current.permit, partial(_check_listens, current), wants_leader=wants_leader
     )
     watching.handle(request)
-    return Streamed(Answer(200, content_type=JSON), _lines(messages.WatchResponse, watching.responses()))
+    return Streamed(Response(200, content_type=JSON), _lines(messages.WatchResponse, watching.responses()))
 
 
-def _check_listens(call: Call) -> None:
-    if call.body.abandoned():
+def _check_listens(request: Request) -> None:
+    if request.body.abandoned():
         raise ConnectionResetError("the client is gone")
-    call.admission.still(call.caller)
+    request.admission.recheck_token(request.caller)
 
 
-async def observe(call: Call) -> Streamed:
-    leaders = locks.observe(call, await _read_json(call, messages.LeaderRequest))
-    return Streamed(Answer(200, content_type=JSON), _lines(messages.LeaderResponse, leaders))
+async def observe(request: Request) -> Streamed:
+    leaders = locks.observe(request, await _read_json(request, messages.LeaderRequest))
+    return Streamed(Response(200, content_type=JSON), _lines(messages.LeaderResponse, leaders))
 
 
 async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> AsyncIterator[bytes]:
@@ -249,32 +251,32 @@ async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> A
 # --- other routes: GETs whose body is ignored. Patroni sends one. -----------------------------------------
 
 
-async def version_of_etcd(call: Call) -> Answer:
-    await request_body(call)
-    return json_answer(200, {"etcdserver": VERSION, "etcdcluster": SERIES})
+async def version_of_etcd(request: Request) -> Response:
+    await request_body(request)
+    return json_response(200, {"etcdserver": VERSION, "etcdcluster": SERIES})
 
 
 # --- errors ----------------------------------------------------------------------------------------------
 
 
-def status_of_answer(call: Call, answer: Answer) -> Status:
+def status_of_response(request: Request, response: Response) -> Status:
     """Converts an error response to etcd's status."""
-    if answer.content_type != PROBLEM:  # from a proxy in front of the leader
-        return Status(Code.UNAVAILABLE, f"the leader's address responded with HTTP status {answer.status}")
-    problem = msgspec.json.decode(answer.body)
-    if problem["code"] == "unauthenticated" and "Authorization" not in call.headers:
+    if response.content_type != PROBLEM:  # from a proxy in front of the leader
+        return Status(Code.UNAVAILABLE, f"the leader's address responded with HTTP status {response.status}")
+    problem = msgspec.json.decode(response.body)
+    if problem["code"] == "unauthenticated" and "Authorization" not in request.headers:
         return Status(Code.INVALID_ARGUMENT, NO_USER)
     return status_of(problem["code"], problem["detail"])
 
 
-def in_etcds_words(call: Call, answer: Answer) -> Answer:
+def render_etcd_error(request: Request, response: Response) -> Response:
     """Converts an error to the gateway's format. A relaying node gets it unchanged, to decide on a retry."""
     if (
-        answer.content_type != PROBLEM
-        or JSON not in call.route.produces
-        or "Raftkv-Forwarded-By" in call.headers
+        response.content_type != PROBLEM
+        or JSON not in request.route.produces
+        or "Raftkv-Forwarded-By" in request.headers
     ):
-        return answer
-    code, message = status_of_answer(call, answer)
+        return response
+    code, message = status_of_response(request, response)
     body = {"error": message, "code": int(code), "message": message}
-    return Answer(HTTP_STATUS[code], encode_json(body), JSON, answer.headers, answer.close)
+    return Response(HTTP_STATUS[code], encode_json(body), JSON, response.headers, response.close)

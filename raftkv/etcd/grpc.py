@@ -1,8 +1,8 @@
 """etcd's methods over gRPC.
 
-Each request message becomes a `Call` for the method's endpoint (`gateway.py`) and goes through the pipeline.
-A problem in its response becomes the status that etcd would send. Requests may be compressed with gzip;
-responses never are. The authority is not checked, since no web page can make a browser send gRPC.
+Each request message becomes a `Request` for the method's endpoint (`gateway.py`) and goes through the
+pipeline. A problem in its response becomes the status that etcd would send. Requests may be compressed with
+gzip; responses never are. The authority is not checked, since no web page can make a browser send gRPC.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from google.protobuf.message import DecodeError
 
 from raftkv.access.caller import ANYONE
 from raftkv.api.pipeline import Pipeline
-from raftkv.api.request import Call, Endpoint, Streamed
+from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.errors import BadRequest, NotLeader, Overloaded, RaftkvError
 from raftkv.etcd import leases, locks
 from raftkv.etcd.errors import Code, Status, status_of
-from raftkv.etcd.gateway import status_of_answer
+from raftkv.etcd.gateway import status_of_response
 from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
 from raftkv.etcd.methods import OBSERVE, WATCH, methods
 from raftkv.etcd.metrics import EtcdMetrics
@@ -36,7 +36,7 @@ from raftkv.wire.http2.frames import INTERNAL_ERROR
 from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, Grpc, Stream, StreamEnded, Unary
 from raftkv.wire.parsing import body_too_large, collect_headers
 from raftkv.wire.request_head import GOES_ON, Head
-from raftkv.wire.responses import Answer
+from raftkv.wire.responses import Response
 
 MESSAGE_BYTES_MAX: Final = 16 << 10  # in a stream of requests: two keys, or a lease
 RENEWALS_MAX: Final = 4_000  # of one stream at once; decoding and encoding them takes 15 ms
@@ -55,7 +55,7 @@ class Server(BodyServer, Protocol):
 
 
 class _Carrier:
-    """Adapts a stream to `CallConnection`. Its body has already arrived."""
+    """Adapts a stream to `RequestConnection`. Its body has already arrived."""
 
     __slots__ = ("api", "caller", "certificate", "server", "stream", "who")
 
@@ -73,31 +73,31 @@ class _Carrier:
     def gone(self) -> bool:
         return self.stream.ended
 
-    def answered(self, call: Call) -> None:
-        response = call.answer
+    def responded(self, request: Request) -> None:
+        response = request.response
         assert response is not None
         if response.status == 200:
             self.stream.respond(response.body, GRPC_OK, grpc.PREFIX.pack(0, len(response.body)))
-            self.api.metrics.handled[call.endpoint.label, _CODE_OK] += 1
+            self.api.metrics.handled[request.endpoint.label, _CODE_OK] += 1
         else:
-            self.api.end(self.stream, status_of_answer(call, response))
-        self.server.pipeline.measure(call, response, monotonic())
+            self.api.end(self.stream, status_of_response(request, response))
+        self.server.pipeline.measure(request, response, monotonic())
 
-    def identified(self, call: Call) -> None:
-        self.caller = call.caller
+    def identified(self, request: Request) -> None:
+        self.caller = request.caller
 
-    def is_next(self, call: Call) -> bool:
+    def is_next(self, request: Request) -> bool:
         return True
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         return False
 
     def no_room(self) -> Overloaded:
         return no_room(self.server)
 
     def throttle(self) -> None: ...
-    def ask_for_body(self) -> None: ...
-    def go_on_reading(self) -> None: ...
+    def send_continue(self) -> None: ...
+    def resume_body(self) -> None: ...
 
 
 class EtcdGrpc:
@@ -125,39 +125,39 @@ class EtcdGrpc:
         self.metrics.started[endpoint.label] += 1
         try:
             message, compressed = grpc.only_message(body)
-            call = self._call(endpoint, stream, message, stream.began)
+            request = self._request(endpoint, stream, message, stream.began)
         except RaftkvError as error:
             self.end(stream, status_of(error.code, str(error)))
             return
         pipeline = self._pipeline
-        if compressed or len(message) > LONG_BYTES or endpoint.decode is None or not pipeline.start(call):
-            pipeline.spawn(self._respond(call, stream, compressed=compressed))
+        if compressed or len(message) > LONG_BYTES or endpoint.decode is None or not pipeline.start(request):
+            pipeline.spawn(self._respond(request, stream, compressed=compressed))
 
-    async def _respond(self, call: Call, stream: Stream, *, compressed: bool) -> None:
+    async def _respond(self, request: Request, stream: Stream, *, compressed: bool) -> None:
         try:
             if compressed:
-                await self._inflate(call, stream)
-            response = await self._pipeline.serve(call)
-            if isinstance(response, Answer):
-                call.reply(response)
+                await self._inflate(request, stream)
+            response = await self._pipeline.serve(request)
+            if isinstance(response, Response):
+                request.reply(response)
             else:
-                await self._send_streamed(call, stream, response)
+                await self._send_streamed(request, stream, response)
         except ConnectionError:  # the client is gone
             self.metrics.handled[stream.path, Code.CANCELLED] += 1
             stream.reset(INTERNAL_ERROR)
         except Exception as error:  # noqa: BLE001  # the edge: the client gets a status in any case
-            call.reply(self._pipeline.refusal(call, error))
+            request.reply(self._pipeline.refusal(request, error))
 
-    async def _inflate(self, call: Call, stream: Stream) -> None:
+    async def _inflate(self, request: Request, stream: Stream) -> None:
         """A few kilobytes can inflate to megabytes, so this takes a turn, and the result counts as memory."""
-        await call.turn()
-        limits = call.limits
+        await request.turn()
+        limits = request.limits
         too_large = partial(body_too_large, limits, None)
-        call.value = grpc.decompress(call.value, _encoding(stream), limits.body_bytes_max, too_large)
-        if not stream.hold(len(call.value)):
+        request.value = grpc.decompress(request.value, _encoding(stream), limits.body_bytes_max, too_large)
+        if not stream.hold(len(request.value)):
             raise no_room(self._server)
 
-    async def _send_streamed(self, call: Call, stream: Stream, response: Streamed) -> None:
+    async def _send_streamed(self, request: Request, stream: Stream, response: Streamed) -> None:
         """Sends one large message in chunks, or each chunk as a message, as fast as the client reads."""
         single = response.size_bytes is not None
         stream.holds = response.holds
@@ -173,21 +173,21 @@ class EtcdGrpc:
         except ConnectionError:
             raise
         except Exception as error:  # noqa: BLE001  # the edge: the status tells the client, even inside a message
-            status = status_of_answer(call, self._pipeline.refusal(call, error))
+            status = status_of_response(request, self._pipeline.refusal(request, error))
         finally:
             stream.holds = 0
-            self._pipeline.measure(call, response.answer, monotonic(), streamed=True)
+            self._pipeline.measure(request, response.head, monotonic(), streamed=True)
         self.end(stream, status)
 
-    def _call(self, endpoint: Endpoint, stream: Stream, message: bytes, began: float) -> Call:
+    def _request(self, endpoint: Endpoint, stream: Stream, message: bytes, began: float) -> Request:
         """Raises BadRequest if the token is malformed."""
-        pipeline, request = self._pipeline, stream.request
-        limits, target = pipeline.limits, request.path
+        pipeline, received = self._pipeline, stream.received
+        limits, target = pipeline.limits, received.path
         timeout_s: float = limits.timeout_seconds
-        if request.timeout is not None:
-            timeout_s = min(max(grpc.timeout_s(request.timeout), 0.001), limits.timeout_seconds_max)
+        if received.timeout is not None:
+            timeout_s = min(max(grpc.timeout_s(received.timeout), 0.001), limits.timeout_seconds_max)
             target = b"%b?timeout=%dms" % (target, timeout_s * 1000)  # in case the call is relayed
-        return Call(
+        return Request(
             pipeline,
             _Carrier(self, self._server, stream),
             endpoint,
@@ -202,7 +202,7 @@ class EtcdGrpc:
 
     def _head(self, stream: Stream) -> Head:
         """Returns the metadata that the pipeline reads. etcd's clients send their token as `token`."""
-        metadata = stream.request.headers
+        metadata = stream.received.headers
         authorization = (
             f"Bearer {metadata['token']}" if "token" in metadata else metadata.get("authorization")
         )
@@ -244,13 +244,13 @@ class EtcdGrpc:
             self.metrics.handled[stream.path, status.code] += 1
         _send_status(stream, status)
 
-    async def _exchange(self, stream: Stream, message: bytes) -> tuple[Call, Answer]:
+    async def _exchange(self, stream: Stream, message: bytes) -> tuple[Request, Response]:
         """Runs one message of the stream through the pipeline."""
-        call = self._call(self._pipeline.router.by_path(stream.path), stream, message, monotonic())
-        response = await self._pipeline.serve(call)
-        assert isinstance(response, Answer)
-        self._pipeline.measure(call, response, monotonic())
-        return call, response
+        request = self._request(self._pipeline.router.by_path(stream.path), stream, message, monotonic())
+        response = await self._pipeline.serve(request)
+        assert isinstance(response, Response)
+        self._pipeline.measure(request, response, monotonic())
+        return request, response
 
     async def _keep_alive(self, stream: Stream) -> Status:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
@@ -258,33 +258,33 @@ class EtcdGrpc:
         stream.begin(200, _CONTENT)
         async for batch in _message_batches(stream):
             while batch:
-                call, response = await self._exchange(stream, batch.pop(0))
+                request, response = await self._exchange(stream, batch.pop(0))
                 if response.status != 200:
-                    return status_of_answer(call, response)
+                    return status_of_response(request, response)
                 await stream.write(grpc.framed(response.body))
-                if batch and not call.sent_on:
-                    await stream.write(await _renew_all(call, batch))
+                if batch and not request.sent_on:
+                    await stream.write(await _renew_all(request, batch))
         return _OK
 
-    async def _open(self, stream: Stream) -> tuple[Call, Status]:
+    async def _open(self, stream: Stream) -> tuple[Request, Status]:
         """Checks that the caller may open the stream."""
-        call, response = await self._exchange(stream, b"")
+        request, response = await self._exchange(stream, b"")
         if response.status != 200:
-            return call, status_of_answer(call, response)
+            return request, status_of_response(request, response)
         stream.begin(200, _CONTENT)
-        return call, _OK
+        return request, _OK
 
     async def _watch(self, stream: Stream) -> Status:
         """Requests are read while responses are sent, so a task reads them."""
-        call, status = await self._open(stream)
+        request, status = await self._open(stream)
         if status is not _OK:
             return status
 
         def permit(operation: GetRange) -> None:
             """Authorizes a watch. Each is audited separately, since the response has already begun."""
-            call.touched = call.admission.touched(call.route, None, {})
-            call.permit(operation)
-            call.record(200)
+            request.touched = request.admission.touched(request.route, None, {})
+            request.permit(operation)
+            request.record(200)
 
         def reserve_slots(count: int) -> bool:
             """The stream keeps its connection slots until it ends."""
@@ -292,9 +292,9 @@ class EtcdGrpc:
             return place is not None and (count <= place.size or place.resize(count))
 
         watching = WatchStream(
-            call.service,
+            request.service,
             permit,
-            lambda: call.admission.still(call.caller),
+            lambda: request.admission.recheck_token(request.caller),
             reserve_slots=reserve_slots,
             wants_leader="hasleader" in stream.headers,
         )
@@ -322,23 +322,23 @@ class EtcdGrpc:
         asked = b""
         async for message in _messages(stream):
             asked = message
-        call, status = await self._open(stream)
+        request, status = await self._open(stream)
         if status is not _OK:
             return status
-        call.touched = call.admission.touched(call.route, None, {})
-        leaders = locks.observe(call, LeaderRequest.FromString(asked))
-        call.record(200)
+        request.touched = request.admission.touched(request.route, None, {})
+        leaders = locks.observe(request, LeaderRequest.FromString(asked))
+        request.record(200)
         async for response in leaders:
             await stream.write(grpc.framed(response.SerializeToString()))
         return _OK
 
 
-async def _renew_all(call: Call, batch: list[bytes]) -> bytes:
+async def _renew_all(request: Request, batch: list[bytes]) -> bytes:
     """Takes requests from the front of the batch, and returns their framed responses. Takes none if they have
     to be relayed to the leader one by one, as below level 5."""
     try:
         requests = [LeaseKeepAliveRequest.FromString(each) for each in batch[:RENEWALS_MAX]]
-        responses = await leases.keep_all(call, requests)
+        responses = await leases.keep_all(request, requests)
     except DecodeError as error:
         raise BadRequest(f"a message of the stream is not a LeaseKeepAliveRequest ({error})") from error
     except NotLeader:

@@ -10,11 +10,11 @@ from typing import Final
 
 import msgspec
 
-from raftkv.api.request import Call, Lookup, Write
+from raftkv.api.request import Lookup, Request, Write
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
 from raftkv.errors import Compacted, Overloaded
-from raftkv.etcd.answers import compacted, header, key_value, unsigned
+from raftkv.etcd.conversions import compacted, header, key_value, unsigned
 from raftkv.etcd.encoding import range_kvs, varint
 from raftkv.etcd.errors import (
     FUTURE_REVISION,
@@ -51,14 +51,14 @@ from raftkv.kv.operations.delete import Deleted, RangeDeleted
 from raftkv.kv.operations.get import GotRange
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX
 from raftkv.kv.operations.put import Written
-from raftkv.kv.operations.transaction import ANSWER_BYTES_MAX, TransactionDone
+from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX, TransactionDone
 from raftkv.kv.record import Key, Record
 from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Result
 from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.service.scans import KEYS_PER_STEP
 from raftkv.wire.parsing import check_key, value_too_large
 from raftkv.wire.problems import ConditionFailed
-from raftkv.wire.responses import Answer
+from raftkv.wire.responses import Response
 
 ATTEMPTS_MAX: Final = 100  # to write a key that others change concurrently
 STALE: Final = Freshness("stale")
@@ -70,7 +70,7 @@ Find = Callable[[Key], Item | None]
 # --- reads -----------------------------------------------------------------------------------------------
 
 
-def plan_get(call: Call, request: RangeRequest) -> Lookup | None:
+def plan_get(current: Request, request: RangeRequest) -> Lookup | None:
     """Plans a range that is one whole key at the current revision."""
     key = single_key(request)
     if key is None:
@@ -86,48 +86,50 @@ def single_key(request: RangeRequest) -> Key | None:
     return key if key and (not rest or (rest == 2 and request.serializable)) else None
 
 
-def _encode_get(call: Call, key: Key, found: Record | None) -> Answer:
-    assert call.revision is not None
-    response = header_field(call.pipeline.service, call.revision)
+def _encode_get(request: Request, key: Key, found: Record | None) -> Response:
+    assert request.revision is not None
+    response = header_field(request.pipeline.service, request.revision)
     if found is not None:
         response += range_kvs((key,), (found,), keys_only=False) + _COUNT_ONE
-    return Answer(200, response, MESSAGE)
+    return Response(200, response, MESSAGE)
 
 
 # --- writes ----------------------------------------------------------------------------------------------
 
 
-def plan_put(call: Call, request: PutRequest) -> Write | None:
-    command = put_of(request, call.pipeline.limits, find_nothing)
+def plan_put(current: Request, request: PutRequest) -> Write | None:
+    command = put_of(request, current.pipeline.limits, find_nothing)
     return Write(command, _encode_put, len(command.value)) if command.condition is None else None
 
 
-def _encode_put(call: Call, result: Written) -> Answer:
-    return Answer(200, put_response(header_field(call.pipeline.service, result.revision), result), MESSAGE)
+def _encode_put(request: Request, result: Written) -> Response:
+    return Response(
+        200, put_response(header_field(request.pipeline.service, result.revision), result), MESSAGE
+    )
 
 
-async def put_keeping(call: Call, request: PutRequest) -> bytes:
+async def put_keeping(current: Request, request: PutRequest) -> bytes:
     """A put that keeps the key's value or lease."""
-    make = partial(put_of, request, call.limits)
-    result = await write_keeping(call, make, keeps=True, size_bytes=len(request.value))
+    make = partial(put_of, request, current.limits)
+    result = await write_keeping(current, make, keeps=True, size_bytes=len(request.value))
     assert isinstance(result, Written)
-    return _encode_put(call, result).body
+    return _encode_put(current, result).body
 
 
 async def write_keeping(
-    call: Call, make: Callable[[Find], Command], *, keeps: bool, size_bytes: int
+    request: Request, make: Callable[[Find], Command], *, keeps: bool, size_bytes: int
 ) -> Result:
     """Writes the command that `make` returns. With `keeps`, the command copies a key's value or lease, and is
     rebuilt if the key changes before it is applied."""
     if not keeps:
-        return await write(call, make(find_nothing), size_bytes=size_bytes)
-    service = call.service
+        return await write(request, make(find_nothing), size_bytes=size_bytes)
+    service = request.service
     for attempt in range(ATTEMPTS_MAX):
-        call.check_writable()
-        await service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+        request.check_writable()
+        await service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
         command, asked = make(service.machine.get), make(find_nothing)
         try:
-            return await write(call, command, size_bytes=size_bytes, asked=asked, attempt=attempt)
+            return await write(request, command, size_bytes=size_bytes, asked=asked, attempt=attempt)
         except ConditionFailed as failed:
             if not failed.current:  # the key does not exist
                 raise
@@ -173,29 +175,29 @@ def put_response(header: bytes, result: Written) -> bytes:
     return header + PutResponse(prev_kv=key_value(result.previous)).SerializeToString()
 
 
-def plan_delete(call: Call, request: DeleteRangeRequest) -> Write | None:
+def plan_delete(current: Request, request: DeleteRangeRequest) -> Write | None:
     return None if request.range_end else Write(delete_of(request), _encode_delete)
 
 
-def _encode_delete(call: Call, result: Deleted) -> Answer:
-    return Answer(
-        200, delete_response(header(call.service, result.revision), result).SerializeToString(), MESSAGE
+def _encode_delete(request: Request, result: Deleted) -> Response:
+    return Response(
+        200, delete_response(header(request.service, result.revision), result).SerializeToString(), MESSAGE
     )
 
 
-async def delete_range(call: Call, request: DeleteRangeRequest) -> DeleteRangeResponse:
+async def delete_range(current: Request, request: DeleteRangeRequest) -> DeleteRangeResponse:
     """Below level 5 a large range is deleted in parts, because each part blocks every node's loop."""
     command = delete_of(request)
-    if isinstance(command, DeleteRange) and not call.service.machine.level:
+    if isinstance(command, DeleteRange) and not current.service.machine.level:
         command = msgspec.structs.replace(command, limit=RANGE_KEYS_MAX)
-    result = await write(call, command)
+    result = await write(current, command)
     parts = 1
     while isinstance(result, RangeDeleted) and result.more:
-        part = await write(call, command, attempt=parts)
+        part = await write(current, command, attempt=parts)
         assert isinstance(part, RangeDeleted)
         result = msgspec.structs.replace(part, deleted=result.deleted + part.deleted)
         parts += 1
-    encode = partial(delete_response, header(call.service, _revision(result)), result)
+    encode = partial(delete_response, header(current.service, _revision(result)), result)
     return await asyncio.to_thread(encode) if items_in(result) > KEYS_PER_STEP else encode()
 
 
@@ -209,7 +211,7 @@ def delete_of(request: DeleteRangeRequest) -> Delete | DeleteRange | RangeTransa
         return Delete(start, return_previous=request.prev_kv)
     if not request.prev_kv:
         return DeleteRange(start, end, ALL)
-    read = GetRange(start, end, ALL, ANSWER_BYTES_MAX + 1)
+    read = GetRange(start, end, ALL, RESPONSE_BYTES_MAX + 1)
     return RangeTransaction((), (read, DeleteRange(start, end, ALL)), ())
 
 
@@ -237,17 +239,17 @@ def _revision(result: Result) -> int:
     return result.revision
 
 
-async def compact(call: Call, request: CompactionRequest) -> CompactionResponse:
+async def compact(current: Request, request: CompactionRequest) -> CompactionResponse:
     """Compacts up to the preceding revision, because in etcd the compacted revision can still be watched."""
-    service = call.service
+    service = current.service
     service.check_leads()
-    await service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+    await service.read_barrier(LINEARIZABLE, timeout_s=current.timeout_s)
     if request.revision > service.machine.revision:
         raise Refused(FUTURE_REVISION)
     if request.revision <= compacted(service.machine):
         if service.machine.level and 0 < request.revision <= service.machine.history.floor:
             with suppress(Compacted):  # the log notes the attempt, for the alarm `history_cut`
-                await write(call, Compact(request.revision - 1))
+                await write(current, Compact(request.revision - 1))
         raise Compacted(request.revision, oldest_revision=compacted(service.machine))
-    await write(call, Compact(max(request.revision - 1, service.machine.history.floor)))
+    await write(current, Compact(max(request.revision - 1, service.machine.history.floor)))
     return CompactionResponse(header=header(service))

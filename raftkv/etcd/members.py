@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from urllib.parse import urlsplit
 
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.errors import NotCaughtUp, QuorumAtRisk
 from raftkv.etcd import errors
 from raftkv.etcd import messages_pb2 as messages
-from raftkv.etcd.answers import header, member_id
+from raftkv.etcd.conversions import header, member_id
 from raftkv.etcd.errors import Refused
 from raftkv.net.addresses import parse_peer
 from raftkv.raft.membership import Change, Promote, Redirect, Remove, Reserve
@@ -21,17 +21,17 @@ from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
 
 
-async def list_members(call: Call, request: messages.MemberListRequest) -> messages.MemberListResponse:
+async def list_members(context: Request, request: messages.MemberListRequest) -> messages.MemberListResponse:
     if request.linearizable:
-        await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    return messages.MemberListResponse(header=header(call.service), members=_members(call.service))
+        await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
+    return messages.MemberListResponse(header=header(context.service), members=_members(context.service))
 
 
-async def add(call: Call, request: messages.MemberAddRequest) -> messages.MemberAddResponse:
-    service = call.service
+async def add(context: Request, request: messages.MemberAddRequest) -> messages.MemberAddResponse:
+    service = context.service
     service.check_leads()
     peer = _free_address(service, request.peerURLs)
-    await _change(call, Reserve(peer, promote=not request.isLearner))
+    await _change(context, Reserve(peer, promote=not request.isLearner))
     added = next((each for each in service.consensus.status().peers if each.peer == peer), None)
     if added is None:  # another request has removed it already
         raise Refused(errors.NO_MEMBER)
@@ -40,44 +40,44 @@ async def add(call: Call, request: messages.MemberAddRequest) -> messages.Member
     )
 
 
-async def update(call: Call, request: messages.MemberUpdateRequest) -> messages.MemberUpdateResponse:
-    service = call.service
+async def update(context: Request, request: messages.MemberUpdateRequest) -> messages.MemberUpdateResponse:
+    service = context.service
     member = _find_at_leader(service, request.ID)
     peer = _free_address(service, request.peerURLs, owner=member.name)
     if peer != member.peer:
         change = Redirect(member.name, peer)
         voters = sum(each.role != "learner" for each in service.consensus.status().peers)
         if member.name == service.name and voters > 1:
-            await _change(call, change, dry_run=True)
+            await _change(context, change, dry_run=True)
             await service.transfer_leadership(None)  # followers could not respond at its new address
-        await _change(call, change)
+        await _change(context, change)
     return messages.MemberUpdateResponse(header=header(service), members=_members(service))
 
 
-async def remove(call: Call, request: messages.MemberRemoveRequest) -> messages.MemberRemoveResponse:
-    await _change(call, Remove(_find_at_leader(call.service, request.ID).name))
-    return messages.MemberRemoveResponse(header=header(call.service), members=_members(call.service))
+async def remove(context: Request, request: messages.MemberRemoveRequest) -> messages.MemberRemoveResponse:
+    await _change(context, Remove(_find_at_leader(context.service, request.ID).name))
+    return messages.MemberRemoveResponse(header=header(context.service), members=_members(context.service))
 
 
-async def promote(call: Call, request: messages.MemberPromoteRequest) -> messages.MemberPromoteResponse:
-    member = _find_at_leader(call.service, request.ID)
+async def promote(context: Request, request: messages.MemberPromoteRequest) -> messages.MemberPromoteResponse:
+    member = _find_at_leader(context.service, request.ID)
     if member.role != "learner":
         raise Refused(errors.NOT_A_LEARNER)
-    await _change(call, Promote(member.name))
-    return messages.MemberPromoteResponse(header=header(call.service), members=_members(call.service))
+    await _change(context, Promote(member.name))
+    return messages.MemberPromoteResponse(header=header(context.service), members=_members(context.service))
 
 
-async def move_leader(call: Call, request: messages.MoveLeaderRequest) -> messages.MoveLeaderResponse:
-    member = _find_at_leader(call.service, request.targetID, errors.BAD_TRANSFEREE)
+async def move_leader(context: Request, request: messages.MoveLeaderRequest) -> messages.MoveLeaderResponse:
+    member = _find_at_leader(context.service, request.targetID, errors.BAD_TRANSFEREE)
     if member.role == "learner":
         raise Refused(errors.BAD_TRANSFEREE)
-    await call.service.transfer_leadership(member.name)
-    return messages.MoveLeaderResponse(header=header(call.service))
+    await context.service.transfer_leadership(member.name)
+    return messages.MoveLeaderResponse(header=header(context.service))
 
 
-async def _change(call: Call, change: Change, *, dry_run: bool = False) -> None:
+async def _change(context: Request, change: Change, *, dry_run: bool = False) -> None:
     try:
-        await call.service.change_membership(change, dry_run=dry_run, timeout_s=call.timeout_s)
+        await context.service.change_membership(change, dry_run=dry_run, timeout_s=context.timeout_s)
     except NotCaughtUp as error:
         raise Refused(errors.LEARNER_NOT_READY) from error
     except QuorumAtRisk as error:

@@ -12,7 +12,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from raftkv.api.request import Call, Lookup, Write
+from raftkv.api.request import Lookup, Request, Write
 from raftkv.api.routes import Access, Effect
 from raftkv.etcd import auth, cluster, keys, leases, locks, members, ranges, snapshots, transactions
 from raftkv.etcd import messages_pb2 as messages
@@ -33,9 +33,9 @@ RANGE: Final = f"/{KV}/Range"
 WATCH: Final = "/etcdserverpb.Watch/Watch"
 OBSERVE: Final = f"/{ELECTION}/Observe"
 
-Answerer = Callable[[Call, Any], Awaitable[Message | bytes | LargeMessage]]
-Planner = Callable[[Call, Any], Write | Lookup | None]
-Responses = Callable[[Call, Any], AsyncGenerator[Message | bytes, None]]
+UnaryHandler = Callable[[Request, Any], Awaitable[Message | bytes | LargeMessage]]
+Planner = Callable[[Request, Any], Write | Lookup | None]
+Responses = Callable[[Request, Any], AsyncGenerator[Message | bytes, None]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,7 +43,7 @@ class Method:
     """`json` has the method's paths in the gateway, below `/v3`. `effect` and `access` are as for a `Route`.
 
     `plan` decodes a request that is a single write or lookup, and returns None for any other. Those go to
-    `answer`, or to `responses` if the method has a stream of at least one response. With `streams`, the gRPC
+    `handler`, or to `responses` if the method has a stream of at least one response. With `streams`, the gRPC
     method takes a stream of requests, and responds to each.
     """
 
@@ -51,7 +51,7 @@ class Method:
     name: str
     json: tuple[str, ...]
     request: type[Message]
-    answer: Answerer | None
+    handler: UnaryHandler | None
     effect: Effect = "read"
     access: Access = "nobody"
     streams: bool = False
@@ -334,7 +334,7 @@ def methods() -> tuple[Method, ...]:
 
 
 def _auth_methods() -> Iterator[Method]:
-    table: tuple[tuple[str, str, Answerer, Effect, Access], ...] = (
+    table: tuple[tuple[str, str, UnaryHandler, Effect, Access], ...] = (
         ("Authenticate", "authenticate", auth.authenticate, "node", "open"),
         ("AuthStatus", "status", auth.status, "node", "open"),
         ("AuthEnable", "enable", auth.enable, "write", "cluster"),
@@ -353,6 +353,6 @@ def _auth_methods() -> Iterator[Method]:
         ("RoleGrantPermission", "role/grant", auth.grant_permission, "write", "cluster"),
         ("RoleRevokePermission", "role/revoke", auth.revoke_permission, "write", "cluster"),
     )
-    for name, path, answer, effect, access in table:
+    for name, path, handler, effect, access in table:
         request = getattr(messages, f"Auth{name.removeprefix('Auth')}Request")
-        yield Method(AUTH, name, (f"/auth/{path}",), request, answer, effect, access)
+        yield Method(AUTH, name, (f"/auth/{path}",), request, handler, effect, access)

@@ -6,19 +6,19 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final
 
-from raftkv.api.request import Call, Handler
+from raftkv.api.request import Handler, Request
 from raftkv.api.routes import EXCLUDE, VERBOSE, Route
 from raftkv.errors import NotReady, RaftkvError
 from raftkv.etcd.cluster import own_alarms
 from raftkv.etcd.gateway import request_body
 from raftkv.etcd.messages_pb2 import CORRUPT, AlarmType
 from raftkv.kv.operations.parameter import Parameter
-from raftkv.wire.responses import Answer, json_answer
+from raftkv.wire.responses import Response, json_response
 
 SERIALIZABLE: Final = Parameter("serializable", "boolean", "Check only this node, with or without a leader.")
 _TEXT: Final = "text/plain; charset=utf-8"
 
-Check = Callable[[Call], Awaitable[None]]  # raises the reason if it fails
+Check = Callable[[Request], Awaitable[None]]  # raises the reason if it fails
 
 
 def handlers() -> Iterator[tuple[Route, Handler]]:
@@ -31,45 +31,45 @@ def _route(path: str, *query: Parameter) -> Route:
     return Route(f"etcd{path}", "GET", path, f"etcd's {path}", "node", {200: ""}, query, access="open")
 
 
-async def health(call: Call) -> Answer:
-    await request_body(call)
-    alarms = {AlarmType.Name(kind) for _, kind in own_alarms(call.service)}
+async def health(request: Request) -> Response:
+    await request_body(request)
+    alarms = {AlarmType.Name(kind) for _, kind in own_alarms(request.service)}
     try:
-        if raised := alarms.difference(call.query.get("exclude", ())):
+        if raised := alarms.difference(request.query.get("exclude", ())):
             raise NotReady(f"ALARM {min(raised)}")
-        if not call.query.get("serializable"):
-            await _linearizable_read(call)
+        if not request.query.get("serializable"):
+            await _linearizable_read(request)
     except RaftkvError as error:
-        return json_answer(503, {"health": "false", "reason": str(error)})
-    return json_answer(200, {"health": "true", "reason": ""})
+        return json_response(503, {"health": "false", "reason": str(error)})
+    return json_response(200, {"health": "true", "reason": ""})
 
 
-async def _run(name: str, check: Check, call: Call) -> Answer:
-    await request_body(call)
+async def _run(name: str, check: Check, request: Request) -> Response:
+    await request_body(request)
     try:
-        if name not in call.query.get("exclude", ()):
-            await check(call)
+        if name not in request.query.get("exclude", ()):
+            await check(request)
     except RaftkvError as error:
-        return Answer(503, f"[-]{name} failed: {error}\n".encode(), _TEXT)
-    details = f"[+]{name} ok\n" if call.query.get("verbose") else ""
-    return Answer(200, f"{details}ok\n".encode(), _TEXT)
+        return Response(503, f"[-]{name} failed: {error}\n".encode(), _TEXT)
+    details = f"[+]{name} ok\n" if request.query.get("verbose") else ""
+    return Response(200, f"{details}ok\n".encode(), _TEXT)
 
 
-async def _serializable_read(call: Call) -> None:
+async def _serializable_read(request: Request) -> None:
     """The data is in memory, so a node that responds can read it."""
 
 
-async def _linearizable_read(call: Call) -> None:
-    await call.service.check_ready(timeout_s=call.timeout_s)
+async def _linearizable_read(request: Request) -> None:
+    await request.service.check_ready(timeout_s=request.timeout_s)
 
 
-async def _data_corruption(call: Call) -> None:
-    if any(kind == CORRUPT for _, kind in own_alarms(call.service)):
+async def _data_corruption(request: Request) -> None:
+    if any(kind == CORRUPT for _, kind in own_alarms(request.service)):
         raise NotReady("alarm activated: CORRUPT")
 
 
-async def _non_learner(call: Call) -> None:
-    if call.service.leadership.role == "learner":
+async def _non_learner(request: Request) -> None:
+    if request.service.leadership.role == "learner":
         raise NotReady("not supported for learner")
 
 

@@ -6,9 +6,9 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
 from typing import Final
 
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.errors import Compacted
-from raftkv.etcd.answers import compacted, header, key_value
+from raftkv.etcd.conversions import compacted, header, key_value
 from raftkv.etcd.encoding import range_kvs, range_stream_response
 from raftkv.etcd.errors import FUTURE_REVISION, INVALID_SORT, NO_KEY, Refused
 from raftkv.etcd.messages_pb2 import RangeRequest, RangeResponse, ResponseHeader
@@ -16,7 +16,7 @@ from raftkv.etcd.responses import LargeMessage
 from raftkv.kv.operations import GetRange
 from raftkv.kv.operations.get import GotRange, Order
 from raftkv.kv.operations.operation import ALL_KEYS
-from raftkv.kv.operations.transaction import ANSWER_BYTES_MAX
+from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
 from raftkv.kv.record import Key
 from raftkv.service.reads import Freshness
 from raftkv.service.scans import Selection, scan
@@ -55,7 +55,7 @@ def get_range(request: RangeRequest) -> GetRange:
         start,
         end,
         0 if request.count_only else limit,
-        ANSWER_BYTES_MAX + 1,
+        RESPONSE_BYTES_MAX + 1,
         ORDERS[request.sort_target],
         request.sort_order == RangeRequest.DESCEND,
         request.keys_only,
@@ -64,67 +64,69 @@ def get_range(request: RangeRequest) -> GetRange:
     )
 
 
-async def select(call: Call, request: RangeRequest) -> Selection:
+async def select(current: Request, request: RangeRequest) -> Selection:
     """Reads the range from this node's state. Raises Compacted, and Refused for a future revision."""
-    service, revision = call.service, request.revision
+    service, revision = current.service, request.revision
     if revision > service.machine.revision:
         raise Refused(FUTURE_REVISION)
     if revision > 0 and revision < compacted(service.machine):
         raise Compacted(revision, oldest_revision=compacted(service.machine))
     query = get_range(request)
-    return await scan(lambda: service.machine, query, revision if revision > 0 else None, call.next_turn)
+    return await scan(lambda: service.machine, query, revision if revision > 0 else None, current.next_turn)
 
 
-async def read_range(call: Call, request: RangeRequest) -> bytes | LargeMessage:
+async def read_range(current: Request, request: RangeRequest) -> bytes | LargeMessage:
     """Returns the encoded response. A large one is encoded while it is sent, so it is never in memory."""
-    summary, parts, holds = await _read(call, request)
+    summary, parts, holds = await _read(current, request)
     first = summary.SerializeToString()
     if len(parts) <= BUFFERED_PARTS_MAX:
         return b"".join([first, *(part() for part in parts)])
     size_bytes = len(first)
     for part in parts:  # gRPC sends a message's length first
-        await call.next_turn()
+        await current.next_turn()
         size_bytes += len(part())
 
     async def chunks() -> AsyncIterator[bytes]:
         """Each chunk is a valid `RangeResponse` by itself. The JSON gateway relies on that."""
         yield first
         for part in parts:
-            await call.next_turn()
-            call.admission.still(call.caller)
+            await current.next_turn()
+            current.admission.recheck_token(current.caller)
             yield part()
 
     return LargeMessage(size_bytes, chunks(), holds)
 
 
-async def range_stream(call: Call, request: RangeRequest) -> AsyncGenerator[bytes, None]:
+async def range_stream(current: Request, request: RangeRequest) -> AsyncGenerator[bytes, None]:
     """Yields encoded `RangeStreamResponse` messages. Only the last has the header, `more` and `count`."""
     query = get_range(request)
     if query.order != "key" or query.descending:
         raise NotImplementedHere("RangeStream does not support custom sort orders")
-    if not query.takes_the_first:
+    if not query.takes_first_keys:
         raise NotImplementedHere("RangeStream does not support revision filters")
-    summary, parts, _ = await _read(call, request)
+    summary, parts, _ = await _read(current, request)
     for part in parts[:-1]:
         yield range_stream_response(part())
-        await call.next_turn()
-        call.admission.still(call.caller)
+        await current.next_turn()
+        current.admission.recheck_token(current.caller)
     yield range_stream_response(summary.SerializeToString() + (parts[-1]() if parts else b""))
 
 
-async def _read(call: Call, request: RangeRequest) -> tuple[RangeResponse, list[Callable[[], bytes]], int]:
+async def _read(
+    current: Request, request: RangeRequest
+) -> tuple[RangeResponse, list[Callable[[], bytes]], int]:
     """Returns the response without its keys, functions that encode those part by part, and the memory that
     the functions pin."""
-    call.permit(get_range(request))
-    service = call.service
+    current.permit(get_range(request))
+    service = current.service
     freshness = Freshness("stale" if request.serializable else "linearizable")
-    await service.reach(freshness, timeout_s=call.timeout_s)
+    await service.read_barrier(freshness, timeout_s=current.timeout_s)
     if request.range_end or service.has_long_value(request.key):
-        await call.turn()
-    call.admission.still(call.caller)
+        await current.turn()
+    current.admission.recheck_token(current.caller)
     # Clients watch from the header's revision on, so it must not move while the keys are read.
     began = header(service)
-    selection = await select(call, request)
+    selection = await select(current, request)
     keys, records = selection.keys, selection.records
     more = 0 < request.limit < len(keys)
     if more:
@@ -136,7 +138,7 @@ async def _read(call: Call, request: RangeRequest) -> tuple[RangeResponse, list[
     parts: list[Callable[[], bytes]] = []
     for part in selection.parts(PART_BYTES, keys_only=request.keys_only):
         parts.append(partial(encode, part))
-        await call.next_turn()
+        await current.next_turn()
     return RangeResponse(header=began, more=more, count=selection.count), parts, selection.memory_bytes
 
 

@@ -6,7 +6,7 @@ from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.etcd.answers import header
+from raftkv.etcd.conversions import header
 from raftkv.etcd.encoding import varint
 from raftkv.service.kv_service import KVService
 
@@ -27,7 +27,7 @@ _encoded_ids: list[tuple[object, str, bytes]] = [(None, "", b"")]
 
 
 def header_field(service: KVService, revision: int) -> bytes:
-    """Returns `answers.header`, encoded as the first field of any response."""
+    """Returns `responses.header`, encoded as the first field of any response."""
     consensus = service.consensus
     leadership, cluster, ids = _encoded_ids[0]
     if leadership is not consensus.leadership or cluster != consensus.machine.open_history.cluster:

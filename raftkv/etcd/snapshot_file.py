@@ -28,7 +28,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from raftkv.etcd import bbolt
-from raftkv.etcd.answers import signed, stored, unsigned
+from raftkv.etcd.conversions import signed, stored, unsigned
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.kv import record
 from raftkv.kv.history import Window, is_gone

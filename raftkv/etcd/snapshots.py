@@ -6,24 +6,24 @@ import asyncio
 from collections.abc import AsyncGenerator
 from contextlib import closing
 
-from raftkv.api.request import Call
-from raftkv.etcd.answers import header
+from raftkv.api.request import Request
+from raftkv.etcd.conversions import header
 from raftkv.etcd.messages_pb2 import SnapshotRequest, SnapshotResponse
 from raftkv.etcd.snapshot_file import SnapshotFile
 
 
-async def save(call: Call, request: SnapshotRequest) -> AsyncGenerator[SnapshotResponse, None]:
+async def save(current: Request, request: SnapshotRequest) -> AsyncGenerator[SnapshotResponse, None]:
     """Streams this node's state. As in etcd it needs no quorum, so a last survivor can still be saved."""
-    service = call.service
+    service = current.service
     with (
-        service.exports.slot(call.connection.who, call.connection),
+        service.exports.slot(current.connection.who, current.connection),
         closing(SnapshotFile(service.machine)) as file,
     ):
         for _ in file.prepare():
             await asyncio.sleep(0)
         remaining = file.database_bytes
         for chunk in file.chunks():
-            call.admission.still(call.caller)
+            current.admission.recheck_token(current.caller)
             remaining = max(0, remaining - len(chunk))
             yield SnapshotResponse(
                 header=header(service, file.revision), remaining_bytes=remaining, blob=chunk

@@ -7,10 +7,10 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
-from raftkv.api.request import Call, Write
+from raftkv.api.request import Request, Write
 from raftkv.errors import BadRequest
 from raftkv.etcd import keys
-from raftkv.etcd.answers import unsigned
+from raftkv.etcd.conversions import unsigned
 from raftkv.etcd.encoding import field, varint
 from raftkv.etcd.errors import DUPLICATE_KEY, KEY_NOT_FOUND, TOO_MANY_OPERATIONS, Refused
 from raftkv.etcd.messages_pb2 import Compare, RangeRequest, RequestOp, ResponseHeader, TxnRequest
@@ -26,8 +26,8 @@ from raftkv.kv.record import Key
 from raftkv.model import Item, Result
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.scans import KEYS_PER_STEP
-from raftkv.service.writes import too_much_to_answer
-from raftkv.wire.responses import Answer
+from raftkv.service.writes import response_too_large
+from raftkv.wire.responses import Response
 
 Past = dict[bytes, GotRange]  # what was read at an earlier revision, by its encoded request
 
@@ -52,52 +52,54 @@ _RESPONSES: Final = b"\x1a"
 _RANGE, _PUT, _DELETE, _TXN = b"\x0a", b"\x12", b"\x1a", b"\x22"
 
 
-def plan(call: Call, request: TxnRequest) -> Write | None:
+def plan(current: Request, request: TxnRequest) -> Write | None:
     """Plans a transaction that needs no read first, and whose response is small."""
-    translation = _Translation(call, keys.find_nothing)
+    translation = _Translation(current, keys.find_nothing)
     command = translation.transaction(request)
     if translation.keeps or translation.past_reads or translation.large:
         return None
-    return Write(command, partial(_encode, request), len(call.value))
+    return Write(command, partial(_encode, request), len(current.value))
 
 
-def _encode(request: TxnRequest, call: Call, result: TransactionDone) -> Answer:
-    return Answer(200, _response(header_field(call.service, result.revision), request, result, {}), MESSAGE)
+def _encode(request: TxnRequest, current: Request, result: TransactionDone) -> Response:
+    return Response(
+        200, _response(header_field(current.service, result.revision), request, result, {}), MESSAGE
+    )
 
 
-async def transact(call: Call, request: TxnRequest) -> bytes:
-    translation = _Translation(call, keys.find_nothing)
+async def transact(current: Request, request: TxnRequest) -> bytes:
+    translation = _Translation(current, keys.find_nothing)
     translation.transaction(request)
-    past = await _read_past(call, translation.past_reads)
+    past = await _read_past(current, translation.past_reads)
     result = await keys.write_keeping(
-        call,
-        lambda find: _Translation(call, find).transaction(request),
+        current,
+        lambda find: _Translation(current, find).transaction(request),
         keeps=translation.keeps,
         size_bytes=request.ByteSize(),
     )
     assert isinstance(result, TransactionDone)
-    encode = partial(_response, header_field(call.service, result.revision), request, result, past)
+    encode = partial(_response, header_field(current.service, result.revision), request, result, past)
     count = keys.items_in(result) + sum(map(keys.items_in, past.values()))
     return await asyncio.to_thread(encode) if count > KEYS_PER_STEP else encode()
 
 
-async def _read_past(call: Call, reads: Sequence[RangeRequest]) -> Past:
+async def _read_past(request: Request, reads: Sequence[RangeRequest]) -> Past:
     """Reads the ranges that name a revision, as etcd's `concurrency.STM` sends them. The past doesn't change,
     so they need not be read together with the writes."""
     for each in reads:
-        call.permit(get_range(each))
+        request.permit(get_range(each))
     if reads:
-        call.check_writable()
-        await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
+        request.check_writable()
+        await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
     past: Past = {}
-    size_bytes, most = 0, call.service.writes.etcd_response_bytes_max
+    size_bytes, most = 0, request.service.writes.etcd_response_bytes_max
     for each in reads:
-        selection = await select(call, each)
+        selection = await select(request, each)
         size_bytes += sum(map(len, selection.keys)) + (
             0 if each.keys_only else sum(map(len, selection.records))
         )
         if size_bytes > most:
-            raise too_much_to_answer(most)
+            raise response_too_large(most)
         items = partial(tuple[Item, ...], selection.items(keys_only=each.keys_only))
         found = await asyncio.to_thread(items) if len(selection.keys) > KEYS_PER_STEP else items()
         past[each.SerializeToString()] = GotRange(found, selection.count)
@@ -116,16 +118,16 @@ class _Translation:
 
     __slots__ = ("_by_key", "_find", "_limits", "_may_collide", "_uncounted", "keeps", "large", "past_reads")
 
-    def __init__(self, call: Call, find: keys.Find) -> None:
+    def __init__(self, request: Request, find: keys.Find) -> None:
         self.keeps = self.large = False
         self.past_reads: list[RangeRequest] = []
-        self._limits = call.pipeline.limits
+        self._limits = request.pipeline.limits
         self._find = find
         self._uncounted: TxnRequest | None = None
         self._may_collide = False
         # Operations on one key are cheaper than the equivalent ranges. But the fingerprint under an
         # idempotency key must stay the one that earlier releases made, and they always used ranges.
-        self._by_key = "Idempotency-Key" not in call.head.headers
+        self._by_key = "Idempotency-Key" not in request.head.headers
 
     def transaction(self, request: TxnRequest) -> RangeTransaction:
         """Raises Refused, BadRequest, KeyTooLarge or ValueTooLarge."""

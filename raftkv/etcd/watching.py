@@ -16,7 +16,7 @@ from itertools import islice
 from typing import Final
 
 from raftkv.errors import Compacted, NoLeader, Overloaded, RaftkvError
-from raftkv.etcd.answers import compacted, header
+from raftkv.etcd.conversions import compacted, header
 from raftkv.etcd.encoding import split_events, watch_event
 from raftkv.etcd.errors import COMPACTED, DUPLICATE_WATCH, EMPTY_WATCH, STALE_MEMBER, Refused, status_of
 from raftkv.etcd.messages_pb2 import WatchCreateRequest, WatchRequest, WatchResponse

@@ -19,7 +19,7 @@ from raftkv.api.admission import Admission
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import OtherApi
 from raftkv.api.router import Router
-from raftkv.api.scheduler import Turns
+from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.request_log import RequestLog
 from raftkv.api.telemetry.samples import access_samples, http_samples, tls_samples
 from raftkv.budget import Budget
@@ -40,8 +40,8 @@ from raftkv.rest.watch import Watching, WatchStream
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.http2.streams import Grpc
-from raftkv.wire.origins import Sites
-from raftkv.wire.pause_detector import AWAY_S, Presence
+from raftkv.wire.origins import AllowedSites
+from raftkv.wire.pause_detector import AWAY_S, PauseDetector
 from raftkv.wire.request_head import Heads
 
 log = logging.getLogger("raftkv.http")
@@ -100,7 +100,7 @@ class ApiServer:
         self.places = Budget(limits.connections_max)
         self.ops_places = Budget(OPS_CONNECTIONS_MAX)
         self.memory = Budget(limits.buffered_body_bytes_max)
-        self.presence = Presence(away_s, self._returned)
+        self.presence = PauseDetector(away_s, self._returned)
         self.response_heads = ResponseHeads(service)
         self.asked: str | None = None  # the client of the last fast-path request, for the scheduler
         self.connections_accepted = self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
@@ -115,7 +115,7 @@ class ApiServer:
 
         self.hasher = Hasher()
         required = self.security.auth == "tokens"
-        sites = Sites(hosts, origins, any_host=required or self.security.api is not None)
+        sites = AllowedSites(hosts, origins, any_host=required or self.security.api is not None)
         self.admission = Admission(
             self._guard(issuers, notes), service, sites, audit, notes, required=required
         )
@@ -140,7 +140,7 @@ class ApiServer:
             self.admission.audit,
             lambda: self.workers(),
         )
-        turns = Turns(
+        turns = Scheduler(
             lambda: self.places.is_shared,
             self._last_asked,
             clock=time.monotonic,
@@ -269,7 +269,7 @@ class ApiServer:
 
     async def _refresh(self) -> None:
         """Waits until this node has the newest tokens."""
-        await self.service.reach(LINEARIZABLE, timeout_s=TOKEN_REFRESH_S)
+        await self.service.read_barrier(LINEARIZABLE, timeout_s=TOKEN_REFRESH_S)
         if self.service.lacks_token:  # a new cluster creates its first token just after the first election
             raise NotReady("the cluster has no token yet; its leader creates one from --bootstrap-token-file")
 

@@ -12,13 +12,13 @@ from typing import Final, Protocol, cast
 
 from raftkv.access.certificates import Certificate
 from raftkv.api.pipeline import Pipeline
-from raftkv.api.request import Call, Endpoint, Streamed
+from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.budget import Budget
 from raftkv.errors import RaftkvError
 from raftkv.http.response_heads import ResponseHeads
 from raftkv.net.tls.port import client_certificate
 from raftkv.wire.body import BodyServer
-from raftkv.wire.pause_detector import Presence
+from raftkv.wire.pause_detector import PauseDetector
 from raftkv.wire.request_head import (
     Heads,
 )
@@ -54,7 +54,7 @@ class Server(BodyServer, Protocol):
     bytes_received: int
     bytes_sent: int
     closing: bool
-    presence: Presence
+    presence: PauseDetector
     heads: Heads
     planned: dict[tuple[bytes, bytes | None], Endpoint]
     new_request_id: Callable[[], str]
@@ -66,7 +66,7 @@ class Server(BodyServer, Protocol):
 
 @asynccontextmanager
 async def chunks_of(
-    pipeline: Pipeline, call: Call, response: Streamed
+    pipeline: Pipeline, request: Request, response: Streamed
 ) -> AsyncIterator[AsyncIterator[bytes]]:
     """Yields the chunks of a streamed response, and measures it at the end.
 
@@ -79,13 +79,13 @@ async def chunks_of(
     except ConnectionError:
         raise
     except RaftkvError as error:
-        log.warning("stream_cut request_id=%s code=%s detail=%s", call.request_id, error.code, error)
+        log.warning("stream_cut request_id=%s code=%s detail=%s", request.request_id, error.code, error)
         raise ConnectionResetError("the stream was cut") from error
     except Exception as error:
-        log.error("internal_error request_id=%s stream=cut", call.request_id, exc_info=error)
+        log.error("internal_error request_id=%s stream=cut", request.request_id, exc_info=error)
         raise ConnectionResetError("the stream was cut") from error
     finally:
-        pipeline.measure(call, response.answer, monotonic(), streamed=True)
+        pipeline.measure(request, response.head, monotonic(), streamed=True)
 
 
 def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:

@@ -21,7 +21,7 @@ from collections import deque
 from time import monotonic, time
 from typing import Final, cast
 
-from raftkv.api.request import Call, Endpoint, Streamed
+from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
 from raftkv.http.connection import EVICTION_S, LINGER_S, Server, address_of, certificate_of, chunks_of
 from raftkv.http.http1_socket import JOINED_BYTES_MAX, ClientSocket
@@ -51,7 +51,7 @@ from raftkv.wire.request_head import (
     Head,
     check_unfinished,
 )
-from raftkv.wire.responses import Answer, fields_of
+from raftkv.wire.responses import Response, fields_of
 
 # Enough for one pipelining client to fill a batch, and not enough to crowd out the others.
 UNANSWERED_MAX: Final = 64
@@ -92,7 +92,7 @@ class Connection(ClientSocket):
         super().__init__(server)
         limits = server.limits
         self.state = READY
-        self.unanswered: deque[Call] = deque()
+        self.unanswered: deque[Request] = deque()
         self._ops = ops
         self._pipeline = server.pipeline
         self._planned = {} if ops else server.planned
@@ -195,7 +195,7 @@ class Connection(ClientSocket):
             return True
         return self._body is not None and monotonic() - self._body.waits_since > PATIENCE_S
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         """Evicts the connection. An incomplete request is rejected, and pending responses are aborted."""
         if self._stalled is None and self._body is not None and self._body.refuse(self.no_room()):
             pass  # its task responds, and closes the connection
@@ -294,7 +294,7 @@ class Connection(ClientSocket):
             self._transport.pause_reading()
         if len(self._held) > FREE_BYTES or self._memory is not None:
             self._account_memory()
-        if self.unanswered and self.unanswered[0].answer is not None:
+        if self.unanswered and self.unanswered[0].response is not None:
             if self.state is READY:
                 self.server.flush_immediate_response(self)
             else:
@@ -339,8 +339,8 @@ class Connection(ClientSocket):
         body: bytes,
     ) -> bool:
         """Starts a complete request without a task. Returns False if it needs one, or has to wait."""
-        server, calls, pipeline = self.server, self.unanswered, self._pipeline
-        if calls and not self._may_overlap(endpoint, key):
+        server, requests, pipeline = self.server, self.unanswered, self._pipeline
+        if requests and not self._may_overlap(endpoint, key):
             self._enter(WAITING)
             return False
         try:
@@ -348,7 +348,7 @@ class Connection(ClientSocket):
         except RaftkvError:  # the task reports it
             return False
         request_id = head.request_id or server.new_request_id()
-        call = Call(
+        request = Request(
             pipeline,
             self,
             endpoint,
@@ -361,12 +361,12 @@ class Connection(ClientSocket):
             body,
             key,
         )
-        calls.append(call)
+        requests.append(request)
         server.requests_in_flight += 1
         server.asked = self.who
-        if pipeline.start(call):
+        if pipeline.start(request):
             return True
-        calls.pop()
+        requests.pop()
         server.requests_in_flight -= 1
         return False
 
@@ -383,14 +383,14 @@ class Connection(ClientSocket):
         if self.unanswered:
             self._enter(WAITING)
             return 0
-        call = self._add_call(line, head)
+        request = self._add_call(line, head)
         body = Body(head.length, self, awaits_continue=head.expects_continue)
         rest = body.feed(data[body_at:])
         if self._client_ended:
             body.cut()
-        call.stream = self._body = body
+        request.stream = self._body = body
         self._enter(TASK)
-        self._task = self._pipeline.spawn(self._answer(call, line, body))
+        self._task = self._pipeline.spawn(self._respond(request, line, body))
         return len(data) - len(rest) - at
 
     def _take_unfinished(self, data: bytes, at: int) -> int:
@@ -424,23 +424,23 @@ class Connection(ClientSocket):
 
     def _refuse(self, error: RaftkvError) -> int:
         """Responds with an error instead of parsing a request, and closes the connection afterwards."""
-        call = self._add_call(NO_LINE, NO_HEAD)
+        request = self._add_call(NO_LINE, NO_HEAD)
         self._enter(CLOSING)
-        self._pipeline.fail(call, error)
+        self._pipeline.fail(request, error)
         return 0
 
-    def _add_call(self, line: re.Match[bytes], head: Head) -> Call:
+    def _add_call(self, line: re.Match[bytes], head: Head) -> Request:
         """Adds a call whose route is not known yet."""
         server = self.server
         request_id = head.request_id or server.new_request_id()
         pipeline = self._pipeline
         endpoint, query = pipeline.router.unmatched(line[1]), pipeline.router.no_query
-        call = Call(
+        request = Request(
             pipeline, self, endpoint, head, line[2], query, request_id, self._active_at, ending=head.ending
         )
-        self.unanswered.append(call)
+        self.unanswered.append(request)
         server.requests_in_flight += 1
-        return call
+        return request
 
     # --- requests that had to wait -----------------------------------------------------------------
 
@@ -485,40 +485,42 @@ class Connection(ClientSocket):
 
     # --- outgoing responses ------------------------------------------------------------------------
 
-    def answered(self, call: Call) -> None:
-        calls = self.unanswered
-        if self.state is TAKING or self._flushing or not calls or calls[0].answer is None:
+    def responded(self, request: Request) -> None:
+        requests = self.unanswered
+        if self.state is TAKING or self._flushing or not requests or requests[0].response is None:
             return  # earlier calls come first, or the caller will flush
-        if len(calls) == 1:
+        if len(requests) == 1:
             self.flush()
         else:
             self.server.flush_soon(self)  # the other responses may follow at once
 
     def flush(self) -> None:
         """Writes the responses that are ready, in order."""
-        server, calls = self.server, self.unanswered
+        server, requests = self.server, self.unanswered
         now = monotonic()
         out: list[bytes] = []
         size = count = 0
         ending = GOES_ON
-        if calls and self._stalled is None:
+        if requests and self._stalled is None:
             ends = self._ends()
             while (
-                calls
+                requests
                 and ending is not CLOSES
                 and size < JOINED_BYTES_MAX
-                and (answer := calls[0].answer or self._run_deferred(calls[0]))
+                and (response := requests[0].response or self._run_deferred(requests[0]))
             ):
-                call = calls.popleft()
+                request = requests.popleft()
                 count += 1
-                ending = CLOSES if answer.close or (ends and not calls) else call.ending
+                ending = CLOSES if response.close or (ends and not requests) else request.ending
                 out.append(
-                    server.response_heads.http1(call, answer, answer.fields or fields_of(answer), ending, now)
+                    server.response_heads.http1(
+                        request, response, response.fields or fields_of(response), ending, now
+                    )
                 )
-                if answer.status != 304 and call.endpoint.method != "HEAD":
-                    out.append(answer.body)
-                    size += len(answer.body)
-                self._pipeline.measure(call, answer, now)
+                if response.status != 304 and request.endpoint.method != "HEAD":
+                    out.append(response.body)
+                    size += len(response.body)
+                self._pipeline.measure(request, response, now)
         if count:
             self._active_at = now
             joined = b"".join(out)
@@ -540,19 +542,19 @@ class Connection(ClientSocket):
         """Returns whether no more requests will follow those already started."""
         return self.server.closing or (self._client_ended and not self._held)
 
-    def _run_deferred(self, call: Call) -> Answer | None:
+    def _run_deferred(self, request: Request) -> Response | None:
         """Runs the step that was deferred until this call is first in line. Returns the response, if any."""
-        step, call.deferred = call.deferred, None
+        step, request.deferred = request.deferred, None
         if step is not None:
             self._flushing = True
             try:
-                step(call)
+                step(request)
             finally:
                 self._flushing = False
-        return call.answer
+        return request.response
 
-    def is_next(self, call: Call) -> bool:
-        return bool(self.unanswered) and self.unanswered[0] is call
+    def is_next(self, request: Request) -> bool:
+        return bool(self.unanswered) and self.unanswered[0] is request
 
     def _end_task(self) -> None:
         """Called after a task's response. The rest of the request's body may still arrive."""
@@ -579,15 +581,15 @@ class Connection(ClientSocket):
 
     # --- responses made by tasks -------------------------------------------------------------------
 
-    async def _answer(self, call: Call, line: re.Match[bytes], body: Body) -> None:
+    async def _respond(self, request: Request, line: re.Match[bytes], body: Body) -> None:
         try:
-            made = await self._pipeline.serve(call, line[1], ops=self._ops)
+            made = await self._pipeline.serve(request, line[1], ops=self._ops)
             if body.failed or body.is_awaited:
-                call.ending = CLOSES  # the rest of the body would look like the next request
-            if isinstance(made, Answer):
-                call.reply(made)
+                request.ending = CLOSES  # the rest of the body would look like the next request
+            if isinstance(made, Response):
+                request.reply(made)
             else:
-                await self._stream(call, made, chunked=line[5] == b"1")
+                await self._stream(request, made, chunked=line[5] == b"1")
         except ConnectionError:  # the client is gone
             if self.state is not CLOSED:
                 self.abort()
@@ -595,18 +597,18 @@ class Connection(ClientSocket):
             body.release()
             # An error's traceback refers to the call, and the garbage collector skips calls. If the call kept
             # its error as well, both would stay in memory.
-            call.stream = call.head.refusal = self._task = None
+            request.stream = request.head.refusal = self._task = None
 
-    async def _stream(self, call: Call, made: Streamed, *, chunked: bool) -> None:
+    async def _stream(self, request: Request, made: Streamed, *, chunked: bool) -> None:
         """Sends a body of unknown length. With `then`, that protocol takes the connection over afterwards."""
         if made.then is not None or not chunked or self._ends():
-            call.ending = CLOSES
+            request.ending = CLOSES
         self._kept = made.holds
         try:
-            async with chunks_of(self._pipeline, call, made) as chunks:
-                self._write(self._stream_head(call, made.answer, chunked=chunked))
+            async with chunks_of(self._pipeline, request, made) as chunks:
+                self._write(self._stream_head(request, made.head, chunked=chunked))
                 await self._drain()  # the next protocol would not learn that writing is paused
-                if call.method != "HEAD":
+                if request.method != "HEAD":
                     async for chunk in chunks:
                         if chunk:
                             self._kept = max(0, self._kept - len(chunk))
@@ -620,17 +622,17 @@ class Connection(ClientSocket):
             return
         self.unanswered.popleft()
         self.server.requests_in_flight -= 1
-        if made.then is not None and call.method != "HEAD":
+        if made.then is not None and request.method != "HEAD":
             self._leave_to(made.then(chunked))
-        elif call.ending is CLOSES or self._ends():
+        elif request.ending is CLOSES or self._ends():
             self._finish()
         else:
             self._end_task()
             self._loop.call_soon(self._go_on)
 
-    def _stream_head(self, call: Call, answer: Answer, *, chunked: bool) -> bytes:
-        fields = fields_of(answer, chunked=chunked)
-        return self.server.response_heads.http1(call, answer, fields, call.ending, monotonic())
+    def _stream_head(self, request: Request, response: Response, *, chunked: bool) -> bytes:
+        fields = fields_of(response, chunked=chunked)
+        return self.server.response_heads.http1(request, response, fields, request.ending, monotonic())
 
     def resume_writing(self) -> None:
         if self.state is CLOSED:
@@ -655,10 +657,10 @@ class Connection(ClientSocket):
 
     # --- called by the body ------------------------------------------------------------------------
 
-    def ask_for_body(self) -> None:
+    def send_continue(self) -> None:
         self._write(CONTINUE)
 
-    def go_on_reading(self) -> None:
+    def resume_body(self) -> None:
         if self.state is TASK and not self._held:
             self._transport.resume_reading()
 

@@ -13,7 +13,7 @@ from typing import Final
 
 from raftkv.access.caller import ANYONE
 from raftkv.access.certificates import Certificate
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.budget import Part
 from raftkv.errors import Overloaded
 from raftkv.http.connection import Server
@@ -70,7 +70,7 @@ class ClientSocket(asyncio.Protocol):
     def is_idle(self) -> bool:
         raise NotImplementedError
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         raise NotImplementedError
 
     def abort(self) -> None:
@@ -78,12 +78,12 @@ class ClientSocket(asyncio.Protocol):
 
     # --- resource accounting -----------------------------------------------------------------------
 
-    def identified(self, call: Call) -> None:
+    def identified(self, request: Request) -> None:
         """Charges the connection to the request's token from now on, unless it comes from a node that
         forwards for many clients."""
-        self.caller = call.caller
-        if "Raftkv-Forwarded-By" not in call.headers and call.caller.id != self.who:
-            self.who = call.caller.id
+        self.caller = request.caller
+        if "Raftkv-Forwarded-By" not in request.headers and request.caller.id != self.who:
+            self.who = request.caller.id
             for part in (self._place, self._memory):
                 if part is not None:
                     part.move(self.who)
@@ -97,7 +97,7 @@ class ClientSocket(asyncio.Protocol):
         if self._memory is None:
             self._memory = Part(self.server.memory, self.who, self)
         if not self._memory.resize(size):
-            self.give_way()
+            self.evict()
         elif not size:
             self._memory = None
 

@@ -44,7 +44,7 @@ from raftkv.wire.http2.frames import (
     Broken,
     unpadded,
 )
-from raftkv.wire.http2.header_blocks import HeaderBlocks, Malformed, Request, check_fields
+from raftkv.wire.http2.header_blocks import HeaderBlocks, Malformed, RequestHeaders, check_fields
 from raftkv.wire.http2.streams import (
     GRPC_INTERNAL,
     GRPC_UNIMPLEMENTED,
@@ -172,7 +172,7 @@ class Http2Connection(asyncio.Protocol):
             return monotonic() - self._stalled[0] > PATIENCE_S
         return self._is_idle
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         """Evicts the connection in favor of another client."""
         if self._is_idle and self._stalled is None:
             self.close_if_idle()
@@ -549,7 +549,7 @@ class Http2Connection(asyncio.Protocol):
 
     # --- requests ----------------------------------------------------------------------------------
 
-    def _open(self, number: int, request: Request, *, ends: bool) -> None:
+    def _open(self, number: int, request: RequestHeaders, *, ends: bool) -> None:
         server = self.server
         stream: Stream
         if request.grpc and not self._ops:

@@ -1,4 +1,4 @@
-"""A non-gRPC request on an HTTP/2 stream. It becomes the same `Call` as over HTTP/1.1.
+"""A non-gRPC request on an HTTP/2 stream. It becomes the same `Request` as over HTTP/1.1.
 
 Its headers are rewritten in HTTP/1.1 syntax and read by the same parser, so each header rule has a single
 implementation.
@@ -15,28 +15,28 @@ from time import monotonic
 from typing import Any
 
 from raftkv.access.caller import ANYONE
-from raftkv.api.request import Call, Streamed
+from raftkv.api.request import Request, Streamed
 from raftkv.errors import Overloaded, RaftkvError
 from raftkv.http.connection import Server, chunks_of
 from raftkv.wire.body import PATIENCE_S, Body, no_room
 from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Broken, header_frames
-from raftkv.wire.http2.header_blocks import Request, encoded, encoded_once
+from raftkv.wire.http2.header_blocks import RequestHeaders, encoded, encoded_once
 from raftkv.wire.http2.streams import Link, Stream
 from raftkv.wire.request_head import NO_HEAD, NO_LINE, REQUEST_LINE, Head, check_unfinished
-from raftkv.wire.responses import Answer, fields_of
+from raftkv.wire.responses import Response, fields_of
 
 
 class RequestStream(Stream):
-    """A stream that also acts as the connection of its `Call`."""
+    """A stream that also acts as the connection of its `Request`."""
 
-    __slots__ = ("_body", "_call", "_left", "_untaken", "caller", "certificate", "server")
+    __slots__ = ("_body", "_left", "_request", "_untaken", "caller", "certificate", "server")
 
-    def __init__(self, link: Link, number: int, request: Request, server: Server) -> None:
-        super().__init__(link, number, request)
+    def __init__(self, link: Link, number: int, received: RequestHeaders, server: Server) -> None:
+        super().__init__(link, number, received)
         self.server = server
         self.caller = ANYONE
         self.certificate = link.certificate
-        self._call: Call | None = None
+        self._request: Request | None = None
         self._body: Body | None = None
         self._left: int | None = None  # body bytes left, if Content-Length was given
         self._untaken = 0  # bytes received that the reader has not consumed
@@ -45,81 +45,83 @@ class RequestStream(Stream):
         """Returns the coroutine that serves the request, or None if it was rejected at once. `ends` means
         that it has no body. Raises Broken."""
         try:
-            line, head = _read_head(self.request, self.server, ends=ends)
+            line, head = _read_head(self.received, self.server, ends=ends)
         except RaftkvError as error:
-            self.server.pipeline.fail(self._add_call(NO_LINE, NO_HEAD), error)
+            self.server.pipeline.fail(self._add_request(NO_LINE, NO_HEAD), error)
             return None
         self._left = head.length
         self._count_body(0, ends=ends)
-        call = self._add_call(line, head)
+        request = self._add_request(line, head)
         body = Body(0 if ends else None, self, awaits_continue=head.expects_continue)
         body.length = head.length
-        call.stream = self._body = body
-        return self._answer(call, body, ops=ops)
+        request.stream = self._body = body
+        return self._respond(request, body, ops=ops)
 
-    def _add_call(self, line: re.Match[bytes], head: Head) -> Call:
+    def _add_request(self, line: re.Match[bytes], head: Head) -> Request:
         server = self.server
         request_id = head.request_id or server.new_request_id()
         router = server.pipeline.router
         endpoint = router.unmatched(line[1])
-        call = Call(server.pipeline, self, endpoint, head, line[2], router.no_query, request_id, self.began)
-        self._call = call
+        request = Request(
+            server.pipeline, self, endpoint, head, line[2], router.no_query, request_id, self.began
+        )
+        self._request = request
         server.requests_in_flight += 1
-        return call
+        return request
 
-    async def _answer(self, call: Call, body: Body, *, ops: bool) -> None:
+    async def _respond(self, request: Request, body: Body, *, ops: bool) -> None:
         try:
-            made = await self.server.pipeline.serve(call, self.request.method, ops=ops)
-            if isinstance(made, Answer):
-                call.reply(made)
+            made = await self.server.pipeline.serve(request, self.received.method, ops=ops)
+            if isinstance(made, Response):
+                request.reply(made)
             else:
-                await self._stream(call, made)
+                await self._stream(request, made)
         except ConnectionError:
             self.reset(INTERNAL_ERROR)
         finally:
             body.release()
-            call.stream = call.head.refusal = None  # see `http1_connection.py`
+            request.stream = request.head.refusal = None  # see `http1_connection.py`
 
     # --- the response ------------------------------------------------------------------------------
 
-    def answered(self, call: Call) -> None:
-        answer = call.answer
-        if self._call is None or answer is None:
+    def responded(self, request: Request) -> None:
+        response = request.response
+        if self._request is None or response is None:
             return  # the client is gone
-        self.server.pipeline.measure(call, answer, monotonic())
-        if answer.close:
+        self.server.pipeline.measure(request, response, monotonic())
+        if response.close:
             self.link.leave()
-        if answer.body and answer.status != 304 and call.method != "HEAD":
-            self._begin(call, answer, answer.fields or fields_of(answer), ends=False)
-            self.send(answer.body, last=True)
+        if response.body and response.status != 304 and request.method != "HEAD":
+            self._begin(request, response, response.fields or fields_of(response), ends=False)
+            self.send(response.body, last=True)
         else:
-            self._begin(call, answer, answer.fields or fields_of(answer), ends=True)
+            self._begin(request, response, response.fields or fields_of(response), ends=True)
             self._over()
 
-    def _begin(self, call: Call, answer: Answer, fields: str, *, ends: bool) -> None:
+    def _begin(self, request: Request, response: Response, fields: str, *, ends: bool) -> None:
         heads = self.server.response_heads
         block = (
-            encoded(((":status", str(answer.status)),))
+            encoded(((":status", str(response.status)),))
             + _encoded_lines(heads.common(monotonic()))
-            + _encoded_lines(heads.own(call, answer))
-            + _encoded_lines(call.extra + fields)
+            + _encoded_lines(heads.own(request, response))
+            + _encoded_lines(request.extra + fields)
         )
         self._begun = True
         self.link.send(header_frames(self.number, block, ends=ends))
 
-    async def _stream(self, call: Call, made: Streamed) -> None:
+    async def _stream(self, request: Request, made: Streamed) -> None:
         """Sends a body of unknown length. With `then`, that protocol sends the rest of the body."""
         self.holds = made.holds
         try:
-            async with chunks_of(self.server.pipeline, call, made) as chunks:
-                self._begin(call, made.answer, fields_of(made.answer, chunked=False), ends=False)
-                if call.method != "HEAD":
+            async with chunks_of(self.server.pipeline, request, made) as chunks:
+                self._begin(request, made.head, fields_of(made.head, chunked=False), ends=False)
+                if request.method != "HEAD":
                     async for chunk in chunks:
                         self.holds = max(0, self.holds - len(chunk))
                         await self.write(chunk)
         finally:
             self.holds = 0
-        if made.then is None or call.method == "HEAD":
+        if made.then is None or request.method == "HEAD":
             self.end()
         elif not self.ended:
             self._leave_to(made.then(False))
@@ -131,8 +133,8 @@ class RequestStream(Stream):
         protocol.connection_made(transport)
 
     def _forget(self) -> None:
-        if self._call is not None:
-            self._call = None
+        if self._request is not None:
+            self._request = None
             self.server.requests_in_flight -= 1
 
     def _over(self) -> None:
@@ -169,19 +171,19 @@ class RequestStream(Stream):
     def gone(self) -> bool:
         return self.ended
 
-    def ask_for_body(self) -> None:
+    def send_continue(self) -> None:
         self.link.send(header_frames(self.number, encoded(((":status", "100"),)), ends=False))
 
-    def go_on_reading(self) -> None:
+    def resume_body(self) -> None:
         """Reopens the receive window once the reader has consumed everything."""
         untaken, self._untaken = self._untaken, 0
         self.link.taken(self, untaken)
 
-    def identified(self, call: Call) -> None:
+    def identified(self, request: Request) -> None:
         """See `http1_socket.py`. Each stream of a connection may have another token."""
-        self.caller = call.caller
-        if "Raftkv-Forwarded-By" not in call.headers:
-            self.who = call.caller.id
+        self.caller = request.caller
+        if "Raftkv-Forwarded-By" not in request.headers:
+            self.who = request.caller.id
             for part in (self.place, self._memory):
                 if part is not None:
                     part.move(self.who)
@@ -191,8 +193,8 @@ class RequestStream(Stream):
         waits_since = math.inf if self._body is None else self._body.waits_since
         return super().is_idle or monotonic() - waits_since > PATIENCE_S
 
-    def give_way(self) -> bool:
-        return (self._body is not None and self._body.refuse(self.no_room())) or super().give_way()
+    def evict(self) -> bool:
+        return (self._body is not None and self._body.refuse(self.no_room())) or super().evict()
 
     def no_room(self) -> Overloaded:
         return no_room(self.server)
@@ -200,7 +202,7 @@ class RequestStream(Stream):
     def throttle(self) -> None:
         """Does nothing, since streams are independent."""
 
-    def is_next(self, call: Call) -> bool:
+    def is_next(self, request: Request) -> bool:
         return True
 
 
@@ -239,13 +241,13 @@ class StreamTransport(asyncio.Transport):
         self._stream.cut(INTERNAL_ERROR)
 
 
-def _read_head(request: Request, server: Server, *, ends: bool) -> tuple[re.Match[bytes], Head]:
+def _read_head(received: RequestHeaders, server: Server, *, ends: bool) -> tuple[re.Match[bytes], Head]:
     """Raises the error for a malformed request."""
-    first = b"%b %b HTTP/1.1\r\n" % (request.method, request.path)
-    lines = [b"%b: %b\r\n" % field for field in request.fields]
-    if request.authority is not None:
-        lines.insert(0, b"Host: %b\r\n" % request.authority)
-    if not ends and "content-length" not in request.headers:
+    first = b"%b %b HTTP/1.1\r\n" % (received.method, received.path)
+    lines = [b"%b: %b\r\n" % field for field in received.fields]
+    if received.authority is not None:
+        lines.insert(0, b"Host: %b\r\n" % received.authority)
+    if not ends and "content-length" not in received.headers:
         lines.append(b"Transfer-Encoding: chunked\r\n")
     headers = b"".join(lines)
     line = REQUEST_LINE.fullmatch(first)

@@ -5,9 +5,9 @@ from __future__ import annotations
 import time
 from email.utils import formatdate
 
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.service.kv_service import KVService
-from raftkv.wire.responses import STATUS_LINES, Answer
+from raftkv.wire.responses import STATUS_LINES, Response
 
 REVISION = "Raftkv-Revision"
 
@@ -34,15 +34,17 @@ class ResponseHeads:
             )
         return self._common
 
-    def own(self, call: Call, response: Answer) -> str:
+    def own(self, request: Request, response: Response) -> str:
         """Returns the per-request lines. A revision in the response's headers overrides the store's: it
         belongs to a list, or comes from a leader that is ahead of this node."""
         if response.headers and any(name == REVISION for name, _ in response.headers):
-            return f"Request-Id: {call.request_id}\r\n"
-        revision = self._service.consensus.machine.revision if call.revision is None else call.revision
-        return f"{REVISION}: {revision}\r\nRequest-Id: {call.request_id}\r\n"
+            return f"Request-Id: {request.request_id}\r\n"
+        revision = self._service.consensus.machine.revision if request.revision is None else request.revision
+        return f"{REVISION}: {revision}\r\nRequest-Id: {request.request_id}\r\n"
 
-    def http1(self, call: Call, response: Answer, fields: str, ending: str, now: float) -> bytes:
+    def http1(self, request: Request, response: Response, fields: str, ending: str, now: float) -> bytes:
         """Returns the whole head for HTTP/1.1."""
         status = STATUS_LINES[response.status]
-        return f"{status}{self.common(now)}{self.own(call, response)}{call.extra}{fields}{ending}".encode()
+        return (
+            f"{status}{self.common(now)}{self.own(request, response)}{request.extra}{fields}{ending}".encode()
+        )

@@ -67,7 +67,7 @@ class Known(NamedTuple):
     replayed: bool
 
 
-class Place(NamedTuple):
+class Slot(NamedTuple):
     """Where to store a new outcome: under a plain key (`n` is 0), or under a client's `n`, with its header.
 
     One is created for every keyed write, and a tuple costs a quarter of a dataclass.
@@ -106,31 +106,31 @@ class IdempotencyTable:
             self.records + self.clients.count
         )
 
-    def lookup(self, key: bytes, fingerprint: bytes) -> Known | Place:
-        """Returns the result if the command must not run, or else the `Place` for `keep`. Changes nothing."""
+    def lookup(self, key: bytes, fingerprint: bytes) -> Known | Slot:
+        """Returns the result if the command must not run, or else the `Slot` for `keep`. Changes nothing."""
         found = self._lookup(key, fingerprint)
-        if b"\0" in key and isinstance(found, Place):
+        if b"\0" in key and isinstance(found, Slot):
             unowned = self._lookup(key.partition(b"\0")[2], fingerprint)
             if isinstance(unowned, Known) and unowned.replayed:
                 return unowned
         return found
 
-    def _lookup(self, key: bytes, fingerprint: bytes) -> Known | Place:
+    def _lookup(self, key: bytes, fingerprint: bytes) -> Known | Slot:
         match = _CLIENT_KEY.fullmatch(key)
         if match is None:
             stored = self.plain.get(key)
-            return Place(key) if stored is None else _answer(_decode(stored), fingerprint)
+            return Slot(key) if stored is None else _answer(_decode(stored), fingerprint)
         client, n = match[1], int(match[2])
         header = self.clients.get(client)
         if header is None:
-            return Place(client, n)
+            return Slot(client, n)
         session, highest, _, queued_ms = _CLIENT.unpack(header)
         if n > highest:
-            return Place(client, n, session, highest, queued_ms)
+            return Slot(client, n, session, highest, queued_ms)
         stored = self.outcomes.get(_OUTCOME_KEY.pack(session, n))
         lowest = highest - WINDOW + 1
         if stored is None and n >= lowest:
-            return Place(client, n, session, highest, queued_ms)
+            return Slot(client, n, session, highest, queued_ms)
         if stored is None or n < lowest:
             return Known(IdempotencyExpired(lowest), False)
         return _answer(_decode(stored), fingerprint)
@@ -140,7 +140,7 @@ class IdempotencyTable:
         match = _CLIENT_KEY.fullmatch(key)
         return match is None or self.clients.get(match[1]) is None
 
-    def find(self, key: bytes, fingerprint: bytes, now_ms: int) -> Known | Place:
+    def find(self, key: bytes, fingerprint: bytes, now_ms: int) -> Known | Slot:
         """Like `lookup`, for a command from the log. Also records that its client is active."""
         found = self.lookup(key, fingerprint)
         if isinstance(found, Known) and (match := _CLIENT_KEY.fullmatch(key)) is not None:
@@ -150,9 +150,9 @@ class IdempotencyTable:
                 self.clients.set(match[1], _CLIENT.pack(session, highest, now_ms, queued_ms))
         return found
 
-    def keep(self, place: Place, fingerprint: bytes, result: Result, now_ms: int) -> None:
-        """Stores a command's outcome at the `place` that `find` has just returned."""
-        name, n, session, highest, queued_ms = place
+    def keep(self, slot: Slot, fingerprint: bytes, result: Result, now_ms: int) -> None:
+        """Stores a command's outcome at the `slot` that `find` has just returned."""
+        name, n, session, highest, queued_ms = slot
         if n == 0:
             self.plain.set(name, _encode((now_ms, fingerprint, _stored(result))))
             self._enqueue(b"p", name, now_ms)
@@ -173,9 +173,9 @@ class IdempotencyTable:
             if now_ms < self.due_ms:
                 return
             self._step(now_ms)
-            self.look()
+            self.update_due()
 
-    def look(self) -> None:
+    def update_due(self) -> None:
         """Recomputes `due_ms` from the head of the queue."""
         head = self.queue.first()
         if head is None:
@@ -190,30 +190,30 @@ class IdempotencyTable:
     def _step(self, now_ms: int) -> None:
         head = self.queue.first()
         assert head is not None
-        place, name = head
-        if place[-1:] == b"p":
+        slot, name = head
+        if slot[-1:] == b"p":
             self.plain.delete(name)
-            self.queue.delete(place)
+            self.queue.delete(slot)
         elif name[:1] == b"c":
-            self._look_at_client(place, name[1:], now_ms)
+            self._look_at_client(slot, name[1:], now_ms)
         else:
             _, session, n, highest = _DROPPING.unpack(name)
             self.outcomes.delete(_OUTCOME_KEY.pack(session, n))
             if n < highest:
-                self.queue.set(place, _DROPPING.pack(b"d", session, n + 1, highest))
+                self.queue.set(slot, _DROPPING.pack(b"d", session, n + 1, highest))
             else:
-                self.queue.delete(place)
+                self.queue.delete(slot)
 
-    def _look_at_client(self, place: bytes, client: bytes, now_ms: int) -> None:
+    def _look_at_client(self, slot: bytes, client: bytes, now_ms: int) -> None:
         session, highest, used_ms, _ = _CLIENT.unpack(self.clients.get(client) or b"")
         if now_ms < used_ms + KEEP_MS:
-            self.queue.delete(place)
+            self.queue.delete(slot)
             self.clients.set(client, _CLIENT.pack(session, highest, used_ms, now_ms))
             self._enqueue(b"c", b"c" + client, now_ms)
             return
         self.clients.delete(client)
         lowest = max(highest - WINDOW, 0) + 1
-        self.queue.set(place, _DROPPING.pack(b"d", session, lowest, highest))
+        self.queue.set(slot, _DROPPING.pack(b"d", session, lowest, highest))
 
     def _enqueue(self, kind: bytes, name: bytes, now_ms: int) -> None:
         self.queue.set(_QUEUE_KEY.pack(self.sequence, kind), name)

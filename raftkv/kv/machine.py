@@ -218,7 +218,7 @@ class Machine:
         machine.log_time_ms = state.log_time_ms
         machine._idempotency.sequence = state.sequence
         try:
-            machine._idempotency.look()
+            machine._idempotency.update_due()
         except (struct.error, msgspec.MsgspecError, TypeError, IndexError) as error:
             raise ValueError(f"the queue of outcomes begins with what is none: {error}") from error
         machine.tokens.check()

@@ -127,7 +127,7 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
         return not self.expires_ms and any(each.role == "admin" and not each.prefix for each in self.grants)
 
     @property
-    def rules_everything(self) -> bool:
+    def is_root(self) -> bool:
         """Whether it `lasts` and depends on no other token. One such token must always exist."""
         return self.lasts and not self.ends_with
 

@@ -65,10 +65,10 @@ class Resolver:
         """Does nothing, since pending lookups finish on their own."""
 
     async def _addresses(self, host: str) -> list[Address]:
-        answer = self._under_way.get(host) or self._ask(host)
-        await asyncio.wait((answer,), timeout=self._wait_seconds_max)  # does not cancel the lookup
-        if answer.done() and not _may_change(answer.exception()):
-            return answer.result()
+        response = self._under_way.get(host) or self._ask(host)
+        await asyncio.wait((response,), timeout=self._wait_seconds_max)  # does not cancel the lookup
+        if response.done() and not _may_change(response.exception()):
+            return response.result()
         if host in self._last:
             return self._last[host]
         raise socket.gaierror(socket.EAI_AGAIN, f"no name server knew the address of {host} in time")
@@ -76,7 +76,7 @@ class Resolver:
     def _ask(self, host: str) -> asyncio.Future[list[Address]]:
         """Starts a lookup in a daemon thread, so that it can't keep the process from exiting."""
         loop = asyncio.get_running_loop()
-        answer = self._under_way[host] = loop.create_future()
+        response = self._under_way[host] = loop.create_future()
 
         def ask() -> None:
             outcome: list[Address] | OSError
@@ -88,15 +88,15 @@ class Resolver:
                 loop.call_soon_threadsafe(self._answered, host, outcome)
 
         threading.Thread(target=ask, name=f"lookup of {host}", daemon=True).start()
-        return answer
+        return response
 
     def _answered(self, host: str, outcome: list[Address] | OSError) -> None:
-        answer = self._under_way.pop(host)
+        response = self._under_way.pop(host)
         if isinstance(outcome, OSError):
-            answer.set_exception(outcome)
-            answer.exception()  # avoids "exception was never retrieved" if no caller is left
+            response.set_exception(outcome)
+            response.exception()  # avoids "exception was never retrieved" if no caller is left
         else:
-            answer.set_result(outcome)
+            response.set_result(outcome)
             self._last[host] = outcome
 
 

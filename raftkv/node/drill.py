@@ -24,7 +24,7 @@ import msgspec
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.recovery import Recovered, Target, recover
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import ArchivedLog
+from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import RaftkvError
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import SnapshotWriter
@@ -86,7 +86,7 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
 
 def _wait_for(store: BackupStore, expected: Manifest, sleep: Callable[[float], None]) -> None:
     """Waits until the store has the log up to the snapshot. After a timeout, the restore reports the gap."""
-    log = ArchivedLog(store, expected.cluster)
+    log = StoredLog(store, expected.cluster)
     for _ in range(int(ARRIVES_S / LOOK_S)):
         newest = log.newest()
         if newest is not None and newest.last >= expected.index:

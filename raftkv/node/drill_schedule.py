@@ -122,11 +122,11 @@ class Drills:
         assert process.stdout is not None
         try:
             process.stdin.write(msgspec.json.encode(request) + b"\n")
-            answer = await process.stdout.readline()
+            response = await process.stdout.readline()
             code = await process.wait()
         finally:
             if process.returncode is None:
                 process.kill()
-        if not answer.endswith(b"\n"):
+        if not response.endswith(b"\n"):
             return f"the process that restored ended with {code}"
-        return answer.decode(errors="replace").strip()
+        return response.decode(errors="replace").strip()

@@ -16,9 +16,9 @@ from raftkv.model import Member, Membership
 from raftkv.net.tls.credentials import Credentials
 from raftkv.node.commit_delay import CommitDelay
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.threads import Workers
-from raftkv.peers.forming import Action, Formed, Forming, Persist, Tell
-from raftkv.peers.handshake import Hello, Refused, Standing
+from raftkv.node.threads import Executors
+from raftkv.peers.forming import Action, Formed, Forming, Persist, SendControl
+from raftkv.peers.handshake import AdmissionState, Hello, Refused
 from raftkv.peers.identity import draw_id
 from raftkv.peers.known_members import IDENTITY_REFUSALS, KnownMembers
 from raftkv.peers.transport import Callbacks, Limits, Transport
@@ -42,7 +42,7 @@ class Links:
     def __init__(
         self,
         disk: DataDirectory,
-        workers: Workers,
+        workers: Executors,
         *,
         members: tuple[Member, ...],
         joining: bool,
@@ -83,7 +83,7 @@ class Links:
             listen=listen,
             secrets=secrets,
             legacy_secret=legacy_secret,
-            standing=self._standing,
+            admission_state=self._admission_state,
             callbacks=Callbacks(
                 on_message=self._on_message,
                 on_part=self._on_part,
@@ -127,7 +127,7 @@ class Links:
     def _act(self, actions: Sequence[Action]) -> None:
         for action in actions:
             match action:
-                case Tell():
+                case SendControl():
                     self.transport.send_control(action.peer, action.control)
                 case Persist():
                     self._persist(action)
@@ -149,8 +149,8 @@ class Links:
 
     # --- membership ----- ----------------------------------------------------------------------------------
 
-    def _standing(self) -> Standing:
-        return self.known.standing(self._forming.identity)
+    def _admission_state(self) -> AdmissionState:
+        return self.known.admission_state(self._forming.identity)
 
     def membership_changed(self) -> None:
         """Call this when a new membership takes effect or is committed."""

@@ -62,10 +62,10 @@ class Measures:
 
 # --- samples ----- ----------------------------------------------------------------------------------------
 
-Told = Iterable[Sample | Distribution]
+Samples = Iterable[Sample | Distribution]
 
 
-def engine_samples(engine: Engine | None) -> Told:
+def engine_samples(engine: Engine | None) -> Samples:
     """Yields every metric even before the cluster has formed, so that rates have a starting point."""
     for name, help, value in _GAUGES:
         yield Sample(name, help, 0.0 if engine is None else float(value(engine)), {})
@@ -130,7 +130,7 @@ _COUNTERS: Numbers = (
 )
 
 
-def shell_samples(measures: Measures) -> Told:
+def shell_samples(measures: Measures) -> Samples:
     yield Sample(
         "leader_changes",
         "Times that another leader or term followed.",
@@ -153,7 +153,7 @@ def shell_samples(measures: Measures) -> Told:
         )
 
 
-def membership_samples(known: NodeStatus) -> Told:
+def membership_samples(known: NodeStatus) -> Samples:
     roles = {"voter": 0, "learner": 0}
     for peer in known.peers:
         roles["learner" if peer.role == "learner" else "voter"] += 1
@@ -179,7 +179,7 @@ def membership_samples(known: NodeStatus) -> Told:
             yield Sample("peer_contact_seconds", help, peer.last_contact_ms / 1000, labels)
 
 
-def link_samples(links: Iterable[tuple[str, float | None, int]]) -> Told:
+def link_samples(links: Iterable[tuple[str, float | None, int]]) -> Samples:
     """Yields the metrics of the peer connections, given the output of `Transport.links`."""
     for peer, seconds, backlog in links:
         labels = {"peer": peer}
@@ -190,7 +190,7 @@ def link_samples(links: Iterable[tuple[str, float | None, int]]) -> Told:
             yield Sample("peer_round_trip_seconds", help, seconds, labels)
 
 
-def disk_samples(data_dir: Path) -> Told:
+def disk_samples(data_dir: Path) -> Samples:
     free, total = disk_room(data_dir)
     if free is not None and total is not None:
         help = "What the node may still write in the file system of its data directory."

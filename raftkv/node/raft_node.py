@@ -35,7 +35,7 @@ from raftkv.node.drill_schedule import Drills, DrillSettings
 from raftkv.node.links import Links
 from raftkv.node.measures import Measures
 from raftkv.node.snapshots import Snapshots
-from raftkv.node.threads import Workers
+from raftkv.node.threads import Executors
 from raftkv.node.waiting import Waiting
 from raftkv.peers.forming import Formed
 from raftkv.peers.transport import Limits
@@ -112,7 +112,7 @@ class RaftNode:
         limits = settings.compaction  # a restart keeps as much of the log as the backup may still need
         self._log_bytes_kept = limits.log_bytes_max + (0 if remote is None else limits.backlog_bytes_max)
         self._on_fatal = on_fatal
-        self._workers = Workers()
+        self._workers = Executors()
         self._waiting = Waiting()
         self._measures = Measures()
         self.snapshots = Snapshots(

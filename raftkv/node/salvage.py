@@ -19,7 +19,7 @@ from raftkv.errors import BadRequest, JournalDamaged, SnapshotDamaged
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import read_all
 from raftkv.kv.machine import Machine
-from raftkv.node.startup import judge
+from raftkv.node.startup import reconcile_log
 from raftkv.raft.membership import decode_membership
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.loader import load_machine
@@ -73,7 +73,7 @@ def _at_the_end(
     finally:
         store.close()
     start = machine.applied_index
-    verdict = "keep" if manifest is None else judge([(i, t) for _, i, t in entries], start, term)
+    verdict = "keep" if manifest is None else reconcile_log([(i, t) for _, i, t in entries], start, term)
     if verdict == "refuse" or (entries and entries[0][1] > start):
         raise JournalDamaged(
             f"the journal in {directory} starts at index {entries[0][1] if entries else 'none'}, its newest "

@@ -11,7 +11,7 @@ from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.snapshots import Listed, PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.errors import BadRequest, NotReady
-from raftkv.node.threads import Workers
+from raftkv.node.threads import Executors
 from raftkv.raft.engine import Engine
 from raftkv.snapshot.codec import Chunk, Manifest
 from raftkv.snapshot.loader import check, stored_chunk
@@ -26,7 +26,7 @@ class Snapshots:
 
     def __init__(
         self,
-        workers: Workers,
+        workers: Executors,
         shared: BackupStore | None,
         *,
         running: Callable[[], Engine],
@@ -71,18 +71,18 @@ class Snapshots:
         """
         published = self.published()
         if published is not None:
-            return await self._workers.ask_store(published.list)
-        return [Listed(each) for each in await self._workers.ask_store(self._opened().list)]
+            return await self._workers.call_store(published.list)
+        return [Listed(each) for each in await self._workers.call_store(self._opened().list)]
 
     async def manifest(self, name: str) -> Manifest:
         """Raises SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
         reader = self.published() or self._opened()
-        return await self._workers.ask_store(lambda: reader.manifest(name))
+        return await self._workers.call_store(lambda: reader.manifest(name))
 
     async def chunk(self, name: str, number: int) -> tuple[Chunk, bytes]:
         """Returns a verified chunk as stored. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
         reader = self.published() or self._opened()
-        return await self._workers.ask_store(lambda: stored_chunk(reader, name, number))
+        return await self._workers.call_store(lambda: stored_chunk(reader, name, number))
 
     async def verify(self, name: str) -> Manifest:
         """Reads back the whole snapshot. Raises SnapshotMissing, SnapshotDamaged or StoreUnavailable."""
@@ -93,7 +93,7 @@ class Snapshots:
             check(reader, manifest)
             return manifest
 
-        return await self._workers.ask_store(work, timeout_s=None)
+        return await self._workers.call_store(work, timeout_s=None)
 
     async def delete(self, name: str) -> None:
         """Raises SnapshotMissing or StoreUnavailable, or BadRequest if the snapshot is pinned or the journal
@@ -101,7 +101,7 @@ class Snapshots:
         """
         published, local = self.published(), self._opened()
         if published is not None:
-            await self._workers.ask_store(lambda: published.delete(name))
+            await self._workers.call_store(lambda: published.delete(name))
             return
         newest = self._running().compaction.manifest
         if newest is not None and newest.id == name:

@@ -103,7 +103,7 @@ def found(wal: Wal, membership: Membership) -> None:
 
 def align(wal: Wal, snapshot: Manifest, directory: str) -> None:
     """Reconciles the log with the snapshot, following the table in the module docstring."""
-    verdict = judge([(index, term) for _, index, term in wal[:]], snapshot.index, snapshot.term)
+    verdict = reconcile_log([(index, term) for _, index, term in wal[:]], snapshot.index, snapshot.term)
     if verdict == "refuse":
         raise JournalDamaged(
             f"the journal in {directory} starts at index {wal[0][1] if len(wal) else 'none'}, the newest "
@@ -115,7 +115,9 @@ def align(wal: Wal, snapshot: Manifest, directory: str) -> None:
         sync(wal)
 
 
-def judge(log: Sequence[tuple[int, int]], index: int, term: int) -> Literal["keep", "reset", "refuse"]:
+def reconcile_log(
+    log: Sequence[tuple[int, int]], index: int, term: int
+) -> Literal["keep", "reset", "refuse"]:
     """Decides what to do with a log, given the (index, term) of its entries and of the snapshot."""
     if not log or log[0][0] > index:
         return "refuse"

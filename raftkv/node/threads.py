@@ -32,9 +32,9 @@ STOP_STORE_S = 1.0  # how long shutdown waits for the store
 STOP_IDLE_S = 0.05  # after that time, how long it still waits for each thread
 
 
-class Workers:
+class Executors:
     def __init__(self) -> None:
-        self._workers = {name: Worker(f"raftkv-{name}") for name in DISK_WORKERS}
+        self._workers = {name: ExecutorThread(f"raftkv-{name}") for name in DISK_WORKERS}
         self._store_calls = 0
         self._stopping = False
 
@@ -42,7 +42,7 @@ class Workers:
         """Runs `job`, then calls `done` on the loop with its result or exception. A no-op after `stop`."""
         if not self._stopping:
             if worker not in self._workers:
-                self._workers[worker] = Worker(f"raftkv-{worker}")
+                self._workers[worker] = ExecutorThread(f"raftkv-{worker}")
             self._workers[worker].submit(_reporting(job, done))
 
     async def call(self, worker: str, job: Callable[[], T]) -> T:
@@ -51,7 +51,7 @@ class Workers:
         self.run(worker, job, callback_for(future))
         return await future
 
-    async def ask_store(self, job: Callable[[], T], *, timeout_s: float | None = STORE_CALL_S) -> T:
+    async def call_store(self, job: Callable[[], T], *, timeout_s: float | None = STORE_CALL_S) -> T:
         """Runs a client's call to the store on its own thread, because it may hang. Raises StoreUnavailable
         on a timeout, and Overloaded if too many calls are pending.
         """
@@ -94,7 +94,7 @@ class Workers:
             await asyncio.to_thread(self._workers[name].close)
 
 
-class Worker:
+class ExecutorThread:
     """An executor thread, which starts with its first job."""
 
     def __init__(self, name: str) -> None:

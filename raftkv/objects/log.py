@@ -25,7 +25,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from raftkv.client import Append, Change, Client, Compare, Put
-from raftkv.client.answers import fields_of_key
+from raftkv.client.responses import fields_of_key
 
 _ENTRY: Final = re.compile(r"log/(\d{12})/(.+)")
 _CHUNK: Final = re.compile(r"checkpoints/(\d{12})/(\d+)-of-(\d+)")

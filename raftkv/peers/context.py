@@ -10,7 +10,7 @@ from importlib import metadata
 
 from raftkv.net.tls.credentials import PEER_SUFFIX, Credentials, names_member, peer_names
 from raftkv.peers.forming import Control
-from raftkv.peers.handshake import HandshakeFailed, Hello, Refusal, Refused, Standing, judge
+from raftkv.peers.handshake import AdmissionState, HandshakeFailed, Hello, Refusal, Refused, check_admission
 from raftkv.raft.messages import Message
 
 logger = logging.getLogger("raftkv.peers.transport")
@@ -57,16 +57,16 @@ class PeerContext:
     """`secrets` are the accepted ones, newest first. `credentials` is None without TLS."""
 
     secrets: tuple[bytes, ...]
-    standing: Callable[[], Standing]
+    admission_state: Callable[[], AdmissionState]
     callbacks: Callbacks
     limits: Limits
     credentials: Credentials | None
 
     def hello(self, peer: str) -> Hello:
-        return self.standing().hello(target=peer, release=RELEASE)
+        return self.admission_state().hello(target=peer, release=RELEASE)
 
     def check_peer(self, hello: Hello) -> Refusal | None:
-        return judge(hello, self.standing())
+        return check_admission(hello, self.admission_state())
 
     def check_certificate(self, transport: asyncio.Transport | None, name: str) -> Refusal | None:
         """Returns None if TLS is off, or if the peer's certificate belongs to the member `name`."""

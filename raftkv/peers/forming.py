@@ -52,7 +52,7 @@ class _Control(msgspec.Struct, frozen=True, array_like=True, tag_field="t"):
     pass
 
 
-class Ask(_Control, frozen=True, tag="a"):
+class Probe(_Control, frozen=True, tag="a"):
     """The coordinator asks whether the receiver is empty and connected to it."""
 
     round: str
@@ -80,7 +80,7 @@ class Confirmed(_Control, frozen=True, tag="c"):
     cluster: str
 
 
-Control = Ask | Ready | Found | Confirmed
+Control = Probe | Ready | Found | Confirmed
 
 _controls: msgspec.msgpack.Decoder[Control] = msgspec.msgpack.Decoder(Control)
 
@@ -101,7 +101,7 @@ def decode_control(payload: bytes | memoryview) -> Control:
 
 
 @dataclass(frozen=True, slots=True)
-class Tell:
+class SendControl:
     """Send `control` to the peer. It may be lost if the connection breaks."""
 
     peer: str
@@ -126,7 +126,7 @@ class Formed:
     membership: Membership
 
 
-Action = Tell | Persist | Formed
+Action = SendControl | Persist | Formed
 
 
 class Forming:
@@ -202,7 +202,7 @@ class Forming:
             return ()
         if self.coordinator == self._me.name:
             self._rounds[peer.name] = self._draw()
-            return (Tell(peer.name, Ask(self._rounds[peer.name])),)
+            return (SendControl(peer.name, Probe(self._rounds[peer.name])),)
         return self._send_ready() if peer.name == self.coordinator else ()
 
     def membership_committed(self, membership: Membership) -> tuple[Action, ...]:
@@ -220,7 +220,7 @@ class Forming:
     def receive(self, sender: Hello, control: Control) -> tuple[Action, ...]:
         """Handles a control message. `sender` is the Hello of the connection that it arrived on."""
         match control:
-            case Ask():
+            case Probe():
                 return self._receive_ask(sender, control)
             case Ready():
                 return self._receive_ready(sender, control)
@@ -237,7 +237,9 @@ class Forming:
         assert not self._durable
         self._durable = True
         found = [action for name in sorted(self._connected) for action in self._send_found(name)]
-        confirmed = [Tell(name, Confirmed(self._membership.cluster)) for name in sorted(self._connected)]
+        confirmed = [
+            SendControl(name, Confirmed(self._membership.cluster)) for name in sorted(self._connected)
+        ]
         return (Formed(self._membership), *found, *confirmed)
 
     # --- the coordinator ---
@@ -268,7 +270,7 @@ class Forming:
 
     # --- the others ---
 
-    def _receive_ask(self, sender: Hello, ask: Ask) -> tuple[Action, ...]:
+    def _receive_ask(self, sender: Hello, ask: Probe) -> tuple[Action, ...]:
         if sender.name != self.coordinator or self._joining:
             return ()
         self._pending_ask = (sender.instance, ask.round)
@@ -280,7 +282,7 @@ class Forming:
         if self._membership is not None or self._pending_ask is None or connected is None:
             return ()
         instance, round_id = self._pending_ask
-        return (Tell(self.coordinator, Ready(round_id)),) if connected.instance == instance else ()
+        return (SendControl(self.coordinator, Ready(round_id)),) if connected.instance == instance else ()
 
     def _receive_found(self, sender: Hello, found: Found) -> tuple[Action, ...]:
         membership, current = found.membership, found.current or found.membership
@@ -294,7 +296,7 @@ class Forming:
         if self._membership.cluster == membership.cluster:
             self._formed_peers.add(sender.name)
             if self._durable and sender.name in self._connected:
-                return (Tell(sender.name, Confirmed(membership.cluster)),)
+                return (SendControl(sender.name, Confirmed(membership.cluster)),)
         return ()
 
     # --- every formed node ---
@@ -306,7 +308,7 @@ class Forming:
         if name in self._formed_peers or self._current.instance(name) != peer.instance:
             return ()
         current = None if self._current == self._membership else self._current
-        return (Tell(name, Found(self._membership, current)),)
+        return (SendControl(name, Found(self._membership, current)),)
 
     # --- for operators ---
 

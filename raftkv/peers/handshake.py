@@ -120,7 +120,7 @@ class HelloReply(msgspec.Struct, frozen=True, array_like=True):
 
 
 @dataclass(frozen=True, slots=True)
-class Standing:
+class AdmissionState:
     """What a node knows when it decides whether to admit a peer.
 
     `membership` is the latest committed one, and overrides the configured `initial_members`. `effective` is
@@ -155,20 +155,26 @@ class Standing:
         )
 
 
-def judge(hello: Hello, standing: Standing) -> Refusal | None:
+def check_admission(hello: Hello, admission_state: AdmissionState) -> Refusal | None:
     """Admits the peer if `admit` does so under any membership that may be current.
 
     Those are this node's own and any newer ones that peers report, so a node that was away admits the members
     that were added in the meantime. A reported membership can only admit a peer, never exclude one.
     """
-    identity, committed, effective = standing.identity, standing.membership, standing.effective
+    identity, committed, effective = (
+        admission_state.identity,
+        admission_state.membership,
+        admission_state.effective,
+    )
     if committed is None:
-        return admit(hello, identity, None, standing.initial_members, joining=standing.joining)
+        return admit(hello, identity, None, admission_state.initial_members, joining=admission_state.joining)
     own = (
         [committed] if effective is None or effective.version <= committed.version else [effective, committed]
     )
     reported = [
-        each for each in (hello.membership, *standing.reported) if each and each.version > committed.version
+        each
+        for each in (hello.membership, *admission_state.reported)
+        if each and each.version > committed.version
     ]
     refusals = [admit(hello, identity, view, ()) for view in (*own, *reported)]
     return None if None in refusals else refusals[0]
@@ -329,21 +335,22 @@ class Refused:
 
 
 Event = Send | Established | Refused
-Judge = Callable[[Hello], Refusal | None]
+AdmissionCheck = Callable[[Hello], Refusal | None]
 
 
 class Dialer:
     """The client side. Send `greeting`, then feed it what arrives until Established, Refused or an error.
 
-    `hello` introduces this node to the peer `hello.target`, and `judge` decides whether to admit that peer.
+    `hello` introduces this node to the peer `hello.target`, and `check_admission` decides whether to admit
+    that peer.
     """
 
-    def __init__(self, *, secret: bytes, nonce: bytes, hello: Hello, judge: Judge) -> None:
+    def __init__(self, *, secret: bytes, nonce: bytes, hello: Hello, check_admission: AdmissionCheck) -> None:
         self.greeting = _GREETING.pack(_MAGIC, VERSION, _DIALER, _checked_nonce(nonce))
         self._nonce = nonce
         self._secret = secret
         self._hello = hello
-        self._judge = judge
+        self._check_admission = check_admission
         self._received = _Received()
         self._keys: _Keys | None = None
         self._statement = b""
@@ -375,7 +382,7 @@ class Dialer:
                 f"the raft address of {self._hello.target} in the members of {self._hello.name}",
             )
         else:
-            refusal = self._judge(reply.hello)
+            refusal = self._check_admission(reply.hello)
         if refusal is not None:
             return Refused(reply.hello, refusal, by_peer=False)
         return Established(reply.hello, keys.frames, keys.secret)
@@ -389,13 +396,18 @@ class Acceptor:
     """
 
     def __init__(
-        self, *, secrets: Sequence[bytes], nonce: bytes, introduce: Callable[[str], Hello], judge: Judge
+        self,
+        *,
+        secrets: Sequence[bytes],
+        nonce: bytes,
+        introduce: Callable[[str], Hello],
+        check_admission: AdmissionCheck,
     ) -> None:
         self._greeting = _GREETING.pack(_MAGIC, VERSION, _ACCEPTOR, _checked_nonce(nonce))
         self._nonce = nonce
         self._secrets = secrets
         self._introduce = introduce
-        self._judge = judge
+        self._check_admission = check_admission
         self._received = _Received()
         self._keys: tuple[_Keys, ...] = ()  # one per secret, once the peer's greeting has arrived
 
@@ -422,7 +434,7 @@ class Acceptor:
 
     def _conclude(self, hello: Hello, keys: _Keys) -> tuple[Event, Event]:
         self._received.expect_nothing_more()
-        refusal = self._judge(hello)
+        refusal = self._check_admission(hello)
         if refusal is not None:  # the reason may list many long addresses
             refusal = Refusal(refusal.code, refusal.reason[:_REASON_CHARACTERS_MAX])
         reply = msgspec.msgpack.encode(HelloReply(self._introduce(hello.name), refusal))

@@ -158,7 +158,7 @@ class InboundConnection(asyncio.Protocol):
             secrets=context.secrets,
             nonce=os.urandom(NONCE_BYTES),
             introduce=context.hello,
-            judge=self._check_peer,
+            check_admission=self._check_peer,
         )
 
     def _check_peer(self, hello: Hello) -> Refusal | None:

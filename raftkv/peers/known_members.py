@@ -20,7 +20,7 @@ Votes and acknowledgements are always counted by the membership in the log (`raf
 from __future__ import annotations
 
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers.handshake import Hello, Refused, Standing
+from raftkv.peers.handshake import AdmissionState, Hello, Refused
 from raftkv.raft import protocol
 from raftkv.raft.membership import Bind, Change, Introduce, Move
 from raftkv.raft.quorum import majority
@@ -96,10 +96,10 @@ class KnownMembers:
 
     # --- queries --------------------------------------------------------------------------------------------
 
-    def standing(self, identity: Identity) -> Standing:
+    def admission_state(self, identity: Identity) -> AdmissionState:
         committed = self.committed if identity.cluster else None
         reported = tuple(self._reported.values())
-        return Standing(identity, committed, self._initial, self.effective, self._joining, reported)
+        return AdmissionState(identity, committed, self._initial, self.effective, self._joining, reported)
 
     @property
     def members(self) -> tuple[Member, ...]:

@@ -271,7 +271,7 @@ class OutboundConnection(asyncio.Protocol):
             secret=secret,
             nonce=os.urandom(NONCE_BYTES),
             hello=context.hello(name),
-            judge=context.check_peer,
+            check_admission=context.check_peer,
         )
         self._name = name
 

@@ -30,7 +30,7 @@ from raftkv.net.tls.credentials import Credentials
 from raftkv.peers.context import RELEASE, Callbacks, Limits, PeerContext
 from raftkv.peers.forming import Control, encode_control
 from raftkv.peers.frames import KIND_CONTROL, KIND_RAFT
-from raftkv.peers.handshake import SECRET_BYTES_MIN, Hello, Standing
+from raftkv.peers.handshake import SECRET_BYTES_MIN, AdmissionState, Hello
 from raftkv.peers.inbound import Listener
 from raftkv.peers.outbound import Connector
 from raftkv.peers.sockets import round_trip_seconds, split_address
@@ -46,9 +46,9 @@ _RAFT_PREFIX = bytes([KIND_RAFT])
 class Transport:
     """Listens while it is open as an async context manager, and dials the members from `set_members`.
 
-    `standing` is called at each handshake, so a change of membership needs no restart. `legacy_secret` is how
-    an earlier release reads the same secret file. It is tried last, and is accepted until the secrets change
-    or `drop_legacy_secret` is called.
+    `admission_state` is called at each handshake, so a change of membership needs no restart. `legacy_secret`
+    is how an earlier release reads the same secret file. It is tried last, and is accepted until the secrets
+    change or `drop_legacy_secret` is called.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class Transport:
         *,
         listen: tuple[str, int],
         secrets: Sequence[bytes],
-        standing: Callable[[], Standing],
+        admission_state: Callable[[], AdmissionState],
         callbacks: Callbacks,
         limits: Limits | None = None,
         credentials: Credentials | None = None,
@@ -71,7 +71,9 @@ class Transport:
         self._listen = listen
         self._configured_secrets = tuple(secrets)
         accepted_secrets = (*secrets, legacy_secret) if legacy_secret else tuple(secrets)
-        self._context = PeerContext(accepted_secrets, standing, callbacks, limits or Limits(), credentials)
+        self._context = PeerContext(
+            accepted_secrets, admission_state, callbacks, limits or Limits(), credentials
+        )
         self._listener = Listener(self._context, self._on_admitted)
         self._connectors: dict[str, Connector] = {}
         self._rng = random.Random()
@@ -110,9 +112,9 @@ class Transport:
     def set_members(self, members: Iterable[Member]) -> None:
         """Dials exactly these members from now on, and disconnects peers that are no longer admitted.
 
-        Call it whenever `standing` has changed.
+        Call it whenever `admission_state` has changed.
         """
-        own_name = self._context.standing().identity.name
+        own_name = self._context.admission_state().identity.name
         wanted = {member.name: member.peer for member in members if member.name != own_name}
         for name, connector in list(self._connectors.items()):
             if wanted.get(name) != connector.address:

@@ -24,7 +24,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from raftkv.api.request import Call, Streamed, refuse_media_type
+from raftkv.api.request import Request, Streamed, refuse_media_type
 from raftkv.api.writes import check_history_and_leases, fence_of
 from raftkv.config.limits import Limits
 from raftkv.errors import BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
@@ -35,9 +35,9 @@ from raftkv.rest.bodies import Line, parse_lines
 from raftkv.service.idempotency import keyed
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.writes import Outcome
-from raftkv.wire.parsing import idempotency_key_of, over_limit, shown
+from raftkv.wire.parsing import idempotency_key_of, over_limit, quoted
 from raftkv.wire.problems import KeyNotFound, problem, refusal, status_of
-from raftkv.wire.responses import JSON, NDJSON, Answer, encode_json, envelope, result_body
+from raftkv.wire.responses import JSON, NDJSON, Response, encode_json, envelope, result_body
 
 log = logging.getLogger("raftkv.http")
 
@@ -52,12 +52,12 @@ PIECE_BYTES_MIN = 4 << 10  # smaller pieces of an unfinished line are joined, si
 NO_WRITES = (Get, type(None))
 
 
-async def batch(call: Call) -> Streamed:
-    refuse_media_type(call, NDJSON, JSON, "application/jsonl", "application/octet-stream")
-    idempotency_key_of(call.headers)
-    call.check_writable()
-    call.body.ask()  # the response starts before the body is read
-    return Streamed(Answer(200, content_type=NDJSON), Batch(call).answers())
+async def batch(request: Request) -> Streamed:
+    refuse_media_type(request, NDJSON, JSON, "application/jsonl", "application/octet-stream")
+    idempotency_key_of(request.headers)
+    request.check_writable()
+    request.body.ask()  # the response starts before the body is read
+    return Streamed(Response(200, content_type=NDJSON), Batch(request).responses())
 
 
 class TooLongLine:
@@ -71,7 +71,7 @@ class Part:
     """Lines that are handled together, until their responses are sent. `size` is the memory that they hold:
     first their own bytes, then those of their responses."""
 
-    __slots__ = ("answers", "first", "groups", "lines", "pending", "size")
+    __slots__ = ("first", "groups", "lines", "pending", "responses", "size")
 
     def __init__(self, lines: Sequence[Line], first: int, size: int) -> None:
         self.lines = lines
@@ -79,19 +79,19 @@ class Part:
         self.size = size
         self.pending = len(lines)  # writes without an outcome
         self.groups: dict[int, bytes] = {}  # the responses to the others, by their first line
-        self.answers: bytes | None = None
+        self.responses: bytes | None = None
 
 
 class Batch:
-    """A task reads and proposes the lines, callbacks deliver the responses, and `answers` yields them in
+    """A task reads and proposes the lines, callbacks deliver the responses, and `responses` yields them in
     order."""
 
-    def __init__(self, call: Call) -> None:
-        self._call = call
-        self._service = call.service
-        self._key = idempotency_key_of(call.headers)
-        self._fence = fence_of(call)
-        self._lines_max = call.limits.batch_in_flight_max
+    def __init__(self, request: Request) -> None:
+        self._request = request
+        self._service = request.service
+        self._key = idempotency_key_of(request.headers)
+        self._fence = fence_of(request)
+        self._lines_max = request.limits.batch_in_flight_max
         self._number = 0  # lines read so far
         self._deadline = 0.0  # of the lines being processed
         self._parts: deque[Part] = deque()  # in order; the first ones may be complete
@@ -105,7 +105,7 @@ class Batch:
         self._to_hand_out = asyncio.Event()  # there may be responses to send
         self._to_go_on = asyncio.Event()  # there may be room again, or a response has arrived
 
-    async def answers(self) -> AsyncIterator[bytes]:
+    async def responses(self) -> AsyncIterator[bytes]:
         """Yields the responses. An error in a line becomes that line's response. An error in the body is
         reported in a final line, and closes the connection."""
         gone = False
@@ -131,19 +131,19 @@ class Batch:
         """Takes the responses that are ready, in order, up to the first missing one."""
         parts, size = self._parts, 0
         out: list[bytes] = []
-        while parts and (answers := parts[0].answers) is not None and size < OUT_BYTES:
+        while parts and (responses := parts[0].responses) is not None and size < OUT_BYTES:
             part = parts.popleft()
             self._lines -= len(part.lines)
             self._bytes -= part.size
-            out.append(answers)
-            size += len(answers)
+            out.append(responses)
+            size += len(responses)
         self._to_go_on.set()
         return b"".join(out)
 
     # --- reading lines -----------------------------------------------------------------------------
 
     async def _read(self) -> None:
-        limits = self._call.limits
+        limits = self._request.limits
         try:
             async for lines in lines_of(self._pieces(), limits.batch_line_bytes_max):
                 await self._take_all(lines)
@@ -157,17 +157,17 @@ class Batch:
 
     async def _pieces(self) -> AsyncIterator[bytes]:
         """Yields the body, and accounts for the memory that this batch holds."""
-        async for piece in self._call.body.pieces():
+        async for piece in self._request.body.pieces():
             end = piece.rfind(b"\n") + 1
             self._unfinished = len(piece) - end + (0 if end else self._unfinished)
-            self._weigh()
+            self._account_memory()
             yield piece
 
-    def _weigh(self) -> None:
+    def _account_memory(self) -> None:
         if self._left:  # the request is over, so these bytes would never be released
             return
-        unfinished = min(self._unfinished, self._call.limits.batch_line_bytes_max)
-        self._call.body.keep(self._bytes + unfinished)
+        unfinished = min(self._unfinished, self._request.limits.batch_line_bytes_max)
+        self._request.body.keep(self._bytes + unfinished)
 
     async def _take_all(self, lines: Sequence[bytes | TooLongLine]) -> None:
         for some in cut(lines, min(self._lines_max, PART_LINES_MAX)):
@@ -182,9 +182,9 @@ class Batch:
                 or (self._lines + len(lines) <= self._lines_max and self._bytes + size <= BYTES_IN_FLIGHT_MAX)
             )
         )
-        self._deadline = monotonic() + self._call.timeout_s
+        self._deadline = monotonic() + self._request.timeout_s
         together: list[Line] = []
-        for line in map(self._permitted, map(self._fenced, parsed(lines, self._call.limits))):
+        for line in map(self._permitted, map(self._fenced, parsed(lines, self._request.limits))):
             if isinstance(line, Line) and not isinstance(line.operation, NO_WRITES):
                 together.append(line)
                 if isinstance(line.operation, Fenced) and await self._is_long(line.operation):
@@ -200,8 +200,8 @@ class Batch:
     async def _is_long(self, operation: Fenced) -> bool:
         """Whether many keys have the lock's prefix. Every node scans all of them, so such lines wait for
         their turn and run one at a time."""
-        keys = await self._call.range_turn(operation)
-        self._call.wrote(0, keys)
+        keys = await self._request.range_turn(operation)
+        self._request.wrote(0, keys)
         return keys > 0
 
     def _fenced(self, line: Line | RaftkvError) -> Line | RaftkvError:
@@ -212,17 +212,17 @@ class Batch:
 
     def _permitted(self, line: Line | RaftkvError) -> Line | RaftkvError:
         """Returns the line, or the error that rejects it."""
-        call = self._call
+        request = self._request
         if isinstance(line, RaftkvError) or line.operation is None:
             return line
-        if call.admission.guard is None and type(line.operation) is Put:
+        if request.admission.guard is None and type(line.operation) is Put:
             return line  # the most common line: there is nothing to check
         try:
-            call.admission.line(call.caller, line.operation)
+            request.admission.line(request.caller, line.operation)
             if not isinstance(line.operation, Get):
-                check_history_and_leases(call, line.operation)
+                check_history_and_leases(request, line.operation)
         except RaftkvError as error:
-            call.admission.denied(call.caller, call.what, error, call.request_id)
+            request.admission.denied(request.caller, request.what, error, request.request_id)
             return error
         return line
 
@@ -254,12 +254,12 @@ class Batch:
     async def _get(self, key: bytes, number: int) -> bytes:
         service = self._service
         try:
-            await service.reach(LINEARIZABLE, timeout_s=self._time_left_s())
-            self._call.admission.still(self._call.caller)
+            await service.read_barrier(LINEARIZABLE, timeout_s=self._time_left_s())
+            self._request.admission.recheck_token(self._request.caller)
             item = service.machine.get(key)
             self._record(Get(key), 404 if item is None else 200)
             if item is None:
-                raise KeyNotFound(f"no key {shown(key)} at revision {service.machine.revision}")
+                raise KeyNotFound(f"no key {quoted(key)} at revision {service.machine.revision}")
             return _line({"status": 200, **envelope(item)})
         except RaftkvError as error:
             return self._refused(error)
@@ -280,14 +280,14 @@ class Batch:
         except Overloaded as error:
             done(0, len(lines), error)
             return
-        call = self._call
+        request = self._request
         self._service.writes.write_all(
             commands,
             done,
             timeout_s=timeout_s,
             size_bytes=size,
-            owner=call.caller.id,
-            forward=call.may_forward,
+            owner=request.caller.id,
+            forward=request.may_forward,
         )
 
     def _command(self, line: Line, number: int) -> Command:
@@ -298,12 +298,12 @@ class Batch:
         if key is None and self._key is not None:
             text = b"%d %b" % (number, self._key)
             key = b"batch-" + hashlib.blake2b(text, digest_size=16).hexdigest().encode()
-        return operation if key is None else keyed(operation, key, owner=self._call.owner)
+        return operation if key is None else keyed(operation, key, owner=self._request.owner)
 
     def _written(self, part: Part, start: int, count: int, outcome: Outcome) -> None:
         """Records the outcome of `count` lines of the part."""
         lines = part.lines[start : start + count]
-        if self._call.admission.audit.writes:
+        if self._request.admission.audit.writes:
             for number, line in enumerate(lines):
                 error = outcome if isinstance(outcome, RaftkvError) else refusal(outcome[number].result)
                 self._record(line.operation, 200 if error is None else status_of(error).status)
@@ -311,14 +311,14 @@ class Batch:
             if isinstance(outcome, RaftkvError):
                 part.groups[start] = self._refused(outcome) * count
             else:
-                part.groups[start] = b"".join(map(self._answer, lines, outcome))
+                part.groups[start] = b"".join(map(self._respond, lines, outcome))
         except Exception as bug:  # noqa: BLE001  # the edge, as for a single call
             part.groups[start] = self._internal(bug, part.first + start) * count
         part.pending -= count
         if not part.pending:
             self._settle(part, b"".join([part.groups.pop(each) for each in sorted(part.groups)]))
 
-    def _answer(self, line: Line, applied: Applied) -> bytes:
+    def _respond(self, line: Line, applied: Applied) -> bytes:
         result = applied.result
         if isinstance(result, Written) and not line.prev and not applied.replayed:
             return b'{"status":%d,"revision":%d}\n' % (201 if result.created else 200, result.revision)
@@ -333,11 +333,11 @@ class Batch:
 
     def _record(self, operation: Command | Get | None, status: int) -> None:
         """Writes one line's audit record."""
-        call = self._call
-        call.touched = call.admission.touched(call.route, None, {})
-        if call.touched is not None and operation is not None:
-            operation.permit(call.touched)
-            call.record(status)
+        request = self._request
+        request.touched = request.admission.touched(request.route, None, {})
+        if request.touched is not None and operation is not None:
+            operation.permit(request.touched)
+            request.record(status)
 
     # --- parts -------------------------------------------------------------------------------------
 
@@ -350,11 +350,11 @@ class Batch:
         self._parts.append(part)
         return part
 
-    def _settle(self, part: Part, answers: bytes) -> None:
-        part.answers = answers
-        self._bytes += len(answers) - part.size
-        part.size = len(answers)
-        self._weigh()
+    def _settle(self, part: Part, responses: bytes) -> None:
+        part.responses = responses
+        self._bytes += len(responses) - part.size
+        part.size = len(responses)
+        self._account_memory()
         self._unanswered -= 1
         self._to_hand_out.set()
         self._to_go_on.set()
@@ -362,7 +362,7 @@ class Batch:
     # --- errors ------------------------------------------------------------------------------------
 
     def _internal(self, bug: Exception, number: int) -> bytes:
-        request_id = self._call.request_id
+        request_id = self._request.request_id
         log.error("internal_error request_id=%s route=/v1/batch line=%d", request_id, number, exc_info=bug)
         return self._refused(
             InternalErrorOnWrite(f"something went wrong on this node; its log has it under {request_id}")
@@ -371,7 +371,7 @@ class Batch:
     def _refused(self, error: RaftkvError, **more: Any) -> bytes:
         made = problem(
             error,
-            request_id=self._call.request_id,
+            request_id=self._request.request_id,
             leader_url=self._service.leadership.leader_url,
             write=True,
         )

@@ -30,7 +30,7 @@ from raftkv.wire.parsing import (
     decode_base64,
     lease_of,
     over_limit,
-    shown,
+    quoted,
     stored_content_type,
     ttl_ms_of,
 )
@@ -433,7 +433,7 @@ def parse_line(line: bytes, limits: Limits) -> Line:
         return Line(None)
     if head.op not in LINE_BODIES:
         raise BadRequest(
-            f"line.op: {shown(head.op)} is not allowed; allowed is one of {', '.join(LINE_BODIES)}"
+            f"line.op: {quoted(head.op)} is not allowed; allowed is one of {', '.join(LINE_BODIES)}"
         )
     allowed = ", ".join(LINE_BODIES[head.op].__struct_fields__)
     body: Any = _decoded(_line_decoders[head.op], line, "line", {"": allowed})
@@ -515,7 +515,7 @@ def _text(text: str, at: str) -> bytes:
 def _json_type(value: object) -> str:
     if isinstance(value, UnsetType):
         return "nothing"
-    return f"{'true' if value is True else 'false' if value is False else shown(str(value))}"
+    return f"{'true' if value is True else 'false' if value is False else quoted(str(value))}"
 
 
 def _check_utf8(body: bytes, what: str) -> None:

@@ -9,10 +9,10 @@ import hashlib
 from functools import cache
 from importlib import resources
 
-from raftkv.api.request import Call, no_body
-from raftkv.wire.parsing import decoded, shown
+from raftkv.api.request import Request, no_body
+from raftkv.wire.parsing import decoded, quoted
 from raftkv.wire.problems import NoSuchRoute
-from raftkv.wire.responses import Answer
+from raftkv.wire.responses import Response
 
 PAGE = "index.html"
 TYPES = {
@@ -36,18 +36,18 @@ POLICY = "; ".join(
 )
 
 
-async def console(call: Call) -> Answer:
-    return await _answer(call, PAGE)
+async def console(request: Request) -> Response:
+    return await _respond(request, PAGE)
 
 
-async def console_file(call: Call) -> Answer:
-    assert call.rest is not None
-    return await _answer(call, decoded(call.rest, "path: name").decode())
+async def console_file(request: Request) -> Response:
+    assert request.rest is not None
+    return await _respond(request, decoded(request.rest, "path: name").decode())
 
 
-async def _answer(call: Call, name: str) -> Answer:
-    await no_body(call)
-    packed = "gzip" in call.headers.get("Accept-Encoding", "")
+async def _respond(request: Request, name: str) -> Response:
+    await no_body(request)
+    packed = "gzip" in request.headers.get("Accept-Encoding", "")
     body, tag = _file(name, packed=packed)
     headers = (
         ("ETag", tag),
@@ -56,16 +56,16 @@ async def _answer(call: Call, name: str) -> Answer:
         ("X-Content-Type-Options", "nosniff"),
         ("Referrer-Policy", "no-referrer"),
     )
-    if tag in call.headers.get("If-None-Match", ""):
-        return Answer(304, headers=headers)
+    if tag in request.headers.get("If-None-Match", ""):
+        return Response(304, headers=headers)
     encoding = (("Content-Encoding", "gzip"),) if packed else ()
-    return Answer(200, body, TYPES[name.rpartition(".")[2]], headers + encoding)
+    return Response(200, body, TYPES[name.rpartition(".")[2]], headers + encoding)
 
 
 def _file(name: str, *, packed: bool) -> tuple[bytes, str]:
     """Returns the file's bytes and ETag. Raises NoSuchRoute."""
     if name not in _names():
-        raise NoSuchRoute(f"the console has no file {shown(name)}; the page is at /")
+        raise NoSuchRoute(f"the console has no file {quoted(name)}; the page is at /")
     return _read(name, packed)
 
 

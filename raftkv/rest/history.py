@@ -5,8 +5,8 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
-from raftkv.api.reads import reach
-from raftkv.api.request import Call, bounded, no_body
+from raftkv.api.reads import read_barrier
+from raftkv.api.request import Request, bounded, no_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest
 from raftkv.kv import record
@@ -16,12 +16,12 @@ from raftkv.kv.operations import Compact
 from raftkv.kv.operations.history import HistoryKept
 from raftkv.model import key_fields
 from raftkv.service.past import check_revision, latest_changes
-from raftkv.wire.responses import Answer, envelope, json_answer
+from raftkv.wire.responses import Response, envelope, json_response
 
 
-def range_of(call: Call) -> tuple[bytes, bytes | None]:
+def range_of(request: Request) -> tuple[bytes, bytes | None]:
     """Returns the bounds of the request's key, prefix or range. The default is all keys."""
-    query = call.query
+    query = request.query
     given = [name for name in ("key", "prefix", "start") if name in query]
     if len(given) > 1 or ("end" in query and "start" not in query):
         raise BadRequest("query parameters: allowed is one of key=, prefix=, and start= with or without end=")
@@ -46,31 +46,31 @@ def change_body(change: Change, *, previous: bool = False) -> dict[str, Any]:
     return made
 
 
-async def get_history(call: Call) -> Answer:
-    start, end = range_of(call)
-    limit = bounded(call, "limit", "list_items_max")
-    previous = call.query.get("previous", False)
-    await no_body(call)
-    await reach(call)
-    machine = call.service.machine
+async def get_history(request: Request) -> Response:
+    start, end = range_of(request)
+    limit = bounded(request, "limit", "list_items_max")
+    previous = request.query.get("previous", False)
+    await no_body(request)
+    await read_barrier(request)
+    machine = request.service.machine
     check_revision(machine, machine.revision)
     revision, oldest = machine.revision, machine.history.floor
-    found = await latest_changes(machine, start, end, limit, call.service.list_bytes_max)
+    found = await latest_changes(machine, start, end, limit, request.service.list_bytes_max)
     changes = [
         {"revision": change.revision, "time": _time(unix_ms), **change_body(change, previous=previous)}
         for unix_ms, change in found
     ]
-    return json_answer(200, {"revision": revision, "oldest_revision": oldest, "changes": changes})
+    return json_response(200, {"revision": revision, "oldest_revision": oldest, "changes": changes})
 
 
-async def compact_history(call: Call) -> Answer:
-    before = call.query.get("before")
+async def compact_history(request: Request) -> Response:
+    before = request.query.get("before")
     if before is None:
         raise BadRequest("query parameter before: it is missing; allowed is the oldest revision to keep")
-    await no_body(call)
-    result = await write(call, Compact(before))
+    await no_body(request)
+    result = await write(request, Compact(before))
     assert isinstance(result, HistoryKept)
-    return json_answer(200, {"oldest_revision": result.oldest})
+    return json_response(200, {"oldest_revision": result.oldest})
 
 
 def _time(unix_ms: int) -> str:

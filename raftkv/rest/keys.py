@@ -6,8 +6,8 @@ from collections.abc import Mapping
 from functools import lru_cache, partial
 from typing import Any, Final
 
-from raftkv.api.reads import has_changed, not_changed, reach
-from raftkv.api.request import Call, Lookup, Plan, Planned, Query, Write, key_of, no_body, refuse_encoding
+from raftkv.api.reads import has_changed, not_changed, read_barrier
+from raftkv.api.request import Lookup, Plan, Planned, Query, Request, Write, key_of, no_body, refuse_encoding
 from raftkv.api.routes import POSTED, WRITES
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest
@@ -18,120 +18,122 @@ from raftkv.kv.operations.parameter import VALUE
 from raftkv.kv.operations.put import Written
 from raftkv.model import Result
 from raftkv.service.kv_service import LONG_BYTES
-from raftkv.service.past import record_then
+from raftkv.service.past import record_at
 from raftkv.wire.parsing import (
     NO_READ_CONDITIONS,
     WriteConditions,
+    quoted,
     read_conditions,
-    shown,
     stored_content_type,
     value_too_large,
     write_conditions,
 )
 from raftkv.wire.problems import KeyNotFound
 from raftkv.wire.responses import (
-    Answer,
+    Response,
     encode_json,
     envelope,
-    item_answer,
-    json_answer,
+    item_response,
+    json_response,
     result_body,
-    value_answer,
-    written_answer,
+    value_response,
+    written_response,
 )
 
 # --- reads -----------------------------------------------------------------------------------------------
 
 
-async def _receive_read(call: Call) -> bytes:
-    _decode_read(call)
-    await no_body(call)
+async def _receive_read(request: Request) -> bytes:
+    _decode_read(request)
+    await no_body(request)
     return b""
 
 
-def _decode_read(call: Call) -> Plan:
-    key, query = key_of(call), call.parsed.values
-    if call.head.read_conditions is None:
-        read_conditions(call.headers)  # raises the parse error
-    if call.value:
+def _decode_read(request: Request) -> Plan:
+    key, query = key_of(request), request.parsed.values
+    if request.head.read_conditions is None:
+        read_conditions(request.headers)  # raises the parse error
+    if request.value:
         raise BadRequest("a read takes no body")
-    freshness = call.parsed.freshness
+    freshness = request.parsed.freshness
     if query:
         contradictory = freshness.max_staleness_ms is not None and freshness.consistency != "stale"
         if "after" in query or "revision" in query or contradictory:
-            return partial(_read_in_steps, call, key)
+            return partial(_read_in_steps, request, key)
     return Lookup(key, _encode_lookup, freshness)
 
 
-def _encode_lookup(call: Call, key: bytes, found: record.Record | None) -> Answer:
-    if call.parsed.freshness.consistency == "stale":
-        call.extra += f"Raftkv-Consistency: stale\r\nRaftkv-Applied-Revision: {call.revision}\r\n"
+def _encode_lookup(request: Request, key: bytes, found: record.Record | None) -> Response:
+    if request.parsed.freshness.consistency == "stale":
+        request.extra += f"Raftkv-Consistency: stale\r\nRaftkv-Applied-Revision: {request.revision}\r\n"
     else:
-        call.extra += "Raftkv-Consistency: linearizable\r\n"
-    return _encode_item(call, key, found)
+        request.extra += "Raftkv-Consistency: linearizable\r\n"
+    return _encode_item(request, key, found)
 
 
-async def _read_in_steps(call: Call, key: bytes) -> Answer:
+async def _read_in_steps(request: Request, key: bytes) -> Response:
     """Serves a long poll, or a read of an earlier revision."""
-    await reach(call, is_long=call.service.has_long_value(key))
-    changed = await has_changed(call, key, key + b"\0")
-    revision = call.query.get("revision")
+    await read_barrier(request, is_long=request.service.has_long_value(key))
+    changed = await has_changed(request, key, key + b"\0")
+    revision = request.query.get("revision")
     if changed and revision is not None:
         return _encode_item(
-            call, key, await record_then(lambda: call.service.machine, revision, key), revision
+            request, key, await record_at(lambda: request.service.machine, revision, key), revision
         )
-    found, call.revision = call.service.machine.lookup(key), call.service.machine.revision
+    found, request.revision = request.service.machine.lookup(key), request.service.machine.revision
     if not changed:
         return not_changed(0 if found is None else record.mod_revision(found))
-    return _encode_item(call, key, found)
+    return _encode_item(request, key, found)
 
 
-def _encode_item(call: Call, key: bytes, found: record.Record | None, revision: int | None = None) -> Answer:
+def _encode_item(
+    request: Request, key: bytes, found: record.Record | None, revision: int | None = None
+) -> Response:
     """`found` is the key's record at `revision`, or now. Raises KeyNotFound or ConditionFailed."""
     if found is None:
-        raise KeyNotFound(f"no key {shown(key)} at revision {revision or call.service.machine.revision}")
-    conditions, as_json = call.head.read_conditions, call.parsed.values.get("format") == "json"
+        raise KeyNotFound(f"no key {quoted(key)} at revision {revision or request.service.machine.revision}")
+    conditions, as_json = request.head.read_conditions, request.parsed.values.get("format") == "json"
     plain = record.revision_and_value(found)
     if plain is not None and conditions is NO_READ_CONDITIONS and not as_json:
-        return value_answer(plain[0], plain[1])
+        return value_response(plain[0], plain[1])
     item = record.item(key, found)
     if conditions is not None and conditions.is_not_modified(item.mod_revision):
         return not_changed(item.mod_revision)
     if not as_json:
-        return item_answer(item)
+        return item_response(item)
     body = envelope(item)
-    left_ms = call.service.lease_left_ms(item.lease) if item.lease and revision is None else None
+    left_ms = request.service.lease_left_ms(item.lease) if item.lease and revision is None else None
     if left_ms is not None:
         body["expires_in_ms"] = left_ms
-    return json_answer(200, body, ("ETag", f'"{item.mod_revision}"'))
+    return json_response(200, body, ("ETag", f'"{item.mod_revision}"'))
 
 
 # --- writes: PUT, DELETE, and POST with `op`. Each operation declares its own parameters. -----------------
 
 
-async def _receive_write(call: Call) -> bytes:
+async def _receive_write(request: Request) -> bytes:
     """Reads the body, after all checks that don't need it, so that the client doesn't send it in vain."""
-    _decode_write(call)
-    kind, _, takes_value = _operation(call.method, call.parsed)
+    _decode_write(request)
+    kind, _, takes_value = _operation(request.method, request.parsed)
     if not takes_value:
         example = "".join(f"&{each.name}={each.default}" for each in kind.takes)
         posted = f"the rest goes into the query, as in ?op={kind.name}{example}"
-        await no_body(call, posted if call.method == "POST" else "allowed is none")
+        await no_body(request, posted if request.method == "POST" else "allowed is none")
         return b""
-    refuse_encoding(call)
-    most, too_large = call.limits.value_bytes_max, partial(value_too_large, call.limits)
-    call.body.check_length(most, too_large)
-    call.check_writable(keyed="Idempotency-Key" in call.headers)
-    value = await call.body.read(most, too_large)
+    refuse_encoding(request)
+    most, too_large = request.limits.value_bytes_max, partial(value_too_large, request.limits)
+    request.body.check_length(most, too_large)
+    request.check_writable(keyed="Idempotency-Key" in request.headers)
+    value = await request.body.read(most, too_large)
     if len(value) > LONG_BYTES:
-        await call.write_turn()
+        await request.write_turn()
     return value
 
 
-def _decode_write(call: Call) -> Plan:
-    head, query, value, limits = call.head, call.parsed, call.value, call.pipeline.limits
-    kind, given, takes_value = _operation(call.endpoint.method, query)
-    key = key_of(call)
+def _decode_write(request: Request) -> Plan:
+    head, query, value, limits = request.head, request.parsed, request.value, request.pipeline.limits
+    kind, given, takes_value = _operation(request.endpoint.method, query)
+    key = key_of(request)
     conditions = head.write_conditions
     if conditions is None or query.values:
         conditions = write_conditions(head.headers, query.values)
@@ -146,7 +148,7 @@ def _decode_write(call: Call) -> Plan:
         raise BadRequest(f"{kind.name} takes no body")
     command = kind.of(key, conditions.condition, given, limits)
     if conditions.revisions:
-        return partial(_write_over_one_of, call, command, conditions)
+        return partial(_write_over_one_of, request, command, conditions)
     return Write(command, _encode_result, len(value))
 
 
@@ -175,19 +177,19 @@ def _posted(query: Mapping[str, Any]) -> type[KeyWrites]:
     return kind
 
 
-async def _write_over_one_of(call: Call, command: Command, conditions: WriteConditions) -> Answer:
+async def _write_over_one_of(request: Request, command: Command, conditions: WriteConditions) -> Response:
     """Handles a write whose If-Match lists several revisions."""
-    return _encode_result(call, await write(call, command, conditions, len(call.value)))
+    return _encode_result(request, await write(request, command, conditions, len(request.value)))
 
 
-def _encode_result(call: Call, result: Result) -> Answer:
-    prev = call.parsed.values.get("prev", False)
+def _encode_result(request: Request, result: Result) -> Response:
+    prev = request.parsed.values.get("prev", False)
     if type(result) is Written and not prev:
-        return written_answer(201 if result.created else 200, result.revision)
+        return written_response(201 if result.created else 200, result.revision)
     status = 201 if isinstance(result, Written) and result.created else 200
     revision = getattr(result, "revision", None)
     tags = () if revision is None or isinstance(result, Deleted) else (("ETag", f'"{revision}"'),)
-    return Answer(status, encode_json(result_body(result, prev=prev)), headers=tags)
+    return Response(status, encode_json(result_body(result, prev=prev)), headers=tags)
 
 
 get_key: Final = Planned(_receive_read, _decode_read)

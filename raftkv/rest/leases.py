@@ -15,8 +15,8 @@ import msgspec
 from msgspec import UNSET, UnsetType
 
 from raftkv.api.leases import visible_keys, visible_leases
-from raftkv.api.reads import reach
-from raftkv.api.request import Call, bounded, no_body, read_body
+from raftkv.api.reads import read_barrier
+from raftkv.api.request import Request, bounded, no_body, read_body
 from raftkv.api.writes import permit_lease, permit_renewal, write
 from raftkv.errors import BadRequest, LockHeld, NoSuchLease
 from raftkv.kv import record
@@ -34,9 +34,9 @@ from raftkv.service.coordination import (
 from raftkv.service.locks import Client, LockRequest, acquire
 from raftkv.service.past import check_kept
 from raftkv.service.reads import LINEARIZABLE
-from raftkv.wire.parsing import check_key, check_value, decoded, lease_of, shown, ttl_ms_of, wait_s_of
+from raftkv.wire.parsing import check_key, check_value, decoded, lease_of, quoted, ttl_ms_of, wait_s_of
 from raftkv.wire.problems import idempotency_mismatch
-from raftkv.wire.responses import Answer, json_answer, key_lists
+from raftkv.wire.responses import Response, json_response, key_lists
 
 LEASE_DIGITS_MAX: Final = 16  # of the lease id at the end of a lock's key
 
@@ -60,63 +60,67 @@ class LockBody(msgspec.Struct, forbid_unknown_fields=True):
 # --- leases ----------------------------------------------------------------------------------------------
 
 
-async def grant_lease(call: Call) -> Answer:
-    call.permit(GrantLease(0))  # before the body is read
-    body = await read_body(call, LeaseBody, '{"ttl": "30s"}')
+async def grant_lease(request: Request) -> Response:
+    request.permit(GrantLease(0))  # before the body is read
+    body = await read_body(request, LeaseBody, '{"ttl": "30s"}')
     ttl_ms = ttl_ms_of(body.ttl, "body.ttl")
     named = 0 if isinstance(body.id, UnsetType) else lease_of(body.id, "body.id")
     # The id is random, because anyone who guesses the id of an empty lease could revoke it.
     drawn = named or secrets.randbits(63) or 1
-    result = await write(call, GrantLease(ttl_ms, drawn), asked=GrantLease(ttl_ms, named))
+    result = await write(request, GrantLease(ttl_ms, drawn), asked=GrantLease(ttl_ms, named))
     assert isinstance(result, LeaseGranted)
-    return json_answer(201, {"id": f"{result.lease:x}", "ttl_ms": result.ttl_ms})
+    return json_response(201, {"id": f"{result.lease:x}", "ttl_ms": result.ttl_ms})
 
 
-async def keep_lease(call: Call) -> Answer:
-    await no_body(call)
-    lease = _lease_of(call)
-    permit_renewal(call, (lease,))
-    return json_answer(200, {"ttl_ms": await call.service.leases.renew(lease, timeout_s=call.timeout_s)})
+async def keep_lease(request: Request) -> Response:
+    await no_body(request)
+    lease = _lease_of(request)
+    permit_renewal(request, (lease,))
+    return json_response(
+        200, {"ttl_ms": await request.service.leases.renew(lease, timeout_s=request.timeout_s)}
+    )
 
 
-async def end_lease(call: Call) -> Answer:
-    await no_body(call)
-    lease = _lease_of(call)
-    call.permit(EndLease(lease))  # a first check; the leader knows which keys the lease has
-    call.service.check_leads()
-    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    permit_lease(call, lease, ends=True)
-    result = await write(call, EndLease(lease))
+async def end_lease(request: Request) -> Response:
+    await no_body(request)
+    lease = _lease_of(request)
+    request.permit(EndLease(lease))  # a first check; the leader knows which keys the lease has
+    request.service.check_leads()
+    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    permit_lease(request, lease, ends=True)
+    result = await write(request, EndLease(lease))
     assert isinstance(result, LeaseEnded)
-    return json_answer(200, {"revision": result.revision, "deleted": result.deleted})
+    return json_response(200, {"revision": result.revision, "deleted": result.deleted})
 
 
-async def get_lease(call: Call) -> Answer:
+async def get_lease(request: Request) -> Response:
     """Shows only those keys that the caller may read."""
-    await no_body(call)
-    lease = _lease_of(call)
-    call.service.check_leads()
-    await reach(call)
-    found = call.service.machine.leases.get(lease)
+    await no_body(request)
+    lease = _lease_of(request)
+    request.service.check_leads()
+    await read_barrier(request)
+    found = request.service.machine.leases.get(lease)
     if found is None:
         raise NoSuchLease(f"there is no lease {lease:x}, or no more")
-    described = _described(call, found)
-    return json_answer(200, {**described, **key_lists(await visible_keys(call, lease), "keys")})
+    described = _described(request, found)
+    return json_response(200, {**described, **key_lists(await visible_keys(request, lease), "keys")})
 
 
-async def list_leases(call: Call) -> Answer:
+async def list_leases(request: Request) -> Response:
     """Returns a page of leases, ordered by id."""
-    limit = bounded(call, "limit", "list_items_max")
-    await no_body(call)
-    call.service.check_leads()
-    await reach(call)
-    found = await visible_leases(call, call.query.get("cursor", 0), limit)
+    limit = bounded(request, "limit", "list_items_max")
+    await no_body(request)
+    request.service.check_leads()
+    await read_barrier(request)
+    found = await visible_leases(request, request.query.get("cursor", 0), limit)
     following = f"{found[-1].id:x}" if len(found) == limit else None
-    return json_answer(200, {"leases": [_described(call, each) for each in found], "next_cursor": following})
+    return json_response(
+        200, {"leases": [_described(request, each) for each in found], "next_cursor": following}
+    )
 
 
-def _described(call: Call, lease: Lease) -> dict[str, Any]:
-    left_ms = call.service.consensus.lease_left_ms(lease.id)
+def _described(request: Request, lease: Lease) -> dict[str, Any]:
+    left_ms = request.service.consensus.lease_left_ms(lease.id)
     return {
         "id": f"{lease.id:x}",
         "ttl_ms": lease.ttl_ms,
@@ -125,40 +129,40 @@ def _described(call: Call, lease: Lease) -> dict[str, Any]:
     }
 
 
-def _lease_of(call: Call) -> int:
-    assert call.rest is not None
-    return lease_of(call.rest.decode("ascii", "replace"), "path: id")
+def _lease_of(request: Request) -> int:
+    assert request.rest is not None
+    return lease_of(request.rest.decode("ascii", "replace"), "path: id")
 
 
 # --- locks and elections ---------------------------------------------------------------------------------
 
 
-async def take_lock(call: Call) -> Answer:
-    prefix = _prefix_of(call)
-    call.permit(Put(prefix, b""))
-    body = await read_body(call, LockBody, '{"ttl": "10s", "wait": "30s", "value": "who I am"}')
+async def take_lock(current: Request) -> Response:
+    prefix = _prefix_of(current)
+    current.permit(Put(prefix, b""))
+    body = await read_body(current, LockBody, '{"ttl": "10s", "wait": "30s", "value": "who I am"}')
     ttl_ms = ttl_ms_of(body.ttl, "body.ttl")
-    wait_s = wait_s_of(body.wait, "body.wait", call.limits)
-    value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", call.limits)
+    wait_s = wait_s_of(body.wait, "body.wait", current.limits)
+    value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", current.limits)
     own = not isinstance(body.lease, UnsetType)
-    repeats = own or "Idempotency-Key" in call.headers
+    repeats = own or "Idempotency-Key" in current.headers
     # After a leader change, the request continues there and finds its claim by this key.
-    if "Idempotency-Key" not in call.headers:
-        call.head = call.head.under_key(secrets.token_hex(16))
-    lease = lease_of(str(body.lease), "body.lease") if own else _own_lease(call, prefix)
+    if "Idempotency-Key" not in current.headers:
+        current.head = current.head.under_key(secrets.token_hex(16))
+    lease = lease_of(str(body.lease), "body.lease") if own else _own_lease(current, prefix)
     if not repeats:  # the client can't return to its claim
-        call.lease = lease
-    await _check_present(call)
-    timeout_s = call.timeout_s
-    call.timeout_s = wait_s + timeout_s  # leaves time for the response if the request is relayed
-    permit_renewal(call, (lease,))
-    check_kept(call.service.machine)
-    await _lock_turn(call, prefix)
-    before = None if own else call.service.machine.lookup(prefix + b"%x" % lease)
+        current.lease = lease
+    await _check_present(current)
+    timeout_s = current.timeout_s
+    current.timeout_s = wait_s + timeout_s  # leaves time for the response if the request is relayed
+    permit_renewal(current, (lease,))
+    check_kept(current.service.machine)
+    await _lock_turn(current, prefix)
+    before = None if own else current.service.machine.lookup(prefix + b"%x" % lease)
     if before is not None:  # from an earlier request under this idempotency key
         if record.value(before) != value:
             raise idempotency_mismatch()
-        call.add_header("Raftkv-Replayed", "true")
+        current.add_header("Raftkv-Replayed", "true")
     request = LockRequest(
         prefix,
         prefix + b"%x" % lease,
@@ -169,76 +173,78 @@ async def take_lock(call: Call) -> Answer:
         ttl_ms,
         returns=own,
         repeats=repeats,
-        owner=call.caller.id,
-        forwards=call.may_forward,
+        owner=current.caller.id,
+        forwards=current.may_forward,
     )
-    client = Client(call.body.abandoned, partial(call.admission.still, call.caller), call.waited)
+    client = Client(
+        current.body.abandoned, partial(current.admission.recheck_token, current.caller), current.waited
+    )
     try:
-        item, _, ttl_ms = await acquire(call.service, request, client)
+        item, _, ttl_ms = await acquire(current.service, request, client)
     except LockHeld as error:
-        if not call.caller.may_all("read", prefix):
+        if not current.caller.may_all("read", prefix):
             error.holder = ""
         raise
-    return json_answer(200, {"token": item.create_revision, "lease": f"{lease:x}", "ttl_ms": ttl_ms})
+    return json_response(200, {"token": item.create_revision, "lease": f"{lease:x}", "ttl_ms": ttl_ms})
 
 
-async def _check_present(call: Call) -> None:
+async def _check_present(request: Request) -> None:
     """Raises ConnectionResetError if the client is gone. While this node was paused, the client may have
     acquired and released the lock through another. Granting it again would block the other waiters."""
     for _ in range(2):  # the loop sees the connection close only after the request
         await asyncio.sleep(0)
-    if call.body.abandoned():
+    if request.body.abandoned():
         raise ConnectionResetError("the client is gone")
 
 
-async def _lock_turn(call: Call, prefix: bytes) -> None:
+async def _lock_turn(request: Request, prefix: bytes) -> None:
     """Waits for a turn to scan all keys under the lock's prefix, as a fenced write does."""
-    call.wrote(0, await call.range_turn(Fenced(prefix, 0, Put(prefix, b""))))
+    request.wrote(0, await request.range_turn(Fenced(prefix, 0, Put(prefix, b""))))
 
 
-def _own_lease(call: Call, prefix: bytes) -> int:
+def _own_lease(request: Request, prefix: bytes) -> int:
     """Derives the lease id from the idempotency key, so that a retry finds its claim."""
-    key = call.headers["Idempotency-Key"]
-    asked = b"\0".join((call.caller.id.encode(), key.encode(), prefix))
+    key = request.headers["Idempotency-Key"]
+    asked = b"\0".join((request.caller.id.encode(), key.encode(), prefix))
     return int.from_bytes(hashlib.blake2b(asked, digest_size=8).digest(), "big") >> 1 or 1
 
 
-async def get_lock(call: Call) -> Answer:
-    prefix = _prefix_of(call)
-    await no_body(call)
-    await reach(call)
-    order = claims(call.service.machine, prefix)
+async def get_lock(request: Request) -> Response:
+    prefix = _prefix_of(request)
+    await no_body(request)
+    await read_barrier(request)
+    order = claims(request.service.machine, prefix)
     holder, waiting = (order[0], order[1:]) if order else (None, [])
     told = {"token": None, "value": None, "lease": None} if holder is None else _claim(holder)
-    return json_answer(200, {**told, "waiting": [_claim(each) for each in waiting]})
+    return json_response(200, {**told, "waiting": [_claim(each) for each in waiting]})
 
 
-async def release_lock(call: Call) -> Answer:
+async def release_lock(request: Request) -> Response:
     """Removes the claim with this token, whether it holds the lock or waits for it."""
-    prefix = _prefix_of(call)
-    token = call.query.get("token")
+    prefix = _prefix_of(request)
+    token = request.query.get("token")
     if token is None:
         raise BadRequest("query parameter token: it is missing; allowed is the one that the lock came with")
     # Authorize first, since the response reveals whether the claim exists, and its lease.
-    call.admission.operation(call.caller, Put(prefix, b""))
-    await no_body(call)
-    call.check_writable()
-    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    await _lock_turn(call, prefix)
-    machine = call.service.machine
+    request.admission.operation(request.caller, Put(prefix, b""))
+    await no_body(request)
+    request.check_writable()
+    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    await _lock_turn(request, prefix)
+    machine = request.service.machine
     claim = claim_of(machine, prefix, token)
     if claim is None:  # this may be a retry after a lost response
         released = await was_released(machine, prefix, token)
-        return json_answer(200, {"revision": machine.revision, "released": released})
+        return json_response(200, {"revision": machine.revision, "released": released})
     item = claim.item
     lease = machine.leases.get(item.lease)
-    call.permit(Put(item.key, b""))
+    request.permit(Put(item.key, b""))
     alone = lease is not None and lease.keys == 1 and item.key == prefix + b"%x" % item.lease
     result = await write(
-        call, EndLease(item.lease) if alone else Delete(item.key, Condition(revision=item.mod_revision))
+        request, EndLease(item.lease) if alone else Delete(item.key, Condition(revision=item.mod_revision))
     )
     assert isinstance(result, LeaseEnded | Deleted)
-    return json_answer(200, {"revision": result.revision, "released": True})
+    return json_response(200, {"revision": result.revision, "released": True})
 
 
 def _claim(claim: Claim) -> dict[str, Any]:
@@ -250,11 +256,11 @@ def _claim(claim: Claim) -> dict[str, Any]:
     }
 
 
-def _prefix_of(call: Call) -> bytes:
-    assert call.rest is not None
-    name = decoded(call.rest, "path: name")
+def _prefix_of(request: Request) -> bytes:
+    assert request.rest is not None
+    name = decoded(request.rest, "path: name")
     if name.endswith(b"/"):
-        raise BadRequest(f"path: name: {shown(name)} ends with a slash; allowed is a name without")
-    prefix = lock_prefix(check_key(name, "path: name", call.limits))
-    check_key(prefix + b"f" * LEASE_DIGITS_MAX, "path: name, with the id of a lease after it", call.limits)
+        raise BadRequest(f"path: name: {quoted(name)} ends with a slash; allowed is a name without")
+    prefix = lock_prefix(check_key(name, "path: name", request.limits))
+    check_key(prefix + b"f" * LEASE_DIGITS_MAX, "path: name, with the id of a lease after it", request.limits)
     return prefix

@@ -6,23 +6,23 @@ from collections.abc import Callable
 
 import msgspec
 
-from raftkv.api.request import Call, no_body, read_body
+from raftkv.api.request import Request, no_body, read_body
 from raftkv.errors import BadRequest
 from raftkv.model import Member
 from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
 from raftkv.raft.membership import Add, Change, Promote, Remove
-from raftkv.wire.parsing import decoded, shown
-from raftkv.wire.responses import Answer, json_answer
+from raftkv.wire.parsing import decoded, quoted
+from raftkv.wire.responses import Response, json_response
 
 
 class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
     to: str | None = None
 
 
-async def transfer_leadership(call: Call) -> Answer:
-    body = await read_body(call, TransferBody, '{"to": NAME}, or nothing for the member that is furthest')
-    leadership = await call.service.transfer_leadership(body.to)
-    return json_answer(200, {"leader": leadership.leader, "term": leadership.term})
+async def transfer_leadership(request: Request) -> Response:
+    body = await read_body(request, TransferBody, '{"to": NAME}, or nothing for the member that is furthest')
+    leadership = await request.service.transfer_leadership(body.to)
+    return json_response(200, {"leader": leadership.leader, "term": leadership.term})
 
 
 class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -34,9 +34,9 @@ class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
     auto_promote: bool = False
 
 
-async def add_member(call: Call) -> Answer:
+async def add_member(request: Request) -> Response:
     body = await read_body(
-        call,
+        request,
         MemberBody,
         '{"name": NAME, "peer": HOST:PORT, "client_url": URL, "auto_promote": true or false}',
     )
@@ -45,33 +45,33 @@ async def add_member(call: Call) -> Answer:
         _parsed("peer", parse_peer, body.peer, "HOST:PORT or [IPv6]:PORT"),
         _parsed("client_url", parse_client_url, body.client_url, "http(s)://HOST[:PORT]"),
     )
-    call.target_id = member.name
-    return await _change(call, Add(member, body.auto_promote))
+    request.target_id = member.name
+    return await _change(request, Add(member, body.auto_promote))
 
 
-async def remove_member(call: Call) -> Answer:
-    await no_body(call)
-    return await _change(call, Remove(_name(call)))
+async def remove_member(request: Request) -> Response:
+    await no_body(request)
+    return await _change(request, Remove(_name(request)))
 
 
-async def promote_member(call: Call) -> Answer:
-    await no_body(call)
-    return await _change(call, Promote(_name(call)))
+async def promote_member(request: Request) -> Response:
+    await no_body(request)
+    return await _change(request, Promote(_name(request)))
 
 
-async def _change(call: Call, change: Change) -> Answer:
-    dry_run: bool = call.query.get("dry_run", False)
-    made = await call.service.change_membership(change, dry_run=dry_run, timeout_s=call.timeout_s)
-    return json_answer(200, {"dry_run": dry_run, **msgspec.to_builtins(made)})
+async def _change(request: Request, change: Change) -> Response:
+    dry_run: bool = request.query.get("dry_run", False)
+    made = await request.service.change_membership(change, dry_run=dry_run, timeout_s=request.timeout_s)
+    return json_response(200, {"dry_run": dry_run, **msgspec.to_builtins(made)})
 
 
 def _parsed(field: str, parse: Callable[[str], str], text: str, allowed: str) -> str:
     try:
         return parse(text)
     except ValueError as error:
-        raise BadRequest(f"body.{field}: {shown(text)}: {error}; allowed is {allowed}") from None
+        raise BadRequest(f"body.{field}: {quoted(text)}: {error}; allowed is {allowed}") from None
 
 
-def _name(call: Call) -> str:
-    assert call.rest is not None
-    return decoded(call.rest, "path: name").decode()
+def _name(request: Request) -> str:
+    assert request.rest is not None
+    return decoded(request.rest, "path: name").decode()

@@ -21,7 +21,7 @@ import msgspec
 
 from raftkv import metrics
 from raftkv.access.audit import Audit
-from raftkv.api.request import Call, Streamed, no_body
+from raftkv.api.request import Request, Streamed, no_body
 from raftkv.api.telemetry.alarms import alarms
 from raftkv.api.telemetry.samples import samples
 from raftkv.config.limits import limits_in_force
@@ -31,9 +31,9 @@ from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.net.tls.credentials import Security
 from raftkv.service.kv_service import KVService
 from raftkv.snapshot.codec import Manifest, encode_manifest
-from raftkv.wire.parsing import decoded, shown
+from raftkv.wire.parsing import decoded, quoted
 from raftkv.wire.problems import NoSuchOperation, problem
-from raftkv.wire.responses import Answer, encode_json, json_answer
+from raftkv.wire.responses import Response, encode_json, json_response
 
 READY_TIMEOUT_S = 1.0  # how long probes wait by default
 OPERATIONS_MAX = 100  # how many finished operations are remembered
@@ -52,14 +52,14 @@ except PackageNotFoundError:  # run from a checkout that is not installed
 # --- status ----------------------------------------------------------------------------------------------
 
 
-async def limits(call: Call) -> Answer:
-    return json_answer(200, {"limits": limits_in_force(call.limits)})
+async def limits(request: Request) -> Response:
+    return json_response(200, {"limits": limits_in_force(request.limits)})
 
 
-async def cluster(call: Call) -> Answer:
-    if call.query.get("view") == "leader":
-        call.service.check_leads()
-    known = call.service.consensus.status()
+async def cluster(request: Request) -> Response:
+    if request.query.get("view") == "leader":
+        request.service.check_leads()
+    known = request.service.consensus.status()
     body = {
         "cluster_id": known.cluster_id,
         "term": known.term,
@@ -70,58 +70,60 @@ async def cluster(call: Call) -> Answer:
         "failures_tolerated": max(0, known.quorum.tolerance),
         "members": [msgspec.to_builtins(peer) for peer in known.peers],
     }
-    return json_answer(200, body)
+    return json_response(200, body)
 
 
 # --- health ----------------------------------------------------------------------------------------------
 
 
-async def livez(call: Call) -> Answer:
+async def livez(request: Request) -> Response:
     checks = [("loop", "it answers")]
-    if call.query.get("verbose", False):  # lets other members notice a URL that leads to another cluster
-        checks.append(("cluster", call.service.consensus.status().cluster_id))
-    return healthy(call, checks)
+    if request.query.get("verbose", False):  # lets other members notice a URL that leads to another cluster
+        checks.append(("cluster", request.service.consensus.status().cluster_id))
+    return healthy(request, checks)
 
 
-async def readyz(call: Call) -> Answer:
-    if "linearizable_read" in call.query.get("exclude", ()) and not call.service.retiring:
-        return await startupz(call)
-    timeout_s = call.query.get("timeout", READY_TIMEOUT_S)
+async def readyz(request: Request) -> Response:
+    if "linearizable_read" in request.query.get("exclude", ()) and not request.service.retiring:
+        return await startupz(request)
+    timeout_s = request.query.get("timeout", READY_TIMEOUT_S)
     try:
-        await call.service.check_ready(timeout_s=timeout_s)
+        await request.service.check_ready(timeout_s=timeout_s)
     except RaftkvError as error:
-        return unhealthy(call, error, "first_token" if call.service.lacks_token else "linearizable_read")
-    return healthy(call, [("linearizable_read", "it succeeded"), ("draining", "no")])
+        return unhealthy(
+            request, error, "first_token" if request.service.lacks_token else "linearizable_read"
+        )
+    return healthy(request, [("linearizable_read", "it succeeded"), ("draining", "no")])
 
 
-async def startupz(call: Call) -> Answer:
-    known = call.service.consensus.status()
+async def startupz(request: Request) -> Response:
+    known = request.service.consensus.status()
     if not known.started:
-        return unhealthy(call, NotReady(known.ready_reason or "the node is still starting"), "started")
-    return healthy(call, [("started", "recovered, and a member of its cluster")])
+        return unhealthy(request, NotReady(known.ready_reason or "the node is still starting"), "started")
+    return healthy(request, [("started", "recovered, and a member of its cluster")])
 
 
-def healthy(call: Call, checks: list[tuple[str, str]]) -> Answer:
+def healthy(request: Request, checks: list[tuple[str, str]]) -> Response:
     body: dict[str, Any] = {"status": "ok"}
-    if call.query.get("verbose", False):
+    if request.query.get("verbose", False):
         body["checks"] = [{"name": name, "ok": True, "detail": detail} for name, detail in checks]
-    return json_answer(200, body)
+    return json_response(200, body)
 
 
-def unhealthy(call: Call, error: RaftkvError, check: str) -> Answer:
+def unhealthy(request: Request, error: RaftkvError, check: str) -> Response:
     """Returns a response that names the failed check if the request is verbose. Otherwise raises `error`."""
-    if not call.query.get("verbose", False):
+    if not request.query.get("verbose", False):
         raise error
     made = msgspec.to_builtins(
         problem(
             error,
-            request_id=call.request_id,
-            leader_url=call.service.leadership.leader_url,
+            request_id=request.request_id,
+            leader_url=request.service.leadership.leader_url,
             write=False,
         )
     )
     made["checks"] = [{"name": check, "ok": False, "detail": str(error)}]
-    return Answer(made["status"], encode_json(made), "application/problem+json", (("Retry-After", "1"),))
+    return Response(made["status"], encode_json(made), "application/problem+json", (("Retry-After", "1"),))
 
 
 # --- snapshots and operations ----------------------------------------------------------------------------
@@ -201,21 +203,21 @@ def manifest_body(manifest: Manifest) -> dict[str, Any]:
     }
 
 
-def _id_of(call: Call) -> str:
-    assert call.rest is not None
-    return decoded(call.rest, "path: id").decode()
+def _id_of(request: Request) -> str:
+    assert request.rest is not None
+    return decoded(request.rest, "path: id").decode()
 
 
-def _chunk_of(call: Call) -> tuple[str, int]:
-    assert call.rest is not None
-    name, _, number = call.rest.partition(b"/")
+def _chunk_of(request: Request) -> tuple[str, int]:
+    assert request.rest is not None
+    name, _, number = request.rest.partition(b"/")
     if not _NUMBER.fullmatch(number):
-        raise BadRequest(f"path: {shown(number)} is no number of a chunk; allowed are 0, 1, 2 and so on")
+        raise BadRequest(f"path: {quoted(number)} is no number of a chunk; allowed are 0, 1, 2 and so on")
     return decoded(name, "path: id").decode(), int(number)
 
 
-def _octets(data: bytes, sha256: str) -> Answer:
-    return Answer(200, data, DEFAULT_CONTENT_TYPE, (("ETag", f'"{sha256}"'),))
+def _octets(data: bytes, sha256: str) -> Response:
+    return Response(200, data, DEFAULT_CONTENT_TYPE, (("ETag", f'"{sha256}"'),))
 
 
 def _api_description(tokens: bool) -> bytes:
@@ -249,7 +251,7 @@ class NodeHandlers:
         self._document: bytes | None = None  # built on first use
         self._page = resources.files("raftkv.rest").joinpath("static/docs.html").read_bytes()
 
-    async def status(self, call: Call) -> Answer:
+    async def status(self, request: Request) -> Response:
         service = self._service
         known = service.consensus.status()
         machine = service.machine
@@ -286,18 +288,18 @@ class NodeHandlers:
             "acknowledged_means": ACKNOWLEDGED_MEANS,
             "security": self._security.status(),
         }
-        return json_answer(200, body)
+        return json_response(200, body)
 
-    async def list_snapshots(self, call: Call) -> Answer:
+    async def list_snapshots(self, request: Request) -> Response:
         manifests = [
             manifest_body(each.manifest) | ({"damage": each.damage} if each.damage else {})
             for each in await self._service.consensus.snapshots.listed()
         ]
         manifests.sort(key=lambda each: each.get("index", 0), reverse=True)
-        return json_answer(200, {"snapshots": manifests})
+        return json_response(200, {"snapshots": manifests})
 
-    async def create_snapshot(self, call: Call) -> Answer:
-        await no_body(call)
+    async def create_snapshot(self, request: Request) -> Response:
+        await no_body(request)
         base = ""
         if self._service.consensus.snapshots.publishes:
             self._service.check_leads()  # a follower relays this, so the operation may run on another node
@@ -307,8 +309,8 @@ class NodeHandlers:
     async def _create(self) -> dict[str, Any]:
         return manifest_body(await self._service.consensus.snapshots.create())
 
-    async def get_snapshot(self, call: Call) -> Answer:
-        manifest = await self._service.consensus.snapshots.manifest(_id_of(call))
+    async def get_snapshot(self, request: Request) -> Response:
+        manifest = await self._service.consensus.snapshots.manifest(_id_of(request))
         body = manifest_body(manifest)
         body |= {
             "cluster": manifest.cluster,
@@ -318,14 +320,14 @@ class NodeHandlers:
             "idempotency_records": manifest.idempotency_records,
             "chunks": len(manifest.chunks),
         }
-        return json_answer(200, body)
+        return json_response(200, body)
 
-    async def get_snapshot_manifest(self, call: Call) -> Answer:
-        data = encode_manifest(await self._service.consensus.snapshots.manifest(_id_of(call)))
+    async def get_snapshot_manifest(self, request: Request) -> Response:
+        data = encode_manifest(await self._service.consensus.snapshots.manifest(_id_of(request)))
         return _octets(data, hashlib.sha256(data).hexdigest())
 
-    async def get_snapshot_chunk(self, call: Call) -> Streamed:
-        name, number = _chunk_of(call)
+    async def get_snapshot_chunk(self, request: Request) -> Streamed:
+        name, number = _chunk_of(request)
         if self._chunks_sent >= CHUNKS_SENT_MAX:
             raise Overloaded(f"{self._chunks_sent} chunks of snapshots are on their way; try again shortly")
         chunk, data = await self._service.consensus.snapshots.chunk(name, number)
@@ -341,14 +343,14 @@ class NodeHandlers:
         finally:
             self._chunks_sent -= 1
 
-    async def delete_snapshot(self, call: Call) -> Answer:
-        name = _id_of(call)
+    async def delete_snapshot(self, request: Request) -> Response:
+        name = _id_of(request)
         await self._service.consensus.snapshots.delete(name)
-        return json_answer(200, {"deleted": name})
+        return json_response(200, {"deleted": name})
 
-    async def verify_snapshot(self, call: Call) -> Answer:
-        await no_body(call)
-        name = _id_of(call)
+    async def verify_snapshot(self, request: Request) -> Response:
+        await no_body(request)
+        name = _id_of(request)
         # Fail with 404 now, rather than start an operation that fails.
         await self._service.consensus.snapshots.manifest(name)
         return self._started(f"verify-{name}", self._verify(name))
@@ -356,37 +358,37 @@ class NodeHandlers:
     async def _verify(self, name: str) -> dict[str, Any]:
         return manifest_body(await self._service.consensus.snapshots.verify(name)) | {"verified": True}
 
-    def _started(self, kind: str, work: Coroutine[Any, Any, Any], base: str = "") -> Answer:
+    def _started(self, kind: str, work: Coroutine[Any, Any, Any], base: str = "") -> Response:
         operation = self._operations.start(kind, work)
         location = f"{base}/v1/operations/{operation.id}"
-        return json_answer(202, msgspec.to_builtins(operation), ("Location", location))
+        return json_response(202, msgspec.to_builtins(operation), ("Location", location))
 
-    async def get_operation(self, call: Call) -> Answer:
-        name = _id_of(call)
+    async def get_operation(self, request: Request) -> Response:
+        name = _id_of(request)
         operation = self._operations.by_id.get(name)
         if operation is None:
             raise NoSuchOperation(
-                f"no operation {shown(name)} on this node; the last {OPERATIONS_MAX} are kept"
+                f"no operation {quoted(name)} on this node; the last {OPERATIONS_MAX} are kept"
             )
-        return json_answer(200, msgspec.to_builtins(operation))
+        return json_response(200, msgspec.to_builtins(operation))
 
-    async def metrics(self, call: Call) -> Answer:
+    async def metrics(self, request: Request) -> Response:
         if self._metrics.gather is not None:
             await self._metrics.gather()
         parts = []
         for part in self._metrics.parts():
             parts.append(part)
             await asyncio.sleep(0)  # lets other requests run
-        return Answer(200, b"".join(parts), metrics.CONTENT_TYPE)
+        return Response(200, b"".join(parts), metrics.CONTENT_TYPE)
 
-    async def openapi(self, call: Call) -> Answer:
+    async def openapi(self, request: Request) -> Response:
         if self._document is None:
             tokens = self._security.auth == "tokens"
             self._document = await asyncio.to_thread(_api_description, tokens)  # don't block the event loop
-        return Answer(200, self._document)
+        return Response(200, self._document)
 
-    async def docs(self, call: Call) -> Answer:
+    async def docs(self, request: Request) -> Response:
         policy = (
             "default-src 'none'; script-src 'unsafe-inline'; style-src 'unsafe-inline'; connect-src 'self'"
         )
-        return Answer(200, self._page, "text/html; charset=utf-8", (("Content-Security-Policy", policy),))
+        return Response(200, self._page, "text/html; charset=utf-8", (("Content-Security-Policy", policy),))

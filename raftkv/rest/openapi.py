@@ -26,7 +26,7 @@ COMMON_HEADERS = {
     "Request-Id": "The request's id, or a new one.",
 }
 # Headers that only some responses have; see `headers_of`.
-ANSWER_HEADERS = {
+RESPONSE_HEADERS = {
     "Allow": "The methods that the route takes.",
     "Content-Security-Policy": "What a browser may do with it: with a value, nothing.",
     "ETag": "The key's mod_revision in quotes; of a part of a snapshot, its sha256.",
@@ -111,8 +111,8 @@ def paths() -> dict[str, Any]:
 
 def without_bodies(described: dict[str, Any]) -> dict[str, Any]:
     """Removes the response bodies, for HEAD."""
-    for answer in described["responses"].values():
-        answer.pop("content", None)
+    for response in described["responses"].values():
+        response.pop("content", None)
     return described
 
 
@@ -125,15 +125,15 @@ def _merge(place: dict[str, Any], method: str, other: dict[str, Any]) -> None:
     one["summary"] = f"{one['summary']}; with ?key=: {other['summary'].lower()}"
     known = {(each["in"], each["name"]) for each in one["parameters"]}
     one["parameters"] += [each for each in other["parameters"] if (each["in"], each["name"]) not in known]
-    for status, answer in other["responses"].items():
+    for status, response in other["responses"].items():
         if status not in one["responses"]:
-            one["responses"][status] = answer
+            one["responses"][status] = response
         elif status == "200":
             both = one["responses"][status]
-            both["description"] = f"{both['description']} With ?key=: {answer['description']}"
-            both["headers"] |= answer["headers"]
+            both["description"] = f"{both['description']} With ?key=: {response['description']}"
+            both["headers"] |= response["headers"]
             if "content" in both:
-                both["content"] = _either(answer["content"], both["content"])
+                both["content"] = _either(response["content"], both["content"])
 
 
 def _either(one: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
@@ -158,7 +158,7 @@ def operation(route: Route, operation_id: str) -> dict[str, Any]:
             *(_header_parameter(name) for name in route.headers),
         ],
         "responses": {
-            **{str(status): _answer(route, status, text) for status, text in route.answers.items()},
+            **{str(status): _respond(route, status, text) for status, text in route.responses.items()},
             **_problems(route),
         },
         "x-access": route.access,
@@ -233,7 +233,7 @@ def _header_parameter(name: str) -> dict[str, Any]:
     }
 
 
-def _answer(route: Route, status: int, text: str) -> dict[str, Any]:
+def _respond(route: Route, status: int, text: str) -> dict[str, Any]:
     made: dict[str, Any] = {"description": text, "headers": _headers(headers_of(route, status))}
     if status not in (304, 307):
         made["content"] = {kind: _content(route, kind) for kind in route.produces}
@@ -321,7 +321,7 @@ def _headers_of_problems(codes: list[str]) -> tuple[str, ...]:
 def headers() -> dict[str, Any]:
     return {
         name: {"description": text, "schema": {"type": "string"}}
-        for name, text in (COMMON_HEADERS | ANSWER_HEADERS).items()
+        for name, text in (COMMON_HEADERS | RESPONSE_HEADERS).items()
     }
 
 

@@ -9,8 +9,8 @@ from typing import Any
 
 import msgspec
 
-from raftkv.api.reads import has_changed, not_changed, reach
-from raftkv.api.request import Call, Streamed, bounded, no_body
+from raftkv.api.reads import has_changed, not_changed, read_barrier
+from raftkv.api.request import Request, Streamed, bounded, no_body
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
@@ -19,7 +19,7 @@ from raftkv.kv.operations.delete import Deleted, RangeDeleted
 from raftkv.model import Item, key_fields
 from raftkv.service.ranges import Folded, Range, RangePage, bounds_of
 from raftkv.wire.parsing import wants_ndjson
-from raftkv.wire.responses import NDJSON, Answer, encode_json, envelope, json_answer, key_lists
+from raftkv.wire.responses import NDJSON, Response, encode_json, envelope, json_response, key_lists
 
 EXPORT_ITEMS = 250  # per page; a page blocks the event loop for 0.7 ms
 STREAMED_BYTES_MIN = 256 << 10  # a list of at least this size is streamed
@@ -28,33 +28,33 @@ PART_BYTES = 64 << 10  # per part of a streamed list
 DEFAULT_LIMITS = Limits()
 
 
-async def list_keys(call: Call) -> Answer | Streamed:
-    query = call.query
-    limit = bounded(call, "limit", "list_items_max")
+async def list_keys(request: Request) -> Response | Streamed:
+    query = request.query
+    limit = bounded(request, "limit", "list_items_max")
     wanted = Range(
         query.get("prefix", b""),
         query.get("start", b""),
         query.get("end") or None,
         query.get("delimiter", b""),
     )
-    await no_body(call)
-    await reach(call)
-    if not await has_changed(call, *bounds_of(wanted)):
+    await no_body(request)
+    await read_barrier(request)
+    if not await has_changed(request, *bounds_of(wanted)):
         return not_changed(query["after"])
     cursor, revision = query.get("cursor"), query.get("revision")
     if revision is None:
-        page = call.service.page(wanted, limit=limit, cursor=cursor)
+        page = request.service.page(wanted, limit=limit, cursor=cursor)
     else:
-        page = await call.service.page_then(revision, wanted, limit=limit, cursor=cursor)
-    call.revision = page.revision  # clients start watching from this revision
+        page = await request.service.page_at(revision, wanted, limit=limit, cursor=cursor)
+    request.revision = page.revision  # clients start watching from this revision
     keys_only = query.get("keys_only", False)
-    if wants_ndjson(call.headers):
+    if wants_ndjson(request.headers):
         headers = () if page.cursor is None else (("Raftkv-Next-Cursor", page.cursor),)
-        head, parts = Answer(200, content_type=NDJSON, headers=headers), _lines(page, keys_only)
+        head, parts = Response(200, content_type=NDJSON, headers=headers), _lines(page, keys_only)
     else:
-        head, parts = Answer(200), _object(page, keys_only, folds=bool(wanted.delimiter))
+        head, parts = Response(200), _object(page, keys_only, folds=bool(wanted.delimiter))
     if page.size >= STREAMED_BYTES_MIN:
-        return Streamed(head, _in_turns(call, parts), holds=page.size)
+        return Streamed(head, _in_turns(request, parts), holds=page.size)
     return msgspec.structs.replace(head, body=b"".join(parts))
 
 
@@ -101,17 +101,17 @@ def _parts(rows: Iterable[Item | Folded]) -> Iterator[list[Item | Folded]]:
     yield part
 
 
-async def _in_turns(call: Call, parts: Iterator[bytes]) -> AsyncIterator[bytes]:
+async def _in_turns(request: Request, parts: Iterator[bytes]) -> AsyncIterator[bytes]:
     """Builds each part only on demand, so a slow reader costs no more than it reads."""
     for part in parts:
         yield part
-        await call.next_turn()
+        await request.next_turn()
 
 
-async def delete_prefix(call: Call) -> Answer:
-    query = call.query
+async def delete_prefix(request: Request) -> Response:
+    query = request.query
     if "start" in query or "end" in query:
-        return await delete_range(call)
+        return await delete_range(request)
     prefix: bytes = query.get("prefix", b"")
     everything = query.get("all", False)
     if not prefix and not everything:
@@ -120,16 +120,16 @@ async def delete_prefix(call: Call) -> Answer:
         )
     if prefix and everything:
         raise BadRequest("query parameter all: it stands beside a prefix; allowed is one of them")
-    limit = bounded(call, "limit", "delete_keys_max")
-    await no_body(call)
-    asked = DeletePrefix(prefix, call.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
-    result = await write(call, DeletePrefix(prefix, limit), asked=asked)
+    limit = bounded(request, "limit", "delete_keys_max")
+    await no_body(request)
+    asked = DeletePrefix(prefix, request.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
+    result = await write(request, DeletePrefix(prefix, limit), asked=asked)
     assert isinstance(result, Deleted)
-    return json_answer(200, {"revision": result.revision, "deleted": result.deleted, "more": result.more})
+    return json_response(200, {"revision": result.revision, "deleted": result.deleted, "more": result.more})
 
 
-async def delete_range(call: Call) -> Answer:
-    query = call.query
+async def delete_range(request: Request) -> Response:
+    query = request.query
     if "prefix" in query or "all" in query:
         raise BadRequest("query parameters: start and end stand beside prefix or all; allowed is one of them")
     start, end = query.get("start", b""), query.get("end") or None
@@ -138,27 +138,29 @@ async def delete_range(call: Call) -> Answer:
             "query parameters start and end: both are empty, which means every key; allowed is one that is "
             "not, or all=true"
         )
-    limit = bounded(call, "limit", "delete_keys_max")
-    await no_body(call)
-    result = await write(call, DeleteRange(start, end, limit))
+    limit = bounded(request, "limit", "delete_keys_max")
+    await no_body(request)
+    result = await write(request, DeleteRange(start, end, limit))
     assert isinstance(result, RangeDeleted)
-    return json_answer(200, {"revision": result.revision, "deleted": result.deleted, "more": result.more})
+    return json_response(200, {"revision": result.revision, "deleted": result.deleted, "more": result.more})
 
 
-async def export(call: Call) -> Streamed:
-    await no_body(call)
-    await reach(call)
-    call.service.exports.check_count(call.connection.who, call.connection)
-    return Streamed(Answer(200, content_type=NDJSON), export_lines(call, call.query.get("prefix", b"")))
+async def export(request: Request) -> Streamed:
+    await no_body(request)
+    await read_barrier(request)
+    request.service.exports.check_count(request.connection.who, request.connection)
+    return Streamed(
+        Response(200, content_type=NDJSON), export_lines(request, request.query.get("prefix", b""))
+    )
 
 
-async def export_lines(call: Call, prefix: bytes) -> AsyncIterator[bytes]:
+async def export_lines(request: Request, prefix: bytes) -> AsyncIterator[bytes]:
     """Yields all items, page by page, as they were when the first line was requested."""
     digest = hashlib.sha256()
     count = 0
-    with call.service.exports.image(prefix, call.connection.who, call.connection) as image:
+    with request.service.exports.image(prefix, request.connection.who, request.connection) as image:
         while page := image.next_page(EXPORT_ITEMS):
-            call.admission.still(call.caller)
+            request.admission.recheck_token(request.caller)
             lines = b"".join(encode_json(envelope(item)) + b"\n" for item in page.items())
             digest.update(lines)
             count += len(page)

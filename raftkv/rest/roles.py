@@ -11,7 +11,7 @@ from typing import Any
 import msgspec
 
 from raftkv.access.key_ranges import FIRST_KEY
-from raftkv.api.request import Call, no_body, read_body
+from raftkv.api.request import Request, no_body, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest
 from raftkv.kv.machine import prefix_end
@@ -19,8 +19,8 @@ from raftkv.kv.operations import DeleteRole, SetRole
 from raftkv.kv.operations.tokens import RoleChanged
 from raftkv.kv.tokens import BUILT_IN, GRANTS_MAX, ROLES_OF_A_PREFIX, Grant, Permission, Role
 from raftkv.service.reads import LINEARIZABLE
-from raftkv.wire.parsing import decoded, shown
-from raftkv.wire.responses import Answer, json_answer
+from raftkv.wire.parsing import decoded, quoted
+from raftkv.wire.responses import Response, json_response
 
 NAME = re.compile(r"[a-z][a-z0-9_.-]{0,62}", re.ASCII)
 _ALLOWED = '{"grants": [{"role": "read|write|admin", "prefix": PREFIX}, {"role": "operator"}, …]}'
@@ -37,53 +37,53 @@ class RoleBody(msgspec.Struct, forbid_unknown_fields=True):
     grants: list[GrantBody]
 
 
-async def list_roles(call: Call) -> Answer:
-    await no_body(call)
-    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    call.admission.still(call.caller)
-    machine = call.service.machine
+async def list_roles(request: Request) -> Response:
+    await no_body(request)
+    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    request.admission.recheck_token(request.caller)
+    machine = request.service.machine
     found = [_described(role) for role in machine.tokens.roles.values()]
-    return json_answer(200, {"revision": machine.revision, "roles": found})
+    return json_response(200, {"revision": machine.revision, "roles": found})
 
 
-async def set_role(call: Call) -> Answer:
-    name = _name(call)
+async def set_role(request: Request) -> Response:
+    name = _name(request)
     if name in BUILT_IN or not NAME.fullmatch(name):
         raise BadRequest(
-            f"path: {shown(name)} is not allowed for a role; allowed are 1 to 63 of a-z 0-9 _ . -, a letter "
+            f"path: {quoted(name)} is not allowed for a role; allowed are 1 to 63 of a-z 0-9 _ . -, a letter "
             f"first, other than {', '.join(BUILT_IN)}"
         )
-    body = await read_body(call, RoleBody, _ALLOWED)
-    role = Role(name, grants_of(body.grants, call))
+    body = await read_body(request, RoleBody, _ALLOWED)
+    role = Role(name, grants_of(body.grants, request))
     for each in role.grants:
         if each.role not in BUILT_IN:
-            raise BadRequest(f"body.grants: {shown(each.role)} is not one of {', '.join(BUILT_IN)}")
-    result = await write(call, SetRole(role))
+            raise BadRequest(f"body.grants: {quoted(each.role)} is not one of {', '.join(BUILT_IN)}")
+    result = await write(request, SetRole(role))
     assert isinstance(result, RoleChanged)
-    return json_answer(200, {**_described(role), "revision": result.revision})
+    return json_response(200, {**_described(role), "revision": result.revision})
 
 
-async def delete_role(call: Call) -> Answer:
-    name = _name(call)
-    await no_body(call)
-    result = await write(call, DeleteRole(name))
+async def delete_role(request: Request) -> Response:
+    name = _name(request)
+    await no_body(request)
+    result = await write(request, DeleteRole(name))
     assert isinstance(result, RoleChanged)
-    return json_answer(200, {"revision": result.revision, "deleted": name})
+    return json_response(200, {"revision": result.revision, "deleted": name})
 
 
-def _name(call: Call) -> str:
-    assert call.rest is not None
-    return decoded(call.rest, "path: name").decode()
+def _name(request: Request) -> str:
+    assert request.rest is not None
+    return decoded(request.rest, "path: name").decode()
 
 
-def grants_of(bodies: Sequence[GrantBody], call: Call) -> tuple[Grant, ...]:
+def grants_of(bodies: Sequence[GrantBody], request: Request) -> tuple[Grant, ...]:
     """Raises BadRequest."""
     if not 1 <= len(bodies) <= GRANTS_MAX:
         raise BadRequest(f"body.grants: there are {len(bodies)}; allowed are 1 to {GRANTS_MAX}")
-    return tuple(_grant(each, f"body.grants[{number}]", call) for number, each in enumerate(bodies))
+    return tuple(_grant(each, f"body.grants[{number}]", request) for number, each in enumerate(bodies))
 
 
-def _grant(body: GrantBody, where: str, call: Call) -> Grant:
+def _grant(body: GrantBody, where: str, request: Request) -> Grant:
     if (body.role in ROLES_OF_A_PREFIX) != (body.prefix is not None):
         raise BadRequest(f"{where}: {', '.join(ROLES_OF_A_PREFIX)} need a prefix, and other roles take none")
     if body.prefix is None:
@@ -94,24 +94,23 @@ def _grant(body: GrantBody, where: str, call: Call) -> Grant:
         raise BadRequest(
             f"{where}.prefix: it holds half a surrogate pair; allowed is any Unicode text"
         ) from error
-    if len(prefix) > call.limits.key_bytes_max:
+    if len(prefix) > request.limits.key_bytes_max:
         raise BadRequest(
-            f"{where}.prefix: it has {len(prefix)} bytes; allowed are {call.limits.key_bytes_max}, as of a "
-            "key"
+            f"{where}.prefix: it has {len(prefix)} bytes, and the limit is {request.limits.key_bytes_max}"
         )
     return Grant(body.role, prefix)
 
 
-async def check_roles(call: Call, grants: Iterable[Grant]) -> None:
+async def check_roles(request: Request, grants: Iterable[Grant]) -> None:
     """Raises BadRequest if a role doesn't exist. Call it on the leader."""
     asked = [each.role for each in grants if each.role not in BUILT_IN]
     if not asked:
         return
-    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    known = call.service.machine.tokens.roles
+    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    known = request.service.machine.tokens.roles
     for name in asked:
         if name not in known:
-            raise BadRequest(f"body.grants: there is no role {shown(name)}; see `raftkv role list`")
+            raise BadRequest(f"body.grants: there is no role {quoted(name)}; see `raftkv role list`")
 
 
 def described_grants(grants: Iterable[Grant]) -> list[dict[str, Any]]:

@@ -145,7 +145,7 @@ SCHEMAS: dict[str, Json] = {
         },
     ),
     "PastChange": record({**REVISION, "time": TIME, "type": CHANGE_TYPE}, CHANGE),
-    **{kind.answer.__name__: _of_result(kind.answer) for kind in POSTED.values()},
+    **{kind.result_type.__name__: _of_result(kind.result_type) for kind in POSTED.values()},
     # These come later to override the derived schemas: `touch` responds like a put, without internal fields.
     "Written": record(REVISION, PREVIOUS),
     "Deleted": record({**REVISION, "deleted": WHOLE}, PREVIOUS),
@@ -341,7 +341,7 @@ ANSWERS: dict[str, Shape] = {
     "put_key": Shape(ref("Written"), {"revision": 57}),
     "delete_key": Shape(ref("Deleted"), {"revision": 58, "deleted": 1}),
     "change_key": Shape(
-        {"anyOf": [ref(kind.answer.__name__) for kind in POSTED.values()]},
+        {"anyOf": [ref(kind.result_type.__name__) for kind in POSTED.values()]},
         {"revision": 59, "value": 42},
     ),
     "list_keys": Shape(

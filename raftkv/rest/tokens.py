@@ -19,7 +19,7 @@ import msgspec
 from raftkv.access.caller import NEVER
 from raftkv.access.guard import Hasher
 from raftkv.access.secret import COST_OF_RANDOM, SALT_BYTES, new_token, split
-from raftkv.api.request import Call, no_body, read_body
+from raftkv.api.request import Request, no_body, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
 from raftkv.kv.operations import CreateIdentityToken, CreateToken, RevokeToken
@@ -28,9 +28,9 @@ from raftkv.kv.operations.tokens import TokenCreated, TokenRefused, TokenRevoked
 from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token, User
 from raftkv.rest.roles import GrantBody, check_roles, described_grants, described_ranges, grants_of
 from raftkv.service.reads import LINEARIZABLE
-from raftkv.wire.parsing import decoded, shown
+from raftkv.wire.parsing import decoded, quoted
 from raftkv.wire.problems import refusal
-from raftkv.wire.responses import Answer, json_answer
+from raftkv.wire.responses import Response, json_response
 
 NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.@-]{0,63}", re.ASCII)
 RATE_MAX = 1_000_000
@@ -63,35 +63,35 @@ class Creator:
     def __init__(self, hasher: Hasher) -> None:
         self._hasher = hasher
 
-    async def create_token(self, call: Call) -> Answer:
-        if "Idempotency-Key" in call.headers:
+    async def create_token(self, request: Request) -> Response:
+        if "Idempotency-Key" in request.headers:
             raise BadRequest(
                 "header Idempotency-Key: a new token is answered once and can't be answered again; leave the "
                 "key out, and look at the list where an outcome is unknown"
             )
-        body = await read_body(call, CreateBody, _ALLOWED)
+        body = await read_body(request, CreateBody, _ALLOWED)
         name, text = new_token()
-        token = self._token(body, name, call)
-        call.target_id = name
+        token = self._token(body, name, request)
+        request.target_id = name
         if body.identity is not None:
-            return await _create_for(body.identity, token, call)
-        call.permit(CreateToken(token))
-        call.service.check_leads()
-        _check_place(call)
-        await check_roles(call, token.grants)
+            return await _create_for(body.identity, token, request)
+        request.permit(CreateToken(token))
+        request.service.check_leads()
+        _check_place(request)
+        await check_roles(request, token.grants)
         parts = split(text)
         assert parts is not None
         token = msgspec.structs.replace(
-            token, hash=await self._hasher.hash(parts[1], token, call.connection.who)
+            token, hash=await self._hasher.hash(parts[1], token, request.connection.who)
         )
-        result = await write(call, CreateToken(token))
+        result = await write(request, CreateToken(token))
         assert isinstance(result, TokenCreated)
-        return json_answer(201, {**described(token), "token": text, "revision": result.revision})
+        return json_response(201, {**described(token), "token": text, "revision": result.revision})
 
-    def _token(self, body: CreateBody, name: str, call: Call) -> Token:
+    def _token(self, body: CreateBody, name: str, request: Request) -> Token:
         if not NAME.fullmatch(body.name):
             raise BadRequest(
-                f"body.name: {shown(body.name)} is not allowed; allowed are 1 to 64 of A-Z a-z 0-9 _ . @ -, "
+                f"body.name: {quoted(body.name)} is not allowed; allowed are 1 to 64 of A-Z a-z 0-9 _ . @ -, "
                 "a letter or digit first"
             )
         for what, value, most in (
@@ -103,95 +103,95 @@ class Creator:
                     f"body.{what}: {value} is not allowed; allowed is a whole number from 0 to {most}"
                 )
         now_ms = int(time.time() * 1000)
-        caller = call.caller
+        caller = request.caller
         expires_ms = now_ms + 1000 * body.expires_in_seconds if body.expires_in_seconds else 0
         if caller.expires_s is not NEVER:
             expires_ms = min(expires_ms or INTEGER_MAX, int(caller.expires_s * 1000))
         return Token(
             name,
             body.name,
-            grants_of(body.grants, call),
+            grants_of(body.grants, request),
             secrets.token_bytes(SALT_BYTES),
             b"",
             COST_OF_RANDOM,
             now_ms,
             expires_ms,
             body.rate,
-            caller.id if caller.token.rules_everything else caller.id + ENDS_WITH_MAKER,
+            caller.id if caller.token.is_root else caller.id + ENDS_WITH_MAKER,
         )
 
 
-def _check_place(call: Call) -> None:
-    count = call.service.machine.tokens.count
-    if count >= TOKENS_MAX - TOKENS_KEPT and b"" not in call.caller.admins:
+def _check_place(request: Request) -> None:
+    count = request.service.machine.tokens.count
+    if count >= TOKENS_MAX - TOKENS_KEPT and b"" not in request.caller.admins:
         raise TooManyTokens(
             f"there are {count} tokens already, and the last {TOKENS_KEPT} of {TOKENS_MAX} are for "
             "administrators of every key; revoke some first"
         )
 
 
-async def _create_for(identity: IdentityBody, token: Token, call: Call) -> Answer:
+async def _create_for(identity: IdentityBody, token: Token, request: Request) -> Response:
     for what, text in (("issuer", identity.issuer), ("subject", identity.subject)):
         if not (0 < len(text) <= IDENTITY_CHARACTERS_MAX and text.isascii() and text.isprintable()):
             raise BadRequest(
-                f"body.identity.{what}: {shown(text)} is not allowed; allowed are 1 to "
+                f"body.identity.{what}: {quoted(text)} is not allowed; allowed are 1 to "
                 f"{IDENTITY_CHARACTERS_MAX} printable ASCII characters"
             )
     fields = msgspec.structs.asdict(token)
     record = IdentityToken(**fields, issuer=identity.issuer, subject=identity.subject)
     record = msgspec.structs.replace(record, salt=b"", cost=(0, 0, 0))
-    call.permit(CreateIdentityToken(record))
-    call.service.check_leads()
-    await check_roles(call, record.grants)
-    result = await write(call, CreateIdentityToken(record))
+    request.permit(CreateIdentityToken(record))
+    request.service.check_leads()
+    await check_roles(request, record.grants)
+    result = await write(request, CreateIdentityToken(record))
     assert isinstance(result, TokenCreated)
-    return json_answer(201, {**described(record), "revision": result.revision})
+    return json_response(201, {**described(record), "revision": result.revision})
 
 
-async def list_tokens(call: Call) -> Answer:
-    await no_body(call)
-    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    call.admission.still(call.caller)
-    machine = call.service.machine
-    found = [described(token) for token in machine.tokens if call.caller.rules(token)]
-    return json_answer(200, {"revision": machine.revision, "tokens": found})
+async def list_tokens(request: Request) -> Response:
+    await no_body(request)
+    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    request.admission.recheck_token(request.caller)
+    machine = request.service.machine
+    found = [described(token) for token in machine.tokens if request.caller.rules(token)]
+    return json_response(200, {"revision": machine.revision, "tokens": found})
 
 
-async def get_own_token(call: Call) -> Answer:
-    await no_body(call)
-    caller = call.caller
+async def get_own_token(request: Request) -> Response:
+    await no_body(request)
+    caller = request.caller
     grants = described_grants(caller.grants)
     grants += [each for each in described_ranges(caller.ranges.permissions) if each not in grants]
-    return json_answer(200, {**described(caller.token), "grants": grants})
+    return json_response(200, {**described(caller.token), "grants": grants})
 
 
-async def revoke_token(call: Call) -> Answer:
-    assert call.rest is not None
-    name = decoded(call.rest, "path: id").decode()
-    await no_body(call)
-    call.service.check_leads()
-    await call.service.reach(LINEARIZABLE, timeout_s=call.timeout_s)
-    token = call.service.machine.tokens.get(name)
+async def revoke_token(request: Request) -> Response:
+    assert request.rest is not None
+    name = decoded(request.rest, "path: id").decode()
+    await no_body(request)
+    request.service.check_leads()
+    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    token = request.service.machine.tokens.get(name)
     if token is not None:
-        call.target_id = token.id
-        if call.admission.guard is not None:
-            call.caller.check_token(token)
-        tokens = call.service.machine.tokens
-        if token.rules_everything and sum(each.rules_everything for each in tokens) == 1:
+        request.target_id = token.id
+        if request.admission.guard is not None:
+            request.caller.check_token(token)
+        tokens = request.service.machine.tokens
+        if token.is_root and sum(each.is_root for each in tokens) == 1:
             refused = refusal(TokenRefused("last_admin"))
             assert refused is not None
             raise refused
-    elif "Idempotency-Key" not in call.headers:  # with a key, this may be a retry
-        raise NoSuchToken(f"there is no token with the id {shown(name)}")
-    result = await write(call, RevokeToken(name))
+    elif "Idempotency-Key" not in request.headers:  # with a key, this may be a retry
+        raise NoSuchToken(f"there is no token with the id {quoted(name)}")
+    result = await write(request, RevokeToken(name))
     assert isinstance(result, TokenRevoked)
     # These are unusable already. The caller's own token may be among them, so they are revoked last.
-    made = call.service.machine.tokens.made_from(name)
+    made = request.service.machine.tokens.made_from(name)
     await asyncio.gather(
-        *(call.service.write(RevokeToken(each.id), timeout_s=call.timeout_s) for each in made),
+        *(request.service.write(RevokeToken(each.id), timeout_s=request.timeout_s) for each in made),
         return_exceptions=True,
     )
-    return json_answer(200, {"revision": result.revision, "revoked": name})
+    return json_response(200, {"revision": result.revision, "revoked": name})
 
 
 def described(token: Token) -> dict[str, Any]:

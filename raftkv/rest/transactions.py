@@ -5,39 +5,41 @@ from __future__ import annotations
 from functools import partial
 from typing import Final
 
-from raftkv.api.request import Call, Planned, Write, refuse_conditions, refuse_media_type
+from raftkv.api.request import Planned, Request, Write, refuse_conditions, refuse_media_type
 from raftkv.kv.operations import Transaction
 from raftkv.kv.operations.transaction import TransactionDone
 from raftkv.rest.bodies import parse_transaction
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.wire.parsing import body_too_large
-from raftkv.wire.responses import JSON, Answer, encode_json, transaction_body
+from raftkv.wire.responses import JSON, Response, encode_json, transaction_body
 
 
-async def _receive(call: Call) -> bytes:
-    refuse_media_type(call, JSON)
-    most, too_large = call.limits.body_bytes_max, partial(body_too_large, call.limits)
-    call.body.check_length(most, too_large)
-    if call.service.leads or call.routing != "forward":
-        call.service.check_leads(keyed="Idempotency-Key" in call.headers)  # before the client sends the body
-    body = await call.body.read(most, too_large)
+async def _receive(request: Request) -> bytes:
+    refuse_media_type(request, JSON)
+    most, too_large = request.limits.body_bytes_max, partial(body_too_large, request.limits)
+    request.body.check_length(most, too_large)
+    if request.service.leads or request.routing != "forward":
+        request.service.check_leads(
+            keyed="Idempotency-Key" in request.headers
+        )  # before the client sends the body
+    body = await request.body.read(most, too_large)
     if len(body) > LONG_BYTES:
-        await call.turn()
+        await request.turn()
     return body
 
 
-def _decode(call: Call) -> Write:
-    body, limits = call.value, call.pipeline.limits
-    refuse_conditions(call)
-    refuse_media_type(call, JSON)
+def _decode(request: Request) -> Write:
+    body, limits = request.value, request.pipeline.limits
+    refuse_conditions(request)
+    refuse_media_type(request, JSON)
     if len(body) > limits.body_bytes_max:
         raise body_too_large(limits, len(body))
     command = parse_transaction(body, limits)
     return Write(command, partial(_encode, command), len(body))
 
 
-def _encode(command: Transaction, call: Call, result: TransactionDone) -> Answer:
-    return Answer(200, encode_json(transaction_body(result, command)))
+def _encode(command: Transaction, request: Request, result: TransactionDone) -> Response:
+    return Response(200, encode_json(transaction_body(result, command)))
 
 
 transact: Final = Planned(_receive, _decode)

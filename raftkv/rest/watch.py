@@ -26,8 +26,8 @@ from typing import Any, Final, Protocol, cast
 
 from msgspec import Raw
 
-from raftkv.api.reads import reach
-from raftkv.api.request import Call, Streamed, no_body
+from raftkv.api.reads import read_barrier
+from raftkv.api.request import Request, Streamed, no_body
 from raftkv.budget import Budget, Part
 from raftkv.errors import BadRequest, Compacted, RaftkvError
 from raftkv.kv import record
@@ -38,8 +38,8 @@ from raftkv.rest.history import change_body, range_of
 from raftkv.service.feeds import Range, Revision
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_after, check_kept
-from raftkv.wire.parsing import shown, wants_ndjson
-from raftkv.wire.responses import EVENTS, NDJSON, Answer, encode_json, envelope
+from raftkv.wire.parsing import quoted, wants_ndjson
+from raftkv.wire.responses import EVENTS, NDJSON, Response, encode_json, envelope
 
 log = logging.getLogger("raftkv.http")
 
@@ -223,7 +223,7 @@ class WatchStream(asyncio.Protocol):
     def abort(self) -> None:
         self._transport.abort()
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         """Evicts the watch. The client can resume on another node without missing anything."""
         self.abort()
         return True
@@ -269,51 +269,53 @@ class Watching:
     def __init__(self, server: Server) -> None:
         self._server = server
 
-    async def watch(self, call: Call) -> Streamed:
+    async def watch(self, request: Request) -> Streamed:
         """Sends the changes from now on, those after a revision, or first the current items."""
-        query = call.query
-        start, end = range_of(call)
-        after = _resume_after(call)
+        query = request.query
+        start, end = range_of(request)
+        after = _resume_after(request)
         initial = query.get("initial", False)
-        events = not wants_ndjson(call.headers)
-        await no_body(call)
-        await reach(call)
-        machine = call.service.machine
+        events = not wants_ndjson(request.headers)
+        await no_body(request)
+        await read_barrier(request)
+        machine = request.service.machine
         check_kept(machine)
         if initial and after is not None and not (machine.history.has(after) and after <= machine.revision):
             after = None  # too old, so the current items replace the missed changes
         if after is not None:
-            after = check_after(machine, after, linearizable=call.freshness().consistency == "linearizable")
+            after = check_after(
+                machine, after, linearizable=request.freshness().consistency == "linearizable"
+            )
         listed = initial and after is None
         is_long = listed and _is_long(machine, start, end)
         if is_long:
-            call.service.exports.check_count(call.connection.who, call.connection)
+            request.service.exports.check_count(request.connection.who, request.connection)
         position = _Position(machine.revision if after is None else after)
-        call.revision = machine.revision  # an NDJSON client that names no position resumes from there
-        check = partial(call.admission.still, call.caller)
+        request.revision = machine.revision  # an NDJSON client that names no position resumes from there
+        check = partial(request.admission.recheck_token, request.caller)
 
         def stream(chunked: bool) -> WatchStream:
             form = Form(events, chunked, query.get("previous", False), query.get("types"))
             return WatchStream(
-                self._server, ((start, end),), form, position.revision, check, call.connection.who
+                self._server, ((start, end),), form, position.revision, check, request.connection.who
             )
 
         form = Form(events, chunked=False)
-        first = _first(call, start, end, form, position, listed=listed, is_long=is_long)
+        first = _first(request, start, end, form, position, listed=listed, is_long=is_long)
         kind = EVENTS if events else NDJSON
-        answer = Answer(200, content_type=kind)
-        return Streamed(answer, first, stream)
+        response = Response(200, content_type=kind)
+        return Streamed(response, first, stream)
 
 
-def _resume_after(call: Call) -> int | None:
+def _resume_after(request: Request) -> int | None:
     """Returns the revision to resume after. Browsers send it in a header when they reconnect."""
-    after: int | None = call.query.get("after")
-    last = call.headers.get("Last-Event-ID")
+    after: int | None = request.query.get("after")
+    last = request.headers.get("Last-Event-ID")
     if last is None:
         return after
     if not _REVISION.fullmatch(last):
         raise BadRequest(
-            f"header Last-Event-ID: {shown(last)} is not allowed; allowed is a revision, such as 57"
+            f"header Last-Event-ID: {quoted(last)} is not allowed; allowed is a revision, such as 57"
         )
     return int(last)
 
@@ -325,7 +327,7 @@ def _is_long(machine: Machine, start: bytes, end: bytes | None) -> bool:
 
 
 async def _first(
-    call: Call,
+    request: Request,
     start: bytes,
     end: bytes | None,
     form: Form,
@@ -343,11 +345,11 @@ async def _first(
         yield b": changes follow\n\n"
 
     def page(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
-        call.admission.still(call.caller)
+        request.admission.recheck_token(request.caller)
         items = [envelope(item) for item in map(record.item, keys, records)]
         return form.message("items", {"revision": revision, "items": items}, resumable=False)
 
-    service, client = call.service, call.connection
+    service, client = request.service, request.connection
     with service.exports.view(start, end, client.who, client, is_long=is_long) as view:
         revision = position.revision = service.machine.revision
         keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)

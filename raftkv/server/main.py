@@ -104,7 +104,7 @@ def _announce(server: NodeServer) -> None:
     if config.log_format == "json":
         log.info("node_ready cluster=%s leader=%s", cluster, leader)
         return
-    where = where_it_answers(config.api[0], server.port, config.client_url)
+    where = listening_urls(config.api[0], server.port, config.client_url)
     print_line(sys.stdout, f"raftkv: {config.name} is ready at {where} (cluster {cluster}, leader {leader})")
 
 
@@ -131,7 +131,7 @@ def _report(config: Config, error: Fatal | SnapshotDamaged, code: int) -> int:
     return code
 
 
-def where_it_answers(host: str, port: int, client_url: str) -> str:
+def listening_urls(host: str, port: int, client_url: str) -> str:
     """Returns the listening URL, followed by the advertised URL if its port differs."""
     advertised = urlsplit(client_url)
     if port == (advertised.port or (443 if advertised.scheme == "https" else 80)):

@@ -302,7 +302,7 @@ async def watch_capacity(service: KVService, config: Config) -> None:
         memory = without_workers(config.limits.memory_bytes_max, config.workers)
         reading = await asyncio.to_thread(resources.read, config.data_dir, memory_bytes_max=memory)
         service.capacity.read(reading)
-        service.capacity.look_at_quota(service.machine.bytes)
+        service.capacity.update_quota(service.machine.bytes)
         await asyncio.sleep(CAPACITY_POLL_S)
 
 

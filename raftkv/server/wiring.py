@@ -181,7 +181,8 @@ def make_service(config: Config, node: RaftNode) -> KVService:
         reads_in_flight_max=limits.reads_in_flight_max,
         idempotency_bytes_max=limits.idempotency_bytes_max,
         list_bytes_max=limits.list_bytes_max,
-        answer_bytes_max=limits.list_bytes_max + limits.value_bytes_max,  # a page, and the value that ends it
+        response_bytes_max=limits.list_bytes_max
+        + limits.value_bytes_max,  # a page, and the value that ends it
         exports_max=limits.exports_max,
         values=node.values,
         requires_token=config.auth == "tokens",

@@ -84,7 +84,7 @@ class Capacity:
             del self._low[reason]
         return low
 
-    def look_at_quota(self, state_bytes: int) -> None:
+    def update_quota(self, state_bytes: int) -> None:
         """Logs when the state reaches the quota, and when it is below it again."""
         over = 0 < self.quota_bytes <= state_bytes
         if over and not self._over_quota:

@@ -129,10 +129,10 @@ class IdempotencyKeys:
         own = min(self._shares.of(owner), taken)
         return self.outcome_bytes_max - taken < own or machine.idempotency_records > self.outcomes_max
 
-    def charge(self, owner: str, keys: Sequence[Idempotency], answer_bytes: int) -> None:
+    def charge(self, owner: str, keys: Sequence[Idempotency], response_bytes: int) -> None:
         """Charges the owner for storing these writes' outcomes. Most replace the client's older outcomes."""
         more = sum(map(self._consensus.machine.keeps_more, keys))
-        self._shares.note(owner, more * OUTCOME_BYTES + answer_bytes)
+        self._shares.note(owner, more * OUTCOME_BYTES + response_bytes)
 
     def refusal(self) -> Overloaded:
         """Returns the error for a new key whose outcome can't be stored."""

@@ -20,7 +20,7 @@ from raftkv.service.consensus import Consensus
 from raftkv.service.exports import Exports
 from raftkv.service.idempotency import IdempotencyKeys
 from raftkv.service.leases import Leases
-from raftkv.service.past import page_then
+from raftkv.service.past import page_at
 from raftkv.service.ranges import Range, RangePage, read_page
 from raftkv.service.reads import LINEARIZABLE, Reads
 from raftkv.service.scans import read_transaction
@@ -42,7 +42,7 @@ class Changed:
 
 
 class KVService:
-    """`name` is the node's name. `answer_bytes_max` limits the response to one write or transaction."""
+    """`name` is the node's name. `response_bytes_max` limits the response to one write or transaction."""
 
     def __init__(
         self,
@@ -55,7 +55,7 @@ class KVService:
         idempotency_bytes_max: int = 256 << 20,
         idempotency_records_max: int = 2_000_000,
         list_bytes_max: int = 8 << 20,
-        answer_bytes_max: int = 9 << 20,
+        response_bytes_max: int = 9 << 20,
         exports_max: int = 4,
         capacity: Capacity | None = None,
         values: ValueStore | None = None,
@@ -81,7 +81,7 @@ class KVService:
             name=name,
             in_flight_max=writes_in_flight_max,
             bytes_in_flight_max=write_bytes_in_flight_max,
-            answer_bytes_max=answer_bytes_max,
+            response_bytes_max=response_bytes_max,
         )
         self.reads = Reads(consensus, in_flight_max=reads_in_flight_max)
         self.leases = Leases(consensus, self.writes, self.reads)
@@ -96,8 +96,8 @@ class KVService:
         # Nearly every request calls these.
         self.check_leads = self.writes.check_leads
         self.write_soon = self.writes.write_soon
-        self.reach = self.reads.reach
-        self.reach_soon = self.reads.reach_soon
+        self.read_barrier = self.reads.read_barrier
+        self.read_barrier_soon = self.reads.read_barrier_soon
 
     @property
     def machine(self) -> Machine:
@@ -136,11 +136,11 @@ class KVService:
                 (command,), done, timeout_s=timeout_s, size_bytes=size_bytes, owner=owner, forward=forward
             )
             return (await future)[0]
-        await self.reach(LINEARIZABLE, timeout_s=timeout_s)
+        await self.read_barrier(LINEARIZABLE, timeout_s=timeout_s)
         if turn is not None:
             await turn()
         machine = self.machine
-        self.writes.check_response_size(command, command.answer_bytes(Incoming(machine)))
+        self.writes.check_response_size(command, command.response_bytes(Incoming(machine)))
         if not machine.level or command.range_keys(machine) <= RANGE_KEYS_MAX:
             return Applied(machine.applied_index, command.apply(machine, machine.revision))
         async with self._long_read:  # one at a time, since each holds its whole result in memory
@@ -150,10 +150,10 @@ class KVService:
         """Like `read_page`, on the current state. Later pages may show a later revision."""
         return read_page(self.machine, wanted, limit=limit, cursor=cursor, bytes_max=self.list_bytes_max)
 
-    async def page_then(self, revision: int, wanted: Range, *, limit: int, cursor: str | None) -> RangePage:
-        """Like `page`, at `revision`. Raises the same errors as `past.page_then`."""
+    async def page_at(self, revision: int, wanted: Range, *, limit: int, cursor: str | None) -> RangePage:
+        """Like `page`, at `revision`. Raises the same errors as `past.page_at`."""
         bytes_max = self.list_bytes_max
-        return await page_then(
+        return await page_at(
             lambda: self.machine, revision, wanted, limit=limit, cursor=cursor, bytes_max=bytes_max
         )
 
@@ -232,7 +232,7 @@ class KVService:
             raise NotReady(status.ready_reason or "the node is not ready yet")
         if not self.takes_clients():
             raise NotReady("no worker process runs, so clients get no answer: the log says why (worker_…)")
-        await self.reach(LINEARIZABLE, timeout_s=timeout_s)
+        await self.read_barrier(LINEARIZABLE, timeout_s=timeout_s)
         if self.lacks_token:
             raise NotReady(
                 "the cluster has no token yet, so nobody is let in: its leader makes the first one, "

@@ -96,7 +96,7 @@ class Leases:
         term = consensus.leadership.term
         for lease in ids:
             consensus.keep_lease(lease)
-        await self._reads.reach(LINEARIZABLE, timeout_s=timeout_s)
+        await self._reads.read_barrier(LINEARIZABLE, timeout_s=timeout_s)
         if consensus.machine.level:
             return await self.renew_all(ids, timeout_s=timeout_s)
         self._writes.check_leads()

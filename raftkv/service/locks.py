@@ -276,7 +276,7 @@ class _Waiter:
             if request.ttl_ms:
                 self._renewed(began, await service.leases.renew(request.lease, timeout_s=request.timeout_s))
             else:
-                await service.reach(LINEARIZABLE, timeout_s=request.timeout_s)
+                await service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
         except (*_UNAVAILABLE, Overloaded):
             if self._gives_up():
                 raise

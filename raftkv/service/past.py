@@ -64,14 +64,14 @@ def check_after(machine: Machine, revision: int, *, linearizable: bool) -> int:
     return revision
 
 
-async def record_then(machine: Callable[[], Machine], revision: int, key: Key) -> Record | None:
+async def record_at(machine: Callable[[], Machine], revision: int, key: Key) -> Record | None:
     """Returns the key's record at `revision`. `machine()` returns the node's current state machine. Raises
     the same errors as `check_revision`, and NotReady if a snapshot is installed meanwhile."""
     past = await _walked(machine, Past(machine(), revision, key, key + b"\0", 1))
     return next(iter(past.scan_page(key, None, 1).records), None)
 
 
-async def page_then(
+async def page_at(
     machine: Callable[[], Machine],
     revision: int,
     wanted: Range,
@@ -80,7 +80,7 @@ async def page_then(
     cursor: str | None,
     bytes_max: int,
 ) -> RangePage:
-    """Like `read_page`, at `revision`. Raises the same errors as `record_then`."""
+    """Like `read_page`, at `revision`. Raises the same errors as `record_at`."""
     start, end = bounds_of(wanted, cursor)
     rows = limit + 1  # one more row shows that there is another page
     past = Past(machine(), revision, start, end, rows, lambda key: folded_into(wanted, key) or key)
@@ -88,16 +88,16 @@ async def page_then(
     return read_page(past, wanted, limit=limit, cursor=cursor, bytes_max=bytes_max)
 
 
-async def everything_then(
+async def scan_at(
     machine: Callable[[], Machine], revision: int, start: Key, end: Key | None, limit: int
 ) -> tuple[list[Key], list[Record]]:
-    """Returns a range's first `limit` keys and records at `revision`. Raises like `record_then`."""
+    """Returns a range's first `limit` keys and records at `revision`. Raises like `record_at`."""
     past = await _walked(machine, Past(machine(), revision, start, end, limit))
     return past.keys[:limit], past.records[:limit]
 
 
-async def count_then(machine: Callable[[], Machine], revision: int, start: Key, end: Key | None) -> int:
-    """Returns the number of keys in the range at `revision`. Raises like `record_then`."""
+async def count_at(machine: Callable[[], Machine], revision: int, start: Key, end: Key | None) -> int:
+    """Returns the number of keys in the range at `revision`. Raises like `record_at`."""
     began = machine()
     check_revision(began, revision)
     was_there: dict[Key, bool] = {}  # for each key that has changed since, whether it existed

@@ -34,17 +34,17 @@ class Reads:
         self._consensus = consensus
         self._in_flight_max = in_flight_max
 
-    async def reach(self, freshness: Freshness, *, timeout_s: float) -> None:
+    async def read_barrier(self, freshness: Freshness, *, timeout_s: float) -> None:
         """Waits until this node's state is fresh enough. Raises NoLeader, NotReady, TooStale or
         Overloaded."""
         self._consensus.check_formed()
         if freshness.min_revision is not None:
             await self._reach_revision(freshness.min_revision, timeout_s)
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self.reach_soon(freshness, callback_for(future), timeout_s=timeout_s)
+        self.read_barrier_soon(freshness, callback_for(future), timeout_s=timeout_s)
         await future
 
-    def reach_soon(
+    def read_barrier_soon(
         self,
         freshness: Freshness,
         done: Callable[[RaftkvError | None], None],

@@ -23,7 +23,7 @@ from raftkv.kv.record import Key, Record
 from raftkv.kv.table import TableView
 from raftkv.model import Applied, Item
 from raftkv.service.feeds import Range
-from raftkv.service.past import count_then, everything_then
+from raftkv.service.past import count_at, scan_at
 
 KEYS_PER_STEP: Final = 1_001  # a page of 1,000 keys, and the key that shows whether more follow
 POINTER_BYTES: Final = 8
@@ -76,7 +76,7 @@ async def scan(
     Raises Compacted, BadRequest for a future revision, and NotReady.
     """
     current, start, end = machine(), query.start, query.end
-    limit = query.limit if query.takes_the_first or not query.limit else 1 << 62
+    limit = query.limit if query.takes_first_keys or not query.limit else 1 << 62
     if revision is None or revision == current.revision:
         revision, count = current.revision, current.items.count_within(start, end)
         if min(count, limit) <= KEYS_PER_STEP:
@@ -85,9 +85,9 @@ async def scan(
             with closing(current.view(start, end)) as view:
                 keys, records = await read_view(view, limit, pause)
     else:
-        count = await count_then(machine, revision, start, end)
-        keys, records = await everything_then(machine, revision, start, end, limit) if limit else ([], [])
-    if not query.takes_the_first:
+        count = await count_at(machine, revision, start, end)
+        keys, records = await scan_at(machine, revision, start, end, limit) if limit else ([], [])
+    if not query.takes_first_keys:
         keys, records = await _filter_and_sort(query, keys, records)
     return Selection(revision, keys, records, count)
 

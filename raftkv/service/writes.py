@@ -25,7 +25,7 @@ from raftkv.errors import (
 )
 from raftkv.kv.operations import Command, Forwarded, Idempotency, Put, RangeTransaction, RenewLeases
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
-from raftkv.kv.operations.transaction import ANSWER_BYTES_MAX
+from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
 from raftkv.model import Applied
 from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.proposals import Done
@@ -47,8 +47,8 @@ Origin = tuple[int, int]  # of forwarded commands: their session, and the number
 
 
 class Writes:
-    """`in_flight` and `bytes_in_flight` count the writes that are waiting to commit. `answer_bytes_in_flight`
-    counts the items in their responses."""
+    """`in_flight` and `bytes_in_flight` count the writes that are waiting to commit.
+    `response_bytes_in_flight` counts the items in their responses."""
 
     def __init__(
         self,
@@ -59,11 +59,11 @@ class Writes:
         name: str,
         in_flight_max: int,
         bytes_in_flight_max: int,
-        answer_bytes_max: int,
+        response_bytes_max: int,
     ) -> None:
         self.in_flight = 0
         self.bytes_in_flight = 0
-        self.answer_bytes_in_flight = 0
+        self.response_bytes_in_flight = 0
         self.draining = False
         self.keys = keys
         self._consensus = consensus
@@ -71,8 +71,8 @@ class Writes:
         self._name = name
         self._in_flight_max = in_flight_max
         self._bytes_in_flight_max = bytes_in_flight_max
-        self._answer_bytes_max = answer_bytes_max
-        self.etcd_response_bytes_max = max(answer_bytes_max, min(bytes_in_flight_max, ANSWER_BYTES_MAX))
+        self._answer_bytes_max = response_bytes_max
+        self.etcd_response_bytes_max = max(response_bytes_max, min(bytes_in_flight_max, RESPONSE_BYTES_MAX))
         # Returns the check of forwarded writes against this node's tokens, which may be newer than the
         # follower's, or None if they need no token.
         self.forwarded_check: Callable[[], Callable[[str, Command], None] | None] = lambda: None
@@ -232,12 +232,12 @@ class Writes:
         keys = keys_of(commands)
         try:
             count = self._admit(commands, size_bytes, owner, keyed=bool(keys))
-            count, answer_bytes = self._answers_that_fit(commands[:count])
+            count, response_bytes = self._answers_that_fit(commands[:count])
             if count < len(commands):
                 commands = commands[:count]
                 keys = keys_of(commands)
                 size_bytes = sum(command.size_bytes for command in commands)
-            pending = _Pending(self, keys, count, size_bytes, answer_bytes, done)
+            pending = _Pending(self, keys, count, size_bytes, response_bytes, done)
             try:
                 proposed = commands if origin is None else _marked(commands, origin)
                 self._consensus.propose_soon(proposed, pending.ended, timeout_s=timeout_s)
@@ -245,7 +245,7 @@ class Writes:
                 pending.end()
                 raise
             if keys and owner:
-                self.keys.charge(owner, keys, answer_bytes)
+                self.keys.charge(owner, keys, response_bytes)
         except RaftkvError as error:
             told = self.keys.truthful(error, keys_of(commands[:1]))
             if told is error:
@@ -259,7 +259,7 @@ class Writes:
         etcds = type(command) is RangeTransaction and self._consensus.machine.level
         most = self.etcd_response_bytes_max if etcds else self._answer_bytes_max
         if size_bytes > most:
-            raise too_much_to_answer(most)
+            raise response_too_large(most)
 
     def _answers_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
         """Returns how many leading commands have responses that fit together, and their size in bytes. The
@@ -268,7 +268,7 @@ class Writes:
         for number, command in enumerate(commands):
             if type(command) is Put and not command.return_previous:  # the common case
                 continue
-            size = command.answer_bytes(Incoming(machine))
+            size = command.response_bytes(Incoming(machine))
             if size > most and not number:
                 self.check_response_size(command, size)
                 total = size
@@ -277,9 +277,9 @@ class Writes:
             if total + size > most:
                 return number, total
             total += size
-        if total and self.answer_bytes_in_flight + total > self._bytes_in_flight_max and self.in_flight:
+        if total and self.response_bytes_in_flight + total > self._bytes_in_flight_max and self.in_flight:
             raise Overloaded(
-                f"the answers of writes that wait for their commit have {self.answer_bytes_in_flight} bytes "
+                f"the responses to uncommitted writes take {self.response_bytes_in_flight} bytes "
                 f"already (--write-bytes-in-flight-max {self._bytes_in_flight_max}); try again shortly"
             )
         return len(commands), total
@@ -334,7 +334,7 @@ def not_leading(leadership: Leadership, name: str, why: Callable[[], str]) -> No
     return NotLeader(f"{leader} leads; writes go to {url}", leader=leader, leader_url=url)
 
 
-def too_much_to_answer(limit: int) -> BadRequest:
+def response_too_large(limit: int) -> BadRequest:
     return BadRequest(
         f"nothing was done: the response would have more than {limit:,} bytes of keys and values "
         "(--list-bytes-max, or --write-bytes-in-flight-max for etcd's API), or, before all members are "
@@ -367,18 +367,18 @@ class _Pending:
         keys: Sequence[Idempotency],
         count: int,
         size_bytes: int,
-        answer_bytes: int,
+        response_bytes: int,
         done: Done,
     ) -> None:
         self._writes = writes
         self._keys = keys
         self._count = count
         self._size_bytes = size_bytes
-        self._answer_bytes = answer_bytes
+        self._answer_bytes = response_bytes
         self._done = done
         writes.in_flight += count
         writes.bytes_in_flight += size_bytes
-        writes.answer_bytes_in_flight += answer_bytes
+        writes.response_bytes_in_flight += response_bytes
         if keys:
             writes.keys.begin(keys)
 
@@ -394,6 +394,6 @@ class _Pending:
         writes = self._writes
         writes.in_flight -= self._count
         writes.bytes_in_flight -= self._size_bytes
-        writes.answer_bytes_in_flight -= self._answer_bytes
+        writes.response_bytes_in_flight -= self._answer_bytes
         if self._keys:
             writes.keys.end(self._keys)

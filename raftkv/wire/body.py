@@ -17,7 +17,7 @@ from typing import Protocol
 from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, Overloaded, RaftkvError
-from raftkv.wire.parsing import shown
+from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import RequestTimeout
 from raftkv.wire.request_head import HEADER
 
@@ -91,7 +91,7 @@ class Chunks:
 
 def _broken(line: bytes) -> BadRequest:
     return BadRequest(
-        f"body: its chunked encoding is broken at {shown(line[:20])}; allowed is what RFC 9112 §7.1 has"
+        f"body: its chunked encoding is broken at {quoted(line[:20])}; allowed is what RFC 9112 §7.1 has"
     )
 
 
@@ -123,13 +123,13 @@ class Carrier(Protocol):
     def gone(self) -> bool: ...
     @property
     def is_idle(self) -> bool: ...
-    def give_way(self) -> bool: ...
+    def evict(self) -> bool: ...
     def no_room(self) -> Overloaded: ...
-    def ask_for_body(self) -> None:
+    def send_continue(self) -> None:
         """Sends 100 Continue."""
         ...
 
-    def go_on_reading(self) -> None: ...
+    def resume_body(self) -> None: ...
 
 
 class Body:
@@ -193,7 +193,7 @@ class Body:
         if not self._skipped:
             self._ahead += pieces
             self._ahead_bytes += sum(map(len, pieces))
-            self._weigh()
+            self._account_memory()
             self._wake()
 
     @property
@@ -237,9 +237,9 @@ class Body:
     def keep(self, size: int) -> None:
         """Records that the reader of `pieces` holds `size` bytes for this request."""
         self._kept = size
-        self._weigh()
+        self._account_memory()
 
-    def _weigh(self) -> None:
+    def _account_memory(self) -> None:
         """Charges the buffered bytes to the budget, and rejects the body if they don't fit."""
         size = self._ahead_bytes + self._kept
         if self._part is None:
@@ -247,15 +247,15 @@ class Body:
                 return
             self._part = Part(self._carrier.server.memory, self._carrier.who, self)
         if not self._part.resize(size):
-            self.give_way()
+            self.evict()
 
     @property
     def is_idle(self) -> bool:
         return self._carrier.is_idle
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         """Evicts the request. Returns False if the body was fully read and the request is executing."""
-        return self.refuse(self._carrier.no_room()) or (self.is_idle and self._carrier.give_way())
+        return self.refuse(self._carrier.no_room()) or (self.is_idle and self._carrier.evict())
 
     def refuse(self, error: RaftkvError) -> bool:
         """Fails the reader with `error`. Returns False if the reader already has the whole body."""
@@ -297,7 +297,7 @@ class Body:
         """Sends 100 Continue if the client waits for it. Call this before the response begins."""
         if self.is_awaited:
             self.awaits_continue = False
-            self._carrier.ask_for_body()
+            self._carrier.send_continue()
 
     async def read(self, limit: int, too_large: TooLarge) -> bytes:
         """Returns the whole body. Raises `too_large(...)`, RequestTimeout, BadRequest or Overloaded."""
@@ -347,5 +347,5 @@ class Body:
         self._ahead.clear()
         self._ahead_bytes = 0
         self._taken += len(piece)
-        self._carrier.go_on_reading()
+        self._carrier.resume_body()
         return piece

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from typing import Final
 
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.wire.parsing import shown
+from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import NotImplementedHere
 
 PREFIX: Final = struct.Struct(">BI")
@@ -57,7 +57,7 @@ def decompress(message: bytes, encoding: str, bytes_max: int, too_large: Callabl
     if encoding == "identity":
         raise BadRequest("the message is marked as compressed, but grpc-encoding names no compression")
     if encoding != "gzip":
-        raise NotImplementedHere(f"grpc-encoding must be gzip or identity, not {shown(encoding)}")
+        raise NotImplementedHere(f"grpc-encoding must be gzip or identity, not {quoted(encoding)}")
     inflater = zlib.decompressobj(_GZIP)
     try:
         data = inflater.decompress(message, bytes_max + 1)

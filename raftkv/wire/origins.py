@@ -54,7 +54,7 @@ def may_be_from_browser(headers: Mapping[bytes, bytes]) -> bool:
     return agent.startswith(b"Mozilla/") and b"PowerShell/" not in agent
 
 
-class Sites:
+class AllowedSites:
     """The accepted hosts and origins. `names` are this node's host names, `origins` are other sites whose
     pages may use it, and `any_host` disables the host check."""
 
@@ -65,7 +65,7 @@ class Sites:
         self._names = frozenset(name.lower().rstrip(".") for name in names)
         self._any_host = any_host
 
-    def answers_to(self, host: str) -> bool:
+    def serves_host(self, host: str) -> bool:
         """Returns whether a Host header is accepted. Browsers treat a name that ends in a number as an IP
         address."""
         name = _name_in(host)
@@ -75,11 +75,11 @@ class Sites:
 
     def knows(self, host: str, headers: Mapping[str, str]) -> bool:
         """Returns True if `check` accepts these headers with any method."""
-        return "Origin" not in headers and "Sec-Fetch-Site" not in headers and self.answers_to(host)
+        return "Origin" not in headers and "Sec-Fetch-Site" not in headers and self.serves_host(host)
 
     def check(self, method: str, host: str, headers: Mapping[str, str]) -> None:
         """Checks a request that a browser may have sent. Raises WrongHost or ForeignOrigin."""
-        if not self.answers_to(host):
+        if not self.serves_host(host):
             raise WrongHost(
                 f"browsers may not reach this node as {_name_in(host)!r}; add the name with --allow-host"
             )

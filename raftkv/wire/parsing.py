@@ -44,7 +44,7 @@ def split_target(target: bytes) -> tuple[bytes, bytes | None]:
         match = _ABSOLUTE_FORM.match(target)
         if match is None:
             raise BadRequest(
-                f"request target: {shown(target)} is not a path; "
+                f"request target: {quoted(target)} is not a path; "
                 "allowed is a path from the root, such as /v1/kv/KEY"
             )
         target = target[match.end() :] or b"/"
@@ -63,7 +63,7 @@ def decoded(raw: bytes, what: str, *, form: bool = False) -> bytes:
         if bad is not None:
             found = raw[bad.start() : bad.start() + 3]
             raise BadRequest(
-                f"{what}: bad percent-encoding {shown(found)} at byte {bad.start()} of it; "
+                f"{what}: bad percent-encoding {quoted(found)} at byte {bad.start()} of it; "
                 "allowed is % and two hexadecimal digits (a percent sign itself is %25)"
             )
         raw = unquote_to_bytes(raw)
@@ -112,7 +112,7 @@ def over_limit(
     return kind(f"{what} {has} {unit}; at most {most} are allowed ({flag})", limit=most, size=size, flag=flag)
 
 
-def shown(value: bytes | str) -> str:
+def quoted(value: bytes | str) -> str:
     """Quotes, escapes and truncates a rejected value for an error message."""
     text = value if isinstance(value, str) else value.decode("utf-8", "backslashreplace")
     cut = text if len(text) <= SHOWN_MAX else text[:SHOWN_MAX] + "…"
@@ -148,7 +148,7 @@ def parse_query(query: bytes | None, allowed: Mapping[str, Parameter], limits: L
         parameter = allowed.get(name)
         if parameter is None:
             names = ", ".join(sorted(allowed)) or "none"
-            raise BadRequest(f"query parameter {shown(said)}: unknown here; allowed: {names}")
+            raise BadRequest(f"query parameter {quoted(said)}: unknown here; allowed: {names}")
         if name in values and not parameter.repeated:
             raise BadRequest(f"query parameter {name}: it stands there more than once; allowed is once")
         # Base64 has plus signs, and no spaces.
@@ -192,7 +192,7 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
         case _:
             parsed = text
     if parsed is None:
-        raise BadRequest(f"{what}: {shown(text)} is not allowed; allowed is {_allowed(parameter, limits)}")
+        raise BadRequest(f"{what}: {quoted(text)} is not allowed; allowed is {_allowed(parameter, limits)}")
     return parsed
 
 
@@ -259,7 +259,7 @@ def ttl_ms_of(ttl: str | float, what: str) -> int:
     ttl_ms = round(float(match[1]) * _TTL_UNITS[match[2]]) if match else 0
     if not TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
         raise BadRequest(
-            f"{what}: {shown(str(ttl))} is not allowed; allowed is a time from 100ms to 3650d, such as 30s, "
+            f"{what}: {quoted(str(ttl))} is not allowed; allowed is a time from 100ms to 3650d, such as 30s, "
             "5m or 12h"
         )
     return ttl_ms
@@ -270,7 +270,7 @@ def wait_s_of(wait: str | float, what: str, limits: Limits) -> float:
     most = limits.timeout_seconds_max
     seconds = _seconds_of(_written(wait))
     if not 0 <= seconds <= most:
-        said = shown(str(wait))
+        said = quoted(str(wait))
         raise BadRequest(f"{what}: {said} is not allowed; allowed is 0, or up to {most}s, such as 30s")
     return seconds
 
@@ -280,7 +280,7 @@ def lease_of(text: str, what: str) -> int:
     lease = int(text, 16) if _LEASE.fullmatch(text) else 0
     if not lease:
         raise BadRequest(
-            f"{what}: {shown(text)} is no lease's id; allowed are 1 to 16 hexadecimal digits, not 0"
+            f"{what}: {quoted(text)} is no lease's id; allowed are 1 to 16 hexadecimal digits, not 0"
         )
     return lease
 
@@ -325,7 +325,7 @@ def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
         if not raw_value.isascii():
             if name in TRACE_HEADERS:
                 continue
-            value = "its value" if name == "Authorization" else shown(raw_value)
+            value = "its value" if name == "Authorization" else quoted(raw_value)
             raise BadRequest(f"header {name}: {value} is not ASCII; allowed is printable ASCII")
         value = raw_value.decode("ascii").strip()
         if name not in found:
@@ -354,7 +354,7 @@ def request_id_of(headers: Mapping[str, str]) -> str | None:
     if value is None or _REQUEST_ID.fullmatch(value):
         return value
     raise BadRequest(
-        f"header Request-Id: {shown(value)} is not allowed; allowed are 1 to 128 printable ASCII characters "
+        f"header Request-Id: {quoted(value)} is not allowed; allowed are 1 to 128 printable ASCII characters "
         "without spaces"
     )
 
@@ -367,7 +367,7 @@ def idempotency_key_of(headers: Mapping[str, str]) -> bytes | None:
 def check_idempotency_key(value: str, what: str) -> bytes:
     if not _IDEMPOTENCY_KEY.fullmatch(value):
         raise BadRequest(
-            f"{what}: {shown(value)} ({len(value)} characters) is not allowed; "
+            f"{what}: {quoted(value)} ({len(value)} characters) is not allowed; "
             "allowed are 1 to 128 printable ASCII characters"
         )
     return value.encode()
@@ -379,7 +379,7 @@ def stored_content_type(value: str | None, what: str, limits: Limits) -> str:
         return DEFAULT_CONTENT_TYPE
     if len(value) > limits.content_type_bytes_max or not _CONTENT_TYPE.fullmatch(value):
         raise BadRequest(
-            f"{what}: {shown(value)} is not a media type; allowed is type/subtype with parameters, such as "
+            f"{what}: {quoted(value)} is not a media type; allowed is type/subtype with parameters, such as "
             f"text/plain; charset=utf-8, in at most {limits.content_type_bytes_max} bytes"
         )
     return value
@@ -399,7 +399,7 @@ def wants_ndjson(headers: Mapping[str, str]) -> bool:
 def check_expect(headers: Mapping[str, str]) -> None:
     expect = headers.get("Expect")
     if expect is not None and expect.lower() != "100-continue":
-        raise BadRequest(f"header Expect: {shown(expect)} is not allowed; allowed is 100-continue")
+        raise BadRequest(f"header Expect: {quoted(expect)} is not allowed; allowed is 100-continue")
 
 
 def route_of(headers: Mapping[str, str], default: str) -> str:
@@ -407,7 +407,7 @@ def route_of(headers: Mapping[str, str], default: str) -> str:
     value = headers.get("Raftkv-Route", default)
     if value not in ("forward", "redirect", "local"):
         raise BadRequest(
-            f"header Raftkv-Route: {shown(value)} is not allowed; allowed is forward, redirect or local"
+            f"header Raftkv-Route: {quoted(value)} is not allowed; allowed is forward, redirect or local"
         )
     return "local" if "Raftkv-Forwarded-By" in headers else value
 
@@ -443,7 +443,7 @@ def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> Wr
     if if_none_match is not None:
         if if_none_match != "*":
             raise BadRequest(
-                f"header If-None-Match: {shown(if_none_match)} is not allowed on a write; allowed is * "
+                f"header If-None-Match: {quoted(if_none_match)} is not allowed on a write; allowed is * "
                 '(only if absent); If-Match: "57" or ?if_revision=57 writes over one revision'
             )
         exists = False
@@ -459,7 +459,7 @@ def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> Wr
     if revision is not None and revisions:
         if revisions != (revision,):
             raise BadRequest(
-                f"query parameter if_revision: {revision} and header If-Match: {shown(if_match or '')} "
+                f"query parameter if_revision: {revision} and header If-Match: {quoted(if_match or '')} "
                 "differ; allowed is one of them"
             )
         revisions = ()
@@ -475,7 +475,7 @@ def _revisions_of(if_match: str) -> tuple[int, ...]:
     for weak, tag in entity_tags("If-Match", if_match):
         if weak or not _REVISION.fullmatch(tag) or int(tag) > INTEGER_MAX:
             raise BadRequest(
-                f"header If-Match: {shown(if_match)} is not allowed; "
+                f"header If-Match: {quoted(if_match)} is not allowed; "
                 'allowed is * or ETags as they came, such as "57" '
                 "(a weak one, W/…, was changed by a proxy: ?if_revision=57 says the same)"
             )
@@ -487,7 +487,7 @@ def entity_tags(name: str, value: str) -> Sequence[tuple[bool, str]]:
     """Returns `(weak, tag)` for each entity tag in a list."""
     if not _ENTITY_TAGS.fullmatch(value):
         raise BadRequest(
-            f"header {name}: {shown(value)} is no list of entity tags; "
+            f"header {name}: {quoted(value)} is no list of entity tags; "
             'allowed is * or quoted ones, such as "57"'
         )
     tags = [(bool(weak), tag) for weak, tag in _ENTITY_TAG.findall(value)]
@@ -534,5 +534,5 @@ def decode_base64(text: str, what: str) -> bytes:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError) as error:
         raise BadRequest(
-            f"{what}: {shown(text)} is not base64 ({error}); allowed is the standard alphabet with padding"
+            f"{what}: {quoted(text)} is not base64 ({error}); allowed is the standard alphabet with padding"
         ) from error

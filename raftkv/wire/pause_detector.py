@@ -33,7 +33,7 @@ _TCP_LAST_DATA_SENT = struct.Struct("=44xI")  # struct tcp_info in linux/tcp.h: 
 _NO_LINGER = struct.pack("ii", 1, 0)
 
 
-class Presence:
+class PauseDetector:
     """Numbers the periods between pauses of this process. `clock` must keep running during a pause.
     `on_return` is called with the length of each pause in seconds."""
 

@@ -22,17 +22,17 @@ from typing import TypeVar, cast
 from raftkv.access.caller import Caller
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest, RaftkvError
-from raftkv.wire.origins import Sites, may_be_from_browser
+from raftkv.wire.origins import AllowedSites, may_be_from_browser
 from raftkv.wire.parsing import (
     WriteConditions,
     check_expect,
     collect_headers,
     idempotency_key_of,
     over_limit,
+    quoted,
     read_conditions,
     request_id_of,
     route_of,
-    shown,
     split_target,
     stored_content_type,
     usable_request_id,
@@ -146,7 +146,7 @@ class Heads:
     HEAD_BYTES_MAX = 512
     ONCE = frozenset({"Idempotency-Key", "Traceparent", "Request-Id"})
 
-    def __init__(self, limits: Limits, sites: Sites) -> None:
+    def __init__(self, limits: Limits, sites: AllowedSites) -> None:
         self._limits = limits
         self._sites = sites
         self._known: dict[bytes, Head] = {}
@@ -215,7 +215,7 @@ def _malformed_header(lines: bytes) -> BadRequest:
         if not HEADER.fullmatch(line):
             name = line.partition(b":")[0]  # the value may be a secret
             return BadRequest(
-                f"headers: the one that begins with {shown(name)} is malformed; allowed is a line such as "
+                f"headers: the one that begins with {quoted(name)} is malformed; allowed is a line such as "
                 "`Name: value`, without control characters, and with \\r\\n at its end"
             )
     raise AssertionError("every line is one")
@@ -230,13 +230,13 @@ def _length_of(about_body: list[tuple[bytes, bytes]]) -> int | None:
     if codings:
         if len(codings) > 1 or codings[0].lower() != b"chunked":
             raise NotImplementedHere(
-                f"header Transfer-Encoding: {shown(b', '.join(codings))} is not implemented; "
+                f"header Transfer-Encoding: {quoted(b', '.join(codings))} is not implemented; "
                 "allowed is chunked"
             )
         return None
     if len(lengths) > 1 or not _LENGTH.fullmatch(lengths[0]):
         raise BadRequest(
-            f"header Content-Length: {shown(b', '.join(lengths))} is not allowed; "
+            f"header Content-Length: {quoted(b', '.join(lengths))} is not allowed; "
             "allowed is one number of bytes"
         )
     return int(lengths[0])
@@ -282,11 +282,11 @@ def _malformed_line(line: bytes) -> RaftkvError:
             return HttpVersionNotSupported(f"{said} is not supported; allowed is HTTP/1.1, or HTTP/1.0")
         if not method.isalpha():
             return NotImplementedHere(
-                f"method {shown(method)} is not implemented; allowed: GET, HEAD, PUT, POST, DELETE"
+                f"method {quoted(method)} is not implemented; allowed: GET, HEAD, PUT, POST, DELETE"
             )
         if not target.isascii():
             return BadRequest(
-                f"request target: {shown(target)} holds bytes that are not ASCII; "
+                f"request target: {quoted(target)} holds bytes that are not ASCII; "
                 "allowed are UTF-8 bytes, each percent-encoded"
             )
         try:
@@ -294,6 +294,6 @@ def _malformed_line(line: bytes) -> RaftkvError:
         except BadRequest as error:
             return error
     return BadRequest(
-        f"the request does not begin as HTTP/1.1 does: its first line is {shown(line)}; "
+        f"the request does not begin as HTTP/1.1 does: its first line is {quoted(line)}; "
         "allowed is a line such as `GET /v1/kv/KEY HTTP/1.1`, with \\r\\n at its end"
     )

@@ -94,7 +94,7 @@ def transaction_body(done: TransactionDone, command: Transaction) -> dict[str, A
 # --- complete responses ------------------------------------------------------------------------------------
 
 
-class Answer(msgspec.Struct, frozen=True, gc=False):
+class Response(msgspec.Struct, frozen=True, gc=False):
     """A complete response. `headers` are added to the common ones, and `close` closes the connection
     afterwards. `fields` holds preformatted header lines for the most frequent responses."""
 
@@ -106,14 +106,14 @@ class Answer(msgspec.Struct, frozen=True, gc=False):
     fields: str = ""
 
 
-def json_answer(status: int, body: object, *headers: tuple[str, str]) -> Answer:
-    return Answer(status, encode_json(body), JSON, headers)
+def json_response(status: int, body: object, *headers: tuple[str, str]) -> Response:
+    return Response(status, encode_json(body), JSON, headers)
 
 
 STATUS_LINES = {status: f"HTTP/1.1 {status} {reason(status)}\r\n" for status in range(200, 600)}
 
 
-def item_answer(item: Item) -> Answer:
+def item_response(item: Item) -> Response:
     """Returns a raw value. It is sandboxed because a client chose its content and type, so a browser must not
     run it as a page of this node. The type is validated again, since older releases stored types with line
     breaks."""
@@ -124,37 +124,37 @@ def item_answer(item: Item) -> Answer:
         ("Content-Security-Policy", "default-src 'none'; sandbox"),
     )
     fits = kind.isascii() and kind.isprintable()
-    return Answer(200, item.value, kind if fits else DEFAULT_CONTENT_TYPE, headers)
+    return Response(200, item.value, kind if fits else DEFAULT_CONTENT_TYPE, headers)
 
 
-def value_answer(revision: int, value: bytes) -> Answer:
-    """Like `item_answer`, for a value of the default type, at a third of the cost."""
+def value_response(revision: int, value: bytes) -> Response:
+    """Like `item_response`, for a value of the default type, at a third of the cost."""
     fields = (
         f"Content-Type: {DEFAULT_CONTENT_TYPE}\r\nContent-Length: {len(value)}\r\n"
         f'ETag: "{revision}"\r\nX-Content-Type-Options: nosniff\r\n'
     )
-    return Answer(200, value, fields=fields)
+    return Response(200, value, fields=fields)
 
 
-def written_answer(status: int, revision: int) -> Answer:
+def written_response(status: int, revision: int) -> Response:
     """Returns the response to a put."""
     body = b'{"revision":%d}' % revision
     fields = f'Content-Type: {JSON}\r\nContent-Length: {len(body)}\r\nETag: "{revision}"\r\n'
-    return Answer(status, body, fields=fields)
+    return Response(status, body, fields=fields)
 
 
-def fields_of(answer: Answer, *, chunked: bool | None = None) -> str:
+def fields_of(response: Response, *, chunked: bool | None = None) -> str:
     """Returns the response's own header lines. `chunked` is None for a body of known length, True for a
     chunked body, and False for one that ends with the connection. Values must not contain line breaks."""
-    if answer.fields:
-        return answer.fields
+    if response.fields:
+        return response.fields
     fields = ""
-    if answer.status != 304:
-        fields = f"Content-Type: {answer.content_type}\r\n"
+    if response.status != 304:
+        fields = f"Content-Type: {response.content_type}\r\n"
         if chunked is None:
-            fields += f"Content-Length: {len(answer.body)}\r\n"
+            fields += f"Content-Length: {len(response.body)}\r\n"
         else:
             fields += "X-Accel-Buffering: no\r\n"  # otherwise nginx delays events until its buffer fills
-    for name, value in answer.headers:
+    for name, value in response.headers:
         fields += f"{name}: {value}\r\n"
     return fields + "Transfer-Encoding: chunked\r\n" if chunked else fields

@@ -31,23 +31,23 @@ from raftkv.workers.following import Following
 from raftkv.workers.frames import (
     MESSAGE,
     PIECE_BYTES,
-    Answered,
-    Asked,
     Close,
     Count,
     Counted,
     Denied,
     Failure,
-    Follow,
     FromWorker,
     Known,
     Leads,
+    LookUpToken,
     Message,
-    Next,
+    PollWatches,
     Read,
+    Requests,
+    Responses,
     Retire,
     Tokens,
-    Who,
+    WatchEvents,
     Write,
     encode,
     encode_result,
@@ -100,12 +100,12 @@ class Link:
             self.drop()
             return
         match _decode(payload):
-            case Asked() as asked:
+            case Requests() as asked:
                 self._asked(asked)
-            case Follow() as follow:
+            case PollWatches() as follow:
                 for wanted in follow.wanted:
                     self._following.begin(wanted)
-            case Who() as who:
+            case LookUpToken() as who:
                 self._server.start(self._identify(who.authorization, who.address))
             case Denied() as denied:
                 error = denied.error.error()
@@ -115,7 +115,7 @@ class Link:
                 if waiting is not None and not waiting.done():
                     waiting.set_result(counted)
 
-    def _asked(self, asked: Asked) -> None:
+    def _asked(self, asked: Requests) -> None:
         self._server.asked = asked.who
         guard = self._server.admission.guard
         if guard is None or self._knows_tokens(asked.tokens):
@@ -188,7 +188,7 @@ class Link:
                     self._fail(each[0], error)
 
         try:
-            self._service.reach_soon(freshness, done, timeout_s=timeout_s, count=len(reads))
+            self._service.read_barrier_soon(freshness, done, timeout_s=timeout_s, count=len(reads))
         except RaftkvError as error:
             done(error)
 
@@ -214,7 +214,7 @@ class Link:
         return found
 
     def _left(self, found: list[tuple[int, bytes | None]]) -> list[tuple[int, int]]:
-        """Returns the remaining lease times for `Answered.left`."""
+        """Returns the remaining lease times for `Responses.left`."""
         leases = [(number, lease(record)) for number, record in found if record]
         left = [(number, self._service.lease_left_ms(each)) for number, each in leases if each]
         return [(number, left_ms) for number, left_ms in left if left_ms is not None]
@@ -243,7 +243,7 @@ class Link:
                 self._long[caller] = reads  # moves the caller to the back of the queue
             if monotonic() < until:
                 found = [(number, self._service.machine.lookup(key))]
-                self.send(Answered(self._service.machine.revision, [], [], [], found, self._left(found)))
+                self.send(Responses(self._service.machine.revision, [], [], [], found, self._left(found)))
                 self._flush()
             else:
                 self._fail(
@@ -253,11 +253,11 @@ class Link:
 
     # --- watches -----------------------------------------------------------------------------------
 
-    def _tell_next(self, answer: Next) -> None:
+    def _tell_next(self, response: WatchEvents) -> None:
         """Sends large messages one at a time, so that they don't delay small responses."""
         self.tell()  # the worker needs current tokens to authorize its watches
-        self.send(answer)
-        if len(answer.message) > PIECE_BYTES:
+        self.send(response)
+        if len(response.message) > PIECE_BYTES:
             self._following.paused = True
             asyncio.get_running_loop().call_soon(self._tell_watches_again)
 
@@ -343,7 +343,7 @@ class Link:
             found = self._found() if self._reached and not self._paused else []
             revision = self._service.machine.revision
             left = self._left(found)
-            self._out.append(Answered(revision, self._written, self._results, self._failed, found, left))
+            self._out.append(Responses(revision, self._written, self._results, self._failed, found, left))
             self._written, self._results, self._failed = [], [], []
         out, self._out = self._out, []
         self._transport.write(b"".join([frame(MESSAGE, encode(message)) for message in out]))

@@ -15,7 +15,7 @@ from raftkv.errors import InternalError, RaftkvError
 from raftkv.rest.watch import Form
 from raftkv.service.feeds import Range
 from raftkv.service.watches import Watches
-from raftkv.workers.frames import Failure, Next, Wanted
+from raftkv.workers.frames import Failure, Wanted, WatchEvents
 
 log = logging.getLogger("raftkv.http")
 
@@ -23,7 +23,7 @@ log = logging.getLogger("raftkv.http")
 class Following:
     """The watchers of one worker process."""
 
-    def __init__(self, watches: Watches, followers: object, send: Callable[[Next], None]) -> None:
+    def __init__(self, watches: Watches, followers: object, send: Callable[[WatchEvents], None]) -> None:
         self.watches = watches
         self.send = send
         self.paused = False  # the worker is not keeping up
@@ -76,14 +76,14 @@ class WorkerWatcher:
         self.position = piece.position
         whole = self.feed.is_whole(piece.position)
         if piece.message or (last and whole):
-            self._end(Next(self._number, piece.position, piece.message, last and whole))
+            self._end(WatchEvents(self._number, piece.position, piece.message, last and whole))
             return None
         return not whole
 
     def progress(self, revision: int) -> None:
         if not self._following.paused:
             revision = max(revision, self.position)
-            self._end(Next(self._number, revision, self._form.progress(revision)))
+            self._end(WatchEvents(self._number, revision, self._form.progress(revision)))
 
     def abort(self) -> None:
         """Unregisters the watcher without responding to the worker."""
@@ -92,8 +92,8 @@ class WorkerWatcher:
         following.watches.leave(self.feed, self)
 
     def fail(self, error: RaftkvError) -> None:
-        self._end(Next(self._number, self.position, error=Failure.of(error)))
+        self._end(WatchEvents(self._number, self.position, error=Failure.of(error)))
 
-    def _end(self, answer: Next) -> None:
+    def _end(self, response: WatchEvents) -> None:
         self.abort()
-        self._following.send(answer)
+        self._following.send(response)

@@ -135,7 +135,7 @@ Read = tuple[int, float, str, bytes, int | None, bool, bool]
 Wanted = tuple[int, tuple[Range, ...], Form, int]
 
 
-class Asked(Message, frozen=True, gc=False, tag="a"):
+class Requests(Message, frozen=True, gc=False, tag="a"):
     """The requests of one iteration of a worker's loop. Writes are in order and numbered consecutively.
     `tokens` is the number of the newest `Tokens` when they were admitted. `who` is the `Connection.who` of
     the last request."""
@@ -146,13 +146,13 @@ class Asked(Message, frozen=True, gc=False, tag="a"):
     reads: list[Read]
 
 
-class Follow(Message, frozen=True, gc=False, tag="f"):
-    """Requests the events after each position. The node responds with `Next` once there are some."""
+class PollWatches(Message, frozen=True, gc=False, tag="f"):
+    """Requests the events after each position. The node responds with `WatchEvents` once there are some."""
 
     wanted: list[Wanted]
 
 
-class Who(Message, frozen=True, gc=False, tag="w"):
+class LookUpToken(Message, frozen=True, gc=False, tag="w"):
     """Asks who owns a token. The node responds with `Known` if the token is valid."""
 
     authorization: str
@@ -179,11 +179,11 @@ class Counted(Message, frozen=True, gc=False, tag="c"):
     causes: list[tuple[str, str, int]]
 
 
-FromWorker = Asked | Follow | Who | Denied | Counted
+FromWorker = Requests | PollWatches | LookUpToken | Denied | Counted
 
 
-class Answered(Message, frozen=True, gc=False, tag="A"):
-    """Responses to `Asked`. `revision` is the store's revision, at which all of `found` was read.
+class Responses(Message, frozen=True, gc=False, tag="A"):
+    """Responses to `Requests`. `revision` is the store's revision, at which all of `found` was read.
 
     `written` has the number of the first of several writes and the revision of each, negated if the key is
     new. Where a revision is 0, `results` has the result, its kind and whether it was replayed.
@@ -202,8 +202,8 @@ class Answered(Message, frozen=True, gc=False, tag="A"):
     left: list[tuple[int, int]]
 
 
-class Next(Message, frozen=True, gc=False, tag="N"):
-    """The response to `Follow`. `message` brings the watches up to `position`, and `last` ends them. If
+class WatchEvents(Message, frozen=True, gc=False, tag="N"):
+    """The response to `PollWatches`. `message` brings the watches up to `position`, and `last` ends them. If
     `error` is set, there is no message and the watches end with that error."""
 
     number: int
@@ -232,7 +232,8 @@ class Tokens(Message, frozen=True, gc=False, tag="T"):
 
 
 class Known(Message, frozen=True, gc=False, tag="K"):
-    """The response to `Who`: the token belongs to `caller`. `expires_s` is None if it never expires."""
+    """The response to `LookUpToken`: the token belongs to `caller`. `expires_s` is None if it never
+    expires."""
 
     authorization: str
     caller: str
@@ -253,7 +254,7 @@ class Close(Message, frozen=True, gc=False, tag="X"):
     """Tells the worker to close all connections."""
 
 
-ToWorker = Answered | Next | Leads | Tokens | Known | Count | Retire | Close
+ToWorker = Responses | WatchEvents | Leads | Tokens | Known | Count | Retire | Close
 
 
 class Failure(Message, frozen=True, gc=False):

@@ -29,8 +29,6 @@ from raftkv.service.writes import Origin, not_leading
 from raftkv.workers.frames import (
     LINK,
     MESSAGE,
-    Answered,
-    Asked,
     Close,
     Count,
     Counted,
@@ -38,11 +36,13 @@ from raftkv.workers.frames import (
     FromWorker,
     Known,
     Leads,
-    Next,
     Read,
+    Requests,
+    Responses,
     Retire,
     Tokens,
     ToWorker,
+    WatchEvents,
     Write,
     encode,
     frame,
@@ -63,7 +63,7 @@ class Node(asyncio.Protocol):
         self.machine = Machine()  # with the node's revision and tokens, and without data
         self.leadership = Leadership("follower", 0, None, None)
         self.ready = asyncio.Event()  # set once the leadership and tokens have arrived
-        self.on_next: Callable[[Next], None] = lambda answer: None
+        self.on_next: Callable[[WatchEvents], None] = lambda response: None
         self.on_known: Callable[[Known], None] = lambda known: None
         self.on_count: Callable[[int], Counted] = lambda number: Counted(number, [], [], [])
         self.on_retire: Callable[[], None] = lambda: None
@@ -131,17 +131,17 @@ class Node(asyncio.Protocol):
         writes, reads = self._writes, self._reads
         self._writes, self._reads = [], []
         if self._asked_in == self._stay():
-            self.send(Asked(self.tokens, self._who(), writes, reads))
+            self.send(Requests(self.tokens, self._who(), writes, reads))
 
     # --- messages from the node --------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
         for _, payload in self._frames.take(data):
             match _decode(payload):
-                case Answered() as answered:
-                    self._answered(answered)
-                case Next() as answer:
-                    self.on_next(answer)
+                case Responses() as responded:
+                    self._answered(responded)
+                case WatchEvents() as response:
+                    self.on_next(response)
                 case Leads() as leads:
                     role = cast(Role, leads.role)
                     self.leadership = Leadership(
@@ -158,22 +158,22 @@ class Node(asyncio.Protocol):
                 case Close():
                     self.on_close()
 
-    def _answered(self, answered: Answered) -> None:
-        self.machine.revision = answered.revision
+    def _answered(self, responded: Responses) -> None:
+        self.machine.revision = responded.revision
         waiting = self._waiting
-        results = {number: (kind, data, replayed) for number, kind, data, replayed in answered.results}
-        for first, revisions in answered.written:
+        results = {number: (kind, data, replayed) for number, kind, data, replayed in responded.results}
+        for first, revisions in responded.written:
             for number, revision in enumerate(revisions, first):
                 if revision:
                     waiting.pop(number)((Applied(0, Written(abs(revision), revision < 0)),))
                 else:
                     kind, data, replayed = results[number]
                     waiting.pop(number)((Applied(0, result_of(kind, data), replayed),))
-        for first, count, failure in answered.failed:
+        for first, count, failure in responded.failed:
             for number in range(first, first + count):
                 waiting.pop(number)(failure.error())
-        left = dict(answered.left)
-        for number, record in answered.found:
+        left = dict(responded.left)
+        for number, record in responded.found:
             self.left_ms = left.get(number)
             waiting.pop(number)(record)
 
@@ -200,7 +200,7 @@ class NodeService(KVService):
         self.write_soon = self._write_soon
         self.held = HeldWatches(node.send, lambda turn: asyncio.get_running_loop().call_soon(turn))
         self.watches = cast(Watches, self.held)  # as far as a `WatchStream` needs it
-        node.on_next = self.held.answered
+        node.on_next = self.held.responded
 
     def _check_leads(self, *, keyed: bool = False) -> None:
         """Like `Writes.check_leads`. The node checks again, since it may have newer information."""

@@ -26,7 +26,7 @@ from typing import Any, cast
 from raftkv.access.audit import Audit
 from raftkv.access.guard import Unverified
 from raftkv.api.pipeline import Pipeline
-from raftkv.api.request import Call, Lookup, Plan, Write
+from raftkv.api.request import Lookup, Plan, Request, Write
 from raftkv.api.telemetry.samples import http_samples, tls_samples
 from raftkv.api.writes import fenced
 from raftkv.errors import RaftkvError, Unauthenticated
@@ -41,11 +41,11 @@ from raftkv.net.tls.port import secured
 from raftkv.raft.protocol import WITH_HISTORY
 from raftkv.rest.watch import WatchStream
 from raftkv.wire.request_head import Head
-from raftkv.workers.frames import Client, Counted, Denied, Failure, Known, Watch, Who
+from raftkv.workers.frames import Client, Counted, Denied, Failure, Known, LookUpToken, Watch
 from raftkv.workers.lending import NodeStreams, connected
 from raftkv.workers.links import counted
 from raftkv.workers.node import Node, NodeService
-from raftkv.workers.watches import still
+from raftkv.workers.watches import recheck_token
 
 log = logging.getLogger("raftkv.http")
 
@@ -61,56 +61,58 @@ class WorkerPipeline(Pipeline):
     def _guard_forwarded_writes(self) -> None:
         """Followers forward to the node, not to its workers."""
 
-    def _recognize(self, call: Call) -> None:
+    def _recognize(self, request: Request) -> None:
         try:
-            super()._recognize(call)
+            super()._recognize(request)
         except (Unverified, Unauthenticated):  # only the node knows the identity providers
-            self.server.ask_who(call)
+            self.server.look_up_token(request)
             raise
 
-    def _can_start(self, call: Call, plan: Plan) -> bool:
+    def _can_start(self, request: Request, plan: Plan) -> bool:
         """Only the node counts requests against a rate limit, records denials, and knows why there is no
         leader. It also has the leases and ranges that commands above the first level depend on."""
-        if call.caller.bucket is not None:
+        if request.caller.bucket is not None:
             return False
         if type(plan) is Write:
-            command = fenced(call, plan.command)
+            command = fenced(request, plan.command)
             if command.level >= WITH_HISTORY or self.service.leadership.leader is None:
                 return False
-            call.permit(command)
+            request.permit(command)
         if self.admission.guard is not None:
-            self._authorize(call)
-        return super()._can_start(call, plan)
+            self._authorize(request)
+        return super()._can_start(request, plan)
 
-    def _read_barrier(self, call: Call, plan: Lookup) -> None:
-        self._fetch(call, whole=call.connection.is_next(call))
+    def _read_barrier(self, request: Request, plan: Lookup) -> None:
+        self._fetch(request, whole=request.connection.is_next(request))
 
-    def _fetch(self, call: Call, *, whole: bool) -> None:
-        plan, caller = cast(Lookup, call.plan), call.caller.id or call.connection.who
-        done = partial(self._fetched, call)
+    def _fetch(self, request: Request, *, whole: bool) -> None:
+        plan, caller = cast(Lookup, request.plan), request.caller.id or request.connection.who
+        done = partial(self._fetched, request)
         self.server.node.read(
-            plan.key, plan.freshness, done, timeout_s=call.timeout_s, caller=caller, whole=whole
+            plan.key, plan.freshness, done, timeout_s=request.timeout_s, caller=caller, whole=whole
         )
 
-    def _fetched(self, call: Call, found: Record | RaftkvError | None) -> None:
+    def _fetched(self, request: Request, found: Record | RaftkvError | None) -> None:
         node = self.server.node
         if isinstance(found, RaftkvError):
-            self.fail(call, found)
-        elif found != b"" and call.connection.is_next(call):
-            self._found(call, found)
-        elif call.connection.is_next(call):
-            self._fetch(call, whole=True)
+            self.fail(request, found)
+        elif found != b"" and request.connection.is_next(request):
+            self._found(request, found)
+        elif request.connection.is_next(request):
+            self._fetch(request, whole=True)
         else:
-            call.deferred = partial(self._use_or_fetch, found, node.machine.revision, node.left_ms)
+            request.deferred = partial(self._use_or_fetch, found, node.machine.revision, node.left_ms)
 
-    def _use_or_fetch(self, found: Record | None, revision: int, left_ms: int | None, call: Call) -> None:
+    def _use_or_fetch(
+        self, found: Record | None, revision: int, left_ms: int | None, request: Request
+    ) -> None:
         """Fetches again if the record was too large to buffer here, or if the revision has changed."""
         node = self.server.node
         if found != b"" and revision == node.machine.revision:
             node.left_ms = left_ms
-            self._found(call, found)
+            self._found(request, found)
         else:
-            self._fetch(call, whole=True)
+            self._fetch(request, whole=True)
 
 
 class WorkerConnection(Connection):
@@ -189,7 +191,7 @@ class WorkerConnection(Connection):
         if self.gone:
             return
         server = cast(WorkerServer, self.server)
-        check = still(server.admission, watch)
+        check = recheck_token(server.admission, watch)
         follower = WatchStream(server, watch.ranges, watch.form, watch.position, check, watch.who)
         self._leave_to(follower)
         if paused:
@@ -210,7 +212,7 @@ class WorkerConnection(Connection):
             super().check_timeouts(now)
 
 
-class ToldAudit(Audit):
+class ForwardedAudit(Audit):
     """Reports denied requests to the node."""
 
     def __init__(self, node: Node) -> None:
@@ -233,7 +235,7 @@ class WorkerServer(ApiServer):
         self._asked: set[str] = set()
         self._asked_with = 0  # the number of the `Tokens` that `_asked` applies to
         service = NodeService(node, name)
-        super().__init__(service, audit=ToldAudit(node), **options)
+        super().__init__(service, audit=ForwardedAudit(node), **options)
         cast(WorkerPipeline, self.pipeline).server = self
         self._watches = service.held
         node.on_known = self._known
@@ -257,16 +259,16 @@ class WorkerServer(ApiServer):
 
     # --- authentication ----------------------------------------------------------------------------
 
-    def ask_who(self, call: Call) -> None:
+    def look_up_token(self, request: Request) -> None:
         """Asks the node who owns this token, so that later requests with it can be served here."""
-        authorization = self.admission.shown(call.head, call.connection.certificate)
+        authorization = self.admission.credentials(request.head, request.connection.certificate)
         if self._asked_with != self.node.tokens or len(self._asked) >= ASKED_MAX:
             self._asked_with = self.node.tokens
             self._asked.clear()
         if authorization is None or authorization in self._asked:
             return
         self._asked.add(authorization)
-        self.node.send(Who(authorization, call.connection.who))
+        self.node.send(LookUpToken(authorization, request.connection.who))
 
     def _known(self, known: Known) -> None:
         guard = self.admission.guard
@@ -285,7 +287,7 @@ class WorkerServer(ApiServer):
             replace(each, value=each.value - lent) if each.name == "http_connections" else each
             for each in http_samples(self)
         ]
-        # The node already counts each pending `Follow` request as a watch.
+        # The node already counts each pending `PollWatches` request as a watch.
         held = self._watches.count - len(self._watches.asked)
         samples.append(Sample("watches", "Watches on this node.", held, {}))
         samples += [each for each in tls_samples(self.security) if each.name == "tls_handshakes_refused"]

@@ -16,7 +16,7 @@ from raftkv.api.admission import Admission
 from raftkv.rest.watch import Form
 from raftkv.service.feeds import BYTES_SENT_A_WORK, Range, Watcher
 from raftkv.service.watches import TURN_WORK
-from raftkv.workers.frames import Follow, Next, Wanted, Watch
+from raftkv.workers.frames import PollWatches, Wanted, Watch, WatchEvents
 
 
 class HeldFeed:
@@ -27,9 +27,9 @@ class HeldFeed:
         self.form = form
         self.watchers = 0
         self.waiting: dict[int, dict[Watcher, None]] = {}  # awaiting the node's response, by position
-        self.next: Next  # the response for the watcher being served
+        self.next: WatchEvents  # the response for the watcher being served
 
-    def after(self, position: int) -> Next:
+    def after(self, position: int) -> WatchEvents:
         """Raises the error that ends the watch."""
         if self.next.error is not None:
             raise self.next.error.error()
@@ -43,7 +43,9 @@ class HeldFeed:
 class HeldWatches:
     """`soon` is the same as for `Watches`."""
 
-    def __init__(self, ask: Callable[[Follow], None], soon: Callable[[Callable[[], None]], object]) -> None:
+    def __init__(
+        self, ask: Callable[[PollWatches], None], soon: Callable[[Callable[[], None]], object]
+    ) -> None:
         self.count = 0
         self.asked: dict[int, tuple[HeldFeed, int]] = {}  # pending requests, with the position of each
         self._ask = ask
@@ -51,7 +53,7 @@ class HeldWatches:
         self._feeds: dict[tuple[tuple[Range, ...], Form], HeldFeed] = {}
         self._questions = 0
         self._wanted: list[Wanted] = []  # requests not yet sent
-        self._due: deque[tuple[HeldFeed, int, Next, Watcher]] = deque()  # with the position it is for
+        self._due: deque[tuple[HeldFeed, int, WatchEvents, Watcher]] = deque()  # with the position it is for
         self._turning = False
 
     def follow(self, watcher: Watcher, ranges: tuple[Range, ...], form: Form) -> HeldFeed:
@@ -82,9 +84,9 @@ class HeldWatches:
     def reached(self, feed: HeldFeed, watcher: Watcher) -> int:
         return watcher.position
 
-    def answered(self, answer: Next) -> None:
-        feed, position = self.asked.pop(answer.number)
-        self._due += [(feed, position, answer, watcher) for watcher in feed.waiting.pop(position)]
+    def responded(self, response: WatchEvents) -> None:
+        feed, position = self.asked.pop(response.number)
+        self._due += [(feed, position, response, watcher) for watcher in feed.waiting.pop(position)]
         self._turn_soon()
 
     def _turn_soon(self) -> None:
@@ -96,12 +98,12 @@ class HeldWatches:
         """Serves a bounded number of watchers, then yields to the event loop."""
         work = 0
         while self._due and work < TURN_WORK:
-            feed, position, answer, watcher = self._due.popleft()
-            work += 1 + len(answer.message) // BYTES_SENT_A_WORK
+            feed, position, response, watcher = self._due.popleft()
+            work += 1 + len(response.message) // BYTES_SENT_A_WORK
             if watcher.position != position:
                 continue  # it was paused and resumed, so it is queued twice
-            feed.next = answer
-            if watcher.take(last=answer.last) is not None:
+            feed.next = response
+            if watcher.take(last=response.last) is not None:
                 self.resume(feed, watcher)
             del feed.next  # it may be long
         if self._due:
@@ -110,10 +112,10 @@ class HeldWatches:
         self._turning = False
         if self._wanted:
             wanted, self._wanted = self._wanted, []
-            self._ask(Follow(wanted))
+            self._ask(PollWatches(wanted))
 
 
-def still(admission: Admission, watch: Watch) -> Callable[[], None]:
+def recheck_token(admission: Admission, watch: Watch) -> Callable[[], None]:
     """Returns the check of a `WatchStream`, which raises Unauthenticated if the caller's token has changed
     since the node admitted the watch. The node sends its newest tokens first, so the first check has them."""
     caller: Caller | None = None
@@ -128,6 +130,6 @@ def still(admission: Admission, watch: Watch) -> Callable[[], None]:
             if (found.grants, found.ranges.permissions) != (watch.grants, watch.permissions):
                 raise unknown_token()
             caller = found.until(watch.expires_s)
-        guard.check_still(caller)
+        guard.recheck_token(caller)
 
     return check

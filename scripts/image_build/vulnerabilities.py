@@ -77,8 +77,8 @@ def vulnerable_in_python(addresses: Sequence[str], index: str) -> list[str]:
     def ask(package: tuple[str, str]) -> list[str]:
         name, version = package
         try:
-            with urllib.request.urlopen(f"{index}/pypi/{name}/{version}/json", timeout=TIMEOUT_S) as answer:
-                return told_by_pypi(name, version, json.load(answer))
+            with urllib.request.urlopen(f"{index}/pypi/{name}/{version}/json", timeout=TIMEOUT_S) as response:
+                return told_by_pypi(name, version, json.load(response))
         except OSError as error:
             raise NoResponse(f"{index} doesn't answer about {name} {version}: {error}") from error
 
@@ -86,12 +86,12 @@ def vulnerable_in_python(addresses: Sequence[str], index: str) -> list[str]:
         return [line for lines in pool.map(ask, packages) for line in lines]
 
 
-def told_by_pypi(name: str, version: str, answer: Mapping[str, Any]) -> list[str]:
+def told_by_pypi(name: str, version: str, response: Mapping[str, Any]) -> list[str]:
     return [
         f"{name} {version} has {' '.join([each['id'], *each['aliases']])}. "
         f"Fixed in: {', '.join(each['fixed_in']) or 'no version yet'}. "
         f"Run scripts/lock --upgrade-package {name}"
-        for each in answer.get("vulnerabilities", ())
+        for each in response.get("vulnerabilities", ())
         if not each.get("withdrawn")
     ]
 

@@ -156,8 +156,8 @@ def _usual_problems(described: Mapping[str, Any]) -> list[str]:
         code
         for methods in described["paths"].values()
         for operation in methods.values()
-        for answer in operation["responses"].values()
-        for code in answer.get("x-codes", ())
+        for response in operation["responses"].values()
+        for code in response.get("x-codes", ())
     )
     operations = sum(map(len, described["paths"].values()))
     return [
@@ -202,19 +202,19 @@ def _operation(
             parts.append(f"Body, `{kind}`:")
             parts.append(_block(kind, content.get("example", "")))
     rows, problems = [], []
-    for status, answer in operation["responses"].items():
-        codes = answer.get("x-codes", ())
+    for status, response in operation["responses"].items():
+        codes = response.get("x-codes", ())
         problems += [f"`{code}`" for code in codes if code not in usual]
         if not codes:
-            headers = (f"`{name}`" for name in answer["headers"] if name not in _common(described))
-            rows.append((status, answer["description"], ", ".join(headers)))
+            headers = (f"`{name}`" for name in response["headers"] if name not in _common(described))
+            rows.append((status, response["description"], ", ".join(headers)))
     parts.append(_table(("status", "what", "headers of its own"), rows))
     if problems:
         parts.append(f"[Problems](#problems): {', '.join(problems)}.")
     shown = set[str]()
-    for status, answer in operation["responses"].items():
+    for status, response in operation["responses"].items():
         if int(status) < 300:
-            for kind, block in _answer_examples(answer):
+            for kind, block in _answer_examples(response):
                 if block not in shown:
                     parts += [f"{status}, `{kind}`:", block]
                 shown.add(block)
@@ -233,8 +233,8 @@ def _parameter(each: Mapping[str, Any]) -> tuple[str, str, str]:
     return f"`{each['name']}`", each["in"], text
 
 
-def _answer_examples(answer: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
-    for kind, content in answer.get("content", {}).items():
+def _answer_examples(response: Mapping[str, Any]) -> Iterator[tuple[str, str]]:
+    for kind, content in response.get("content", {}).items():
         found = content.get("examples") or (
             {"": {"value": content["example"]}} if "example" in content else {}
         )

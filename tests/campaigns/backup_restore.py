@@ -33,7 +33,7 @@ COMMAND_SECONDS_MAX = 900.0
 CLIENT_SECONDS_MAX = 60.0
 ARCHIVE_SECONDS_MAX = 60.0
 
-Say = Callable[[str], None]
+Reporter = Callable[[str], None]
 
 
 class Differs(Exception):
@@ -52,7 +52,7 @@ class Moment:
 # --- the run ---------------------------------------------------------------------------------------------
 
 
-def run(index: bytes, url: str, data_dir: Path, *, environment: Mapping[str, str], say: Say) -> None:
+def run(index: bytes, url: str, data_dir: Path, *, environment: Mapping[str, str], say: Reporter) -> None:
     """Raises Differs, NodeFailed, CalledProcessError."""
     packages = packages_of(index)
     say(f"source: {len(packages)} packages, {len(index)} bytes; store: {url.partition('?')[0]}")
@@ -67,7 +67,7 @@ def run(index: bytes, url: str, data_dir: Path, *, environment: Mapping[str, str
 
 
 def _make(
-    packages: Sequence[Package], url: str, data_dir: Path, environment: Mapping[str, str], say: Say
+    packages: Sequence[Package], url: str, data_dir: Path, environment: Mapping[str, str], say: Reporter
 ) -> tuple[Moment, Moment, str]:
     """Loads, changes, exports twice, waits for the store, kills. The moments, and the last state hash."""
     with _cluster(data_dir, url, environment) as cluster:
@@ -124,7 +124,7 @@ def wait_archived(cluster: LocalCluster) -> tuple[float, dict[str, Any]]:
 
 
 def _restore(
-    url: str, data_dir: Path, words: list[str], environment: Mapping[str, str], say: Say
+    url: str, data_dir: Path, words: list[str], environment: Mapping[str, str], say: Reporter
 ) -> tuple[dict[str, Moment], str]:
     """Restores, starts, exports from each node. The exports by node, and the state hash."""
     base_port = find_base_port()
@@ -147,7 +147,7 @@ def _restore(
 
 
 def _compare(
-    what: str, expected: Moment, found: tuple[dict[str, Moment], str], state_hash: str | None, say: Say
+    what: str, expected: Moment, found: tuple[dict[str, Moment], str], state_hash: str | None, say: Reporter
 ) -> None:
     moments, found_hash = found
     for name, moment in moments.items():

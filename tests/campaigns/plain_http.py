@@ -1,7 +1,7 @@
 """A minimal HTTP/1.1 client that never repeats a request and says whether it was sent.
 
 Libraries repeat a PUT behind the caller's back when a kept-alive connection drops; a recorded history can't
-have that. Here one call is one request, and it ends in exactly one of: an `Answer`; `NotSent`, the server
+have that. Here one call is one request, and it ends in exactly one of: an `Response`; `NotSent`, the server
 can't have seen it; `NoAnswer`, it may have been seen, and whatever it asked for may have happened.
 """
 
@@ -26,7 +26,7 @@ class NoAnswer(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     """`headers` by lower-case name; of a repeated one, the last."""
 
     status: int
@@ -50,7 +50,7 @@ class Connection:
         body: bytes = b"",
         *,
         timeout_s: float,
-    ) -> Answer:
+    ) -> Response:
         """`target` is percent-encoded already. Raises NotSent or NoAnswer; the connection is closed then."""
         sent = False
         try:
@@ -117,7 +117,7 @@ class Connection:
         return "\r\n".join([*lines, "", ""]).encode() + body
 
 
-async def _read_answer(reader: asyncio.StreamReader) -> tuple[Answer, bool]:
+async def _read_answer(reader: asyncio.StreamReader) -> tuple[Response, bool]:
     """The answer, and whether the connection can be used again."""
     status, headers = await _read_head(reader)
     while 100 <= status < 200:
@@ -128,7 +128,7 @@ async def _read_answer(reader: asyncio.StreamReader) -> tuple[Answer, bool]:
         body = await _read_chunks(reader)
     else:
         body = await reader.readexactly(int(headers["content-length"]))
-    return Answer(status, headers, body), headers.get("connection", "").lower() != "close"
+    return Response(status, headers, body), headers.get("connection", "").lower() != "close"
 
 
 async def _read_head(reader: asyncio.StreamReader) -> tuple[int, dict[str, str]]:

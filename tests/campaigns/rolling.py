@@ -25,7 +25,7 @@ import click
 from cluster.local import LocalCluster, NodeFailed, find_base_port
 from tests.campaigns import history
 from tests.campaigns.history import Record, Recorder, Violation
-from tests.campaigns.plain_http import Answer, Connection, NoAnswer, NotSent
+from tests.campaigns.plain_http import Connection, NoAnswer, NotSent, Response
 from tests.campaigns.workload import Client, Load, endpoints
 
 CLIENTS = 12
@@ -178,7 +178,7 @@ class Rolling:
                 leave.unready += 1
             await asyncio.sleep(PROBE_SECONDS)
 
-    async def _probe(self, name: str) -> Answer | None:
+    async def _probe(self, name: str) -> Response | None:
         connection = Connection(self._probes[name])
         try:
             return await connection.request("GET", "/readyz", timeout_s=1.0)

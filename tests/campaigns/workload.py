@@ -22,7 +22,7 @@ import msgspec
 
 from cluster.local import LocalCluster
 from tests.campaigns.history import TOKEN_END, Kind, Outcome, Record, Recorder
-from tests.campaigns.plain_http import Address, Answer, Connection, NoAnswer, NotSent
+from tests.campaigns.plain_http import Address, Connection, NoAnswer, NotSent, Response
 
 TXN = "/v1/txn"
 SIDES = ("/left", "/right")
@@ -53,7 +53,7 @@ class Reply:
 
     outcome: Outcome
     final: bool = False
-    answer: Answer | None = None
+    answer: Response | None = None
     redirect: str = ""
     detail: str = ""
 
@@ -144,7 +144,7 @@ class Client:
     # --- how ----------------------------------------------------------------------------------------
 
     async def _read(
-        self, key: str, target: str, node: str | None, value_of: Callable[[Answer], str | None]
+        self, key: str, target: str, node: str | None, value_of: Callable[[Response], str | None]
     ) -> Record:
         number = self._recorder.begin(self.name, key, "get")
         nodes: list[str] = []
@@ -238,7 +238,7 @@ class Client:
             return Reply("unknown", detail=str(error))
         return self._reply(answer)
 
-    def _reply(self, answer: Answer) -> Reply:
+    def _reply(self, answer: Response) -> Reply:
         if answer.status in (200, 201, 304, 404, 412) and _is_ours(answer):
             return Reply("ok", final=True, answer=answer)
         if answer.status == 307:
@@ -250,14 +250,14 @@ class Client:
         return Reply(outcome, final=False, answer=answer, detail=detail)
 
 
-def _is_ours(answer: Answer) -> bool:
+def _is_ours(answer: Response) -> bool:
     """Of the refusals, those that say something about the key: it is missing, or it has another revision."""
     if answer.status in (404, 412):
         return _document(answer).get("code") in ("key_not_found", "precondition_failed")
     return True
 
 
-def _document(answer: Answer) -> dict[str, object]:
+def _document(answer: Response) -> dict[str, object]:
     try:
         document = msgspec.json.decode(answer.body)
     except msgspec.DecodeError:
@@ -265,7 +265,7 @@ def _document(answer: Answer) -> dict[str, object]:
     return document if isinstance(document, dict) else {}
 
 
-def _result(kind: Kind, answer: Answer) -> tuple[int | bool | None, int | None]:
+def _result(kind: Kind, answer: Response) -> tuple[int | bool | None, int | None]:
     """What the model answers for the operation, and the revision of the write if it made one."""
     if answer.status == 412:
         return False, None
@@ -287,7 +287,7 @@ def _result(kind: Kind, answer: Answer) -> tuple[int | bool | None, int | None]:
     raise ValueError(f"{kind} is not a write")
 
 
-def _pair(answer: Answer) -> str | None:
+def _pair(answer: Response) -> str | None:
     items = _document(answer)["items"]
     assert isinstance(items, list)
     values = {item["value"] for item in items}

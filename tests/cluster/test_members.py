@@ -21,7 +21,7 @@ import pytest
 from cluster.local import PORTS_A_NODE, LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers.handshake import Standing
+from raftkv.peers.handshake import AdmissionState
 from raftkv.peers.transport import split_address
 from tests.unit.raft_port import BarePeer
 from tests.waiting import wait_until
@@ -167,7 +167,7 @@ def call_as_removed(nodes: LocalCluster, target: str, secret: bytes) -> None:
     claimed = Membership(removed.cluster, alone, ((removed.name, removed.instance),), term=2**40, index=2**40)
 
     async def call() -> None:
-        hello = Standing(removed, claimed, alone).hello(target=target, release="")
+        hello = AdmissionState(removed, claimed, alone).hello(target=target, release="")
         peer = BarePeer(*await asyncio.open_connection(*split_address(nodes.raft_address(target))))
         try:
             await peer.introduce(hello, secret)

@@ -26,7 +26,7 @@ from cluster.certificate_authority import Authority
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Client, SyncClient, Unavailable, tls_context
 from raftkv.model import Identity
-from raftkv.peers.handshake import Dialer, Established, Refused, Send, Standing
+from raftkv.peers.handshake import AdmissionState, Dialer, Established, Refused, Send
 from raftkv.peers.transport import RELEASE
 from tests.certificates import Certificates, old_tls
 from tests.waiting import HANG_S, wait_until
@@ -103,8 +103,8 @@ def call_raft(nodes: LocalCluster, context: ssl.SSLContext | None) -> str:
     dialer = Dialer(
         secret=nodes.secret_path.read_bytes().strip(),
         nonce=secrets.token_bytes(32),
-        hello=Standing(identity, None, ()).hello(target="n1", release=RELEASE),
-        judge=lambda _: None,
+        hello=AdmissionState(identity, None, ()).hello(target="n1", release=RELEASE),
+        check_admission=lambda _: None,
     )
     host, _, port = nodes.raft_address("n1").partition(":")
     with ExitStack() as stack:

@@ -22,7 +22,7 @@ from click.testing import CliRunner, Result
 from cluster.cli import cli
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import BadRequest, Get, SyncClient
-from raftkv.client.answers import ClientError
+from raftkv.client.responses import ClientError
 from tests.issuer import SUBJECT, Issuer, running
 
 

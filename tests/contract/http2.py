@@ -106,9 +106,9 @@ class Client:
                     return event
             await self.receive()
 
-    async def answer(self, stream: int) -> Answer:
+    async def answer(self, stream: int) -> Response:
         """The whole answer. Raises ConnectionResetError if the stream is reset."""
-        answer = Answer()
+        answer = Response()
         while True:
             event = await self.event(OF_ANSWERS, stream)
             if isinstance(event, InformationalResponseReceived):
@@ -124,7 +124,7 @@ class Client:
             else:
                 return answer
 
-    async def ask(self, headers: Headers, body: bytes = b"") -> Answer:
+    async def ask(self, headers: Headers, body: bytes = b"") -> Response:
         """The whole answer, perhaps before the whole body was sent."""
         stream = self.open(headers, ends=not body)
         if body:
@@ -132,7 +132,7 @@ class Client:
                 await self.send(stream, body, ends=True)
         return await self.answer(stream)
 
-    async def grpc(self, path: str, body: bytes = b"") -> Answer:
+    async def grpc(self, path: str, body: bytes = b"") -> Response:
         return await self.ask(grpc_headers(path), body)
 
     async def closed(self) -> int | None:
@@ -145,7 +145,7 @@ class Client:
 
 
 @dataclass
-class Answer:
+class Response:
     headers: dict[str, str] = field(default_factory=dict)
     body: bytes = b""
     trailers: dict[str, str] = field(default_factory=dict)

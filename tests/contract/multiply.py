@@ -25,7 +25,7 @@ class Multiply(KeyWrite, frozen=True, tag="m"):
     name: ClassVar[str] = "multiply"
     does: ClassVar[str] = "multiplies the number by `factor`"
     takes: ClassVar[tuple[Parameter, ...]] = (Parameter("factor", "integer", "By what.", default="2"),)
-    answer: ClassVar[type[Result]] = Multiplied
+    result_type: ClassVar[type[Result]] = Multiplied
     tells_value: ClassVar[bool] = True
 
     key: Key

@@ -19,7 +19,7 @@ import pytest
 
 from raftkv.config.limits import Limits
 from raftkv.errors import NotLeader, Overloaded
-from raftkv.wire.pause_detector import Presence
+from raftkv.wire.pause_detector import PauseDetector
 from raftkv.workers.frames import DATA, OPEN, Client, encode, frame
 from raftkv.workers.links import Links
 from raftkv.workers.port import open_worker_port
@@ -35,7 +35,7 @@ ALIVE = request("GET", "/v1/kv/nothing")
 def test_a_stay_ends_where_nothing_happened_for_too_long() -> None:
     away: list[float] = []
     times = iter((100.0, 101, 120, 140, 160.5, 161, 162, 162))
-    presence = Presence(20.0, away.append, lambda: next(times))
+    presence = PauseDetector(20.0, away.append, lambda: next(times))
     assert [presence.stay() for _ in range(5)] == [1, 1, 1, 2, 2]
     assert away == [20.5]
     assert [presence.missed(waited_s) for waited_s in (1, 2)] == [False, True]
@@ -44,7 +44,7 @@ def test_a_stay_ends_where_nothing_happened_for_too_long() -> None:
 def test_a_new_connection_after_an_absence_is_not_taken_for_an_old_one() -> None:
     """The kernel's times are coarse."""
     times = iter((0.0, 30.0, 30.001))
-    presence = Presence(20.0, lambda _: None, lambda: next(times))
+    presence = PauseDetector(20.0, lambda _: None, lambda: next(times))
     presence.stay()
     assert not presence.missed(0.008)
 

@@ -19,7 +19,7 @@ import msgspec
 import pytest
 
 from raftkv.access import guard as guard_module
-from raftkv.api.request import Call, OtherApi
+from raftkv.api.request import OtherApi, Request
 from raftkv.api.routes import BY_QUERY, ROUTES, Route, match
 from raftkv.config.limits import Limits
 from raftkv.http import app
@@ -30,7 +30,7 @@ from raftkv.raft.protocol import PROTOCOL
 from raftkv.rest import ranges, watch
 from raftkv.rest.tokens import TOKENS_KEPT
 from raftkv.wire.http2.streams import Grpc
-from raftkv.wire.responses import EVENTS, Answer, envelope
+from raftkv.wire.responses import EVENTS, Response, envelope
 from tests.contract.conftest import Node, start_node
 from tests.contract.plain import Http, Reply, request
 from tests.contract.tokens import Grants, Made, admit, make, revoke
@@ -334,10 +334,10 @@ def test_a_route_of_operations_is_refused_to_a_token_without_grants() -> None:
 async def test_a_route_that_says_nothing_is_refused_to_everybody() -> None:
     new = Route("new", "GET", "/v1/new", "Something new", "read", {200: "It is there."})
 
-    async def answer(call: Call) -> Answer:
-        return Answer(200)
+    async def answer(request: Request) -> Response:
+        return Response(200)
 
-    other = OtherApi(((new, answer),), lambda call, made: made, lambda server: Grpc())
+    other = OtherApi(((new, answer),), lambda request, made: made, lambda server: Grpc())
     node = await start_node(LIMITS, security=TOKENS_ON, other=other)
     for grants in CALLERS.values():
         reply = await node.http("GET", "/v1/new", headers=admit(make(*grants), node).headers)

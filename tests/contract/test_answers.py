@@ -86,7 +86,7 @@ async def test_a_batch_that_asks_for_large_values_gets_them_a_few_at_a_time(node
     held = asyncio.create_task(node.http("POST", "/v1/batch", "\n".join(lines).encode()))
     while not node.service.writes.in_flight:  # noqa: ASYNC110
         await asyncio.sleep(0)
-    assert node.service.writes.answer_bytes_in_flight <= 64 * MIB
+    assert node.service.writes.response_bytes_in_flight <= 64 * MIB
     node.consensus.release()
     statuses = [line["status"] for line in (await held).lines]
     assert set(statuses) <= {200, 429}

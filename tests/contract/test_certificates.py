@@ -136,11 +136,11 @@ async def test_only_members_vouch_for_a_certificate(world: World) -> None:
         assert (await bob("GET", "/v1/kv/app/x", headers=shown)).status == status, note
     caller = world.leader.api.admission.guard.caller(f"Bearer {good}")  # type: ignore[union-attr]  # tokens are on
     world.notes.set_secrets([NEW, OLD])
-    world.leader.api.admission.still(caller)  # of a watch: a rotation begins, and it goes on
+    world.leader.api.admission.recheck_token(caller)  # of a watch: a rotation begins, and it goes on
     world.notes.set_secrets([NEW])
     assert (await bob("GET", "/v1/kv/app/x", headers={"Authorization": f"Bearer {good}"})).status == 401
     with pytest.raises(Unauthenticated):
-        world.leader.api.admission.still(caller)
+        world.leader.api.admission.recheck_token(caller)
 
 
 async def test_an_expired_certificate_resumes_no_session(

@@ -21,7 +21,7 @@ from time import monotonic
 import pytest
 
 from raftkv.api.pipeline import Pipeline
-from raftkv.api.request import Call, Streamed
+from raftkv.api.request import Request, Streamed
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotLeader, Overloaded, RaftkvError
 from raftkv.http import http1_connection as connections
@@ -32,7 +32,7 @@ from raftkv.model import Applied
 from raftkv.raft.proposals import Done
 from raftkv.wire.body import Body
 from raftkv.wire.pause_detector import reset
-from raftkv.wire.responses import Answer
+from raftkv.wire.responses import Response
 from tests.contract import test_bad_requests
 from tests.contract.conftest import Node, start_node
 from tests.contract.garbage import leaves_nothing_of
@@ -194,9 +194,9 @@ def tasks(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
     made: list[bytes] = []
     serve = Pipeline.serve
 
-    async def noted(pipeline: Pipeline, call: Call, method: bytes, *, ops: bool) -> Answer | Streamed:
-        made.append(call.target)
-        return await serve(pipeline, call, method, ops=ops)
+    async def noted(pipeline: Pipeline, request: Request, method: bytes, *, ops: bool) -> Response | Streamed:
+        made.append(request.target)
+        return await serve(pipeline, request, method, ops=ops)
 
     monkeypatch.setattr(Pipeline, "serve", noted)
     return made
@@ -566,7 +566,7 @@ async def test_large_answers_are_made_one_by_one_as_the_client_takes_them(node: 
         await until(lambda: any(each._stalled for each in node.api.connections))
         (served,) = node.api.connections
         assert len(served.unanswered) > 10
-        assert all(call.answer is None for call in served.unanswered)
+        assert all(context.answer is None for context in served.unanswered)
         for _ in range(60):
             assert (await connection.reply()).body == large
 
@@ -695,8 +695,8 @@ async def test_what_follows_a_broken_body_is_no_request(node: Node, monkeypatch:
         await broken.wait()
         yield b"two"
 
-    async def serve(call: Call, method: bytes, *, ops: bool) -> Streamed:
-        return Streamed(Answer(200), chunks())
+    async def serve(context: Request, method: bytes, *, ops: bool) -> Streamed:
+        return Streamed(Response(200), chunks())
 
     async with node.http.connect() as connection:
         with monkeypatch.context() as patched:
@@ -727,9 +727,9 @@ async def test_another_protocol_gets_the_connection_when_the_client_takes_answer
         follows.append(chunked)
         return asyncio.Protocol()
 
-    async def serve(call: Call, method: bytes, *, ops: bool) -> Streamed:
+    async def serve(context: Request, method: bytes, *, ops: bool) -> Streamed:
         served.pause_writing()
-        return Streamed(Answer(200), nothing(), follower)
+        return Streamed(Response(200), nothing(), follower)
 
     monkeypatch.setattr(node.api.pipeline, "serve", serve)
     async with node.http.connect() as connection:

@@ -17,7 +17,7 @@ import pytest
 
 from raftkv.api.forwarding import pool
 from raftkv.api.forwarding.forwarder import Forwarder
-from raftkv.api.forwarding.pool import NotAnswered
+from raftkv.api.forwarding.pool import NoResponse
 from raftkv.config.limits import Limits
 from raftkv.errors import Overloaded
 from raftkv.http import http1_connection as connections
@@ -221,9 +221,9 @@ async def test_what_was_to_be_sent_before_an_absence_is_not_sent(follower: Node)
     async with FakeNode(written()) as leader:
         await warm_up(follower, leader)
         (connection,) = follower.api.pipeline.forwarder._connections._shared
-        answer = connection.ask(request("PUT", "/v1/kv/a", [], b"v"), deadline=float("inf"))
+        answer = connection.send(request("PUT", "/v1/kv/a", [], b"v"), deadline=float("inf"))
         connection._unsent_since -= 30
-        with pytest.raises(NotAnswered):
+        with pytest.raises(NoResponse):
             await answer
         assert leader.requests == []
 
@@ -243,7 +243,7 @@ async def test_what_is_passed_on_takes_few_connections(
 
 async def test_who_waits_for_a_lock_keeps_no_other_request_waiting(follower: Node) -> None:
     """Such as the one that keeps the lock for its holder."""
-    follower.api.pipeline.forwarder._connections._places.most = 1
+    follower.api.pipeline.forwarder._connections._slots.most = 1
     follower.consensus.keep_history()
 
     def answer(request: Request) -> Silence | Reply:

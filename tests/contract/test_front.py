@@ -26,7 +26,7 @@ from raftkv.net.tls.credentials import Security
 from raftkv.server.worker_main import share_of
 from raftkv.workers import processes
 from raftkv.workers.batches import Link
-from raftkv.workers.frames import LINK, Answered, Asked, Frames, ToWorker, Watch, encode, frame
+from raftkv.workers.frames import LINK, Frames, Requests, Responses, ToWorker, Watch, encode, frame
 from raftkv.workers.lending import LentClient
 from raftkv.workers.links import Links
 from raftkv.workers.port import WorkerStream, open_worker_port
@@ -159,7 +159,7 @@ class SlowFront(asyncio.Transport):
     def write(self, data: Any) -> None:
         for _, payload in self._frames.take(data):
             message = decode(payload, type=ToWorker)
-            if isinstance(message, Answered):
+            if isinstance(message, Responses):
                 self.found += [number for number, _ in message.found]
         if len(data) >= 1 << 20:
             self.link.pause()
@@ -177,7 +177,7 @@ async def test_long_values_for_one_client_hold_up_no_others() -> None:
     link = front.link = Link(node.api, front)
 
     def read(number: int, caller: str, key: bytes) -> None:
-        link.take(encode(Asked(0, caller, [], [(number, 5.0, caller, key, None, False, True)])))
+        link.take(encode(Requests(0, caller, [], [(number, 5.0, caller, key, None, False, True)])))
 
     for number in (-1, -2, -3):
         read(number, "one", b"long")

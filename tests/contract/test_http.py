@@ -17,7 +17,7 @@ from raftkv.service.kv_service import LONG_BYTES
 from tests.contract.conftest import Node
 from tests.contract.plain import Http, request
 
-ANSWER_HEADERS = ("raftkv-revision", "raftkv-served-by", "raftkv-leader", "raftkv-term", "request-id")
+RESPONSE_HEADERS = ("raftkv-revision", "raftkv-served-by", "raftkv-leader", "raftkv-term", "request-id")
 
 
 def path(key: str) -> str:
@@ -37,7 +37,7 @@ async def test_a_value_comes_back_byte_for_byte_with_its_type(http: Http, name: 
     assert (got.status, got.body, got.headers["content-type"]) == (200, value, "image/png")
     assert got.headers["etag"] == f'"{revision}"'
     assert got.headers["raftkv-consistency"] == "linearizable"
-    assert all(header in got.headers for header in ANSWER_HEADERS)
+    assert all(header in got.headers for header in RESPONSE_HEADERS)
 
 
 async def test_no_proxy_answers_a_read_from_its_cache(http: Http, name: str) -> None:
@@ -262,7 +262,7 @@ async def test_304_on_if_none_match_weak_or_in_a_list(http: Http, name: str) -> 
     for value in (tag, f"W/{tag}", f'"x", {tag}', "*"):
         got = await http("GET", path(name), None, {"If-None-Match": value})
         assert (got.status, got.body, got.headers["etag"]) == (304, b"", tag)
-        assert all(header in got.headers for header in ANSWER_HEADERS)
+        assert all(header in got.headers for header in RESPONSE_HEADERS)
     assert (await http("GET", path(name), None, {"If-None-Match": '"1x"'})).status == 200
 
 

@@ -772,7 +772,7 @@ async def test_a_batch_that_is_closed_between_answers_ends_without_a_word(node: 
         may_forward=False,
         body=SimpleNamespace(pieces=one_line_and_no_end, keep=lambda size: None),
     )
-    answers = cast(AsyncGenerator[bytes, None], Batch(cast(Any, call)).answers())
+    answers = cast(AsyncGenerator[bytes, None], Batch(cast(Any, call)).responses())
     assert b'"status":201' in await anext(answers)
     await answers.aclose()
     assert len(node.consensus.proposed) == 1

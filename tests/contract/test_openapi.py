@@ -41,7 +41,7 @@ def test_every_route_is_described_with_all_it_takes_and_answers(route: Route) ->
     assert {each.name for each in route.parameters} <= names(described, "query")
     assert set(route.headers) <= names(described, "header")
     assert ("requestBody" in described) == (route.body is not None)
-    statuses = {str(status) for status in route.answers} | {
+    statuses = {str(status) for status in route.responses} | {
         str(STATUS_BY_CODE[code].status) for code in codes_of(route)
     }
     assert statuses <= described["responses"].keys()

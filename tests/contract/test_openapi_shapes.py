@@ -15,7 +15,7 @@ from raftkv.rest.schemas import ANSWERS, BODIES, LINES
 from raftkv.wire.responses import JSON, NDJSON
 
 DOCUMENT = document("1.0")
-ANSWERED = [route for route in ROUTES if route.answers]
+ANSWERED = [route for route in ROUTES if route.responses]
 
 
 def validator(schema: dict[str, Any]) -> Draft202012Validator:
@@ -47,7 +47,7 @@ def test_every_schema_is_one() -> None:
 
 @pytest.mark.parametrize("route", ANSWERED, ids=lambda route: route.name)
 def test_every_answer_and_every_body_has_a_shape(route: Route) -> None:
-    if JSON in route.produces and route.answers.keys() - {304, 307}:
+    if JSON in route.produces and route.responses.keys() - {304, 307}:
         assert route.name in ANSWERS
     if NDJSON in route.produces:
         assert route.name in LINES

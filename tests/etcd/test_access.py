@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 from grpc.aio import AioRpcError
 
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.config.limits import Limits
 from raftkv.etcd import gateway, grpc, probes
 from raftkv.etcd import messages_pb2 as etcd
@@ -184,7 +184,7 @@ async def test_every_method_by_every_caller(name: str) -> None:
 
 
 async def test_a_method_that_says_nothing_is_refused_to_everybody(monkeypatch: pytest.MonkeyPatch) -> None:
-    async def answer(call: Call, asked: etcd.RangeRequest) -> etcd.RangeResponse:
+    async def answer(request: Request, asked: etcd.RangeRequest) -> etcd.RangeResponse:
         return etcd.RangeResponse()
 
     new = Method("etcdserverpb.KV", "New", ("/kv/new",), etcd.RangeRequest, answer)

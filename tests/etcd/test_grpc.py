@@ -114,7 +114,7 @@ async def test_a_streamed_response_is_made_only_as_fast_as_it_is_read(
     async def large(*_: object) -> LargeMessage:
         return LargeMessage(20 * len(CHUNK), chunks())
 
-    node = await node_whose_range(monkeypatch, **({"answer": large} if single else {"responses": chunks}))
+    node = await node_whose_range(monkeypatch, **({"handler": large} if single else {"responses": chunks}))
     async with Client("127.0.0.1", node.api.port) as client:
         stream = client.open(grpc_headers(RANGE))
         await client.send(stream, framed(b""), ends=True)

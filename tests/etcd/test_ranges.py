@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.config.limits import Limits
 from raftkv.etcd import gateway, keys, ranges
 from raftkv.etcd import messages_pb2 as etcd
@@ -51,11 +51,11 @@ async def test_a_list_is_the_state_at_the_revision_in_its_header(
     await fill(node, 7)
     revision = node.service.machine.revision
 
-    async def write_between_steps(call: Call) -> None:
+    async def write_between_steps(context: Request) -> None:
         await node.service.write(Put(b"p/new%d" % node.service.machine.revision, b""), timeout_s=20)
 
     monkeypatch.setattr(scans, "KEYS_PER_STEP", 2)
-    monkeypatch.setattr(Call, "next_turn", write_between_steps)
+    monkeypatch.setattr(Request, "next_turn", write_between_steps)
     request = etcd.RangeRequest(key=b"p/", range_end=b"p0", **options)
     response = await client.ask(f"{KV}/Range", request, etcd.RangeResponse)
     assert node.service.machine.revision > revision
@@ -135,10 +135,10 @@ async def test_a_streamed_response_equals_a_buffered_one(
     assert await client.ask(f"{KV}/Range", request, etcd.RangeResponse) == expected
     assert await client.ask_json("/v3/kv/range", request) == expected_json
     # Each `RangeStreamResponse` is read as a `KeyValue`, whose field 1 then holds the encoded chunk.
-    call = client.stream(f"{KV}/RangeStream", etcd.RangeRequest, etcd.KeyValue)
-    await call.write(request)
-    await call.done_writing()
-    chunks = [etcd.RangeResponse.FromString(each.key) async for each in call]
+    context = client.stream(f"{KV}/RangeStream", etcd.RangeRequest, etcd.KeyValue)
+    await context.write(request)
+    await context.done_writing()
+    chunks = [etcd.RangeResponse.FromString(each.key) async for each in context]
     merged = etcd.RangeResponse()
     for chunk in chunks:
         merged.MergeFrom(chunk)

@@ -423,6 +423,6 @@ async def test_users_may_do_exactly_what_an_oracle_says(seed):
         for caller, name, token, readable in streams[-20:]:
             if tokens.get(name) != token or not readable <= oracle.keys(name, writes=False):
                 with pytest.raises(Unauthenticated):
-                    guard.check_still(caller)
+                    guard.recheck_token(caller)
     assert decisions == {False, True}
     hasher.close()

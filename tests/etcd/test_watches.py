@@ -15,8 +15,8 @@ from raftkv.config.limits import Limits
 from raftkv.errors import NoLeader, RaftkvError
 from raftkv.etcd import encoding, watching
 from raftkv.etcd import messages_pb2 as etcd
-from raftkv.etcd.answers import stored
 from raftkv.etcd.api import etcd_api
+from raftkv.etcd.conversions import stored
 from raftkv.etcd.errors import COMPACTED, STALE_MEMBER, Code, status_of
 from raftkv.kv import record
 from raftkv.kv.history import DELETED, Change

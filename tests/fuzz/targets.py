@@ -47,7 +47,7 @@ from tests.golden.test_state_formats import (
     a_machine_with_tokens,
 )
 from tests.unit.snapshot_samples import CLUSTER, MEMBERSHIP, dump, pages_of
-from tests.unit.test_handshake import acceptor, dialer, standing
+from tests.unit.test_handshake import acceptor, admission_state, dialer
 
 GOLDEN = Path(__file__).parents[1] / "golden"
 FRAME_BYTES_MAX = 1 << 20
@@ -93,7 +93,7 @@ def _pieces(data: bytes) -> Iterator[bytes]:
 
 def run_acceptor(data: bytes) -> None:
     with suppress(HandshakeFailed):
-        end = acceptor(standing("n2"), nonce=b"f" * 32)
+        end = acceptor(admission_state("n2"), nonce=b"f" * 32)
         for piece in _pieces(data):
             assert not any(isinstance(event, Established) for event in end.feed(piece)), (
                 "let in without the secret"
@@ -102,7 +102,7 @@ def run_acceptor(data: bytes) -> None:
 
 def run_dialer(data: bytes) -> None:
     with suppress(HandshakeFailed):
-        end = dialer(standing("n1"), nonce=b"f" * 32)
+        end = dialer(admission_state("n1"), nonce=b"f" * 32)
         for piece in _pieces(data):
             assert not any(isinstance(event, Established) for event in end.feed(piece)), (
                 "let in without the secret"
@@ -111,7 +111,7 @@ def run_dialer(data: bytes) -> None:
 
 def handshake_samples() -> list[bytes]:
     """What either end hears of a handshake that works, and with a byte before it that cuts it."""
-    one, other = dialer(standing("n1")), acceptor(standing("n2"))
+    one, other = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     to_other = [one.greeting]
     to_one = [event.data for event in other.feed(one.greeting) if isinstance(event, Send)]
     to_other += [event.data for event in one.feed(to_one[0]) if isinstance(event, Send)]
@@ -123,7 +123,7 @@ class _Statements:
     """Statements under the right MAC, whatever they say: a member whose build is another."""
 
     def __init__(self) -> None:
-        self._one, self._other = dialer(standing("n1")), acceptor(standing("n2"))
+        self._one, self._other = dialer(admission_state("n1")), acceptor(admission_state("n2"))
 
     def to_acceptor(self, payload: bytes) -> None:
         (greeting,) = (
@@ -156,7 +156,7 @@ def run_answer(data: bytes) -> None:
 
 def hello_samples() -> list[bytes]:
     told = [
-        standing(name, formed=formed).hello(target="n2", release="0")
+        admission_state(name, formed=formed).hello(target="n2", release="0")
         for name in ("n1", "n3")
         for formed in (0, 1)
     ]
@@ -222,7 +222,7 @@ def run_control(data: bytes) -> None:
 
 def control_samples() -> list[bytes]:
     made = (
-        forming.Ask("a" * 32),
+        forming.Probe("a" * 32),
         forming.Ready("a" * 32),
         forming.Found(MEMBERSHIP),
         forming.Found(MEMBERSHIP, WITH_LEARNER),

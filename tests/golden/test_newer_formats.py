@@ -32,7 +32,7 @@ from raftkv.snapshot.codec import decode_manifest
 from raftkv.snapshot.directory import DirectoryStore
 from tests.sim.bucket import MemoryBucket
 from tests.sim.disk import MemoryDisk
-from tests.unit.test_handshake import MEMBERSHIP, acceptor, standing
+from tests.unit.test_handshake import MEMBERSHIP, acceptor, admission_state
 from tests.unit.test_journal_golden import GOLDEN as JOURNAL
 
 HERE = Path(__file__).parent
@@ -40,7 +40,7 @@ START = "start the release that wrote it, or a newer one"
 
 
 def greeting(_: Path) -> None:
-    acceptor(standing("n2")).feed(b"RAFTKV\x02D" + b"d" * 32)
+    acceptor(admission_state("n2")).feed(b"RAFTKV\x02D" + b"d" * 32)
 
 
 def refusal(refused: handshake.Refusal | None) -> None:
@@ -49,14 +49,14 @@ def refusal(refused: handshake.Refusal | None) -> None:
 
 
 def hello(_: Path, **told: int) -> None:
-    me = standing("n2")
-    said = msgspec.structs.replace(standing("n1").hello(target="n2", release="0.9"), **told)
+    me = admission_state("n2")
+    said = msgspec.structs.replace(admission_state("n1").hello(target="n2", release="0.9"), **told)
     refusal(admit(said, me.identity, None, me.initial_members))
 
 
 def hello_to_level(_: Path) -> None:
-    me = standing("n2", formed=True)
-    said = standing("n1", formed=True).hello(target="n2", release="0.9")
+    me = admission_state("n2", formed=True)
+    said = admission_state("n1", formed=True).hello(target="n2", release="0.9")
     refusal(admit(said, me.identity, msgspec.structs.replace(MEMBERSHIP, level=PROTOCOL + 1), ()))
 
 

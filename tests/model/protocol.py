@@ -11,7 +11,8 @@ from dataclasses import dataclass
 from random import Random
 from urllib.parse import urlsplit
 
-from tests.campaigns.plain_http import Address, Answer, Connection
+from tests.campaigns.plain_http import Address, Connection
+from tests.campaigns.plain_http import Response as HttpResponse
 from tests.model.history import History, Message, Response, Watch
 from tests.model.store import Operation
 
@@ -83,7 +84,7 @@ class Protocol(ABC):
 
     async def http(
         self, attempt: Attempt, method: str, target: str, headers: dict[str, str], body: bytes = b""
-    ) -> Answer:
+    ) -> HttpResponse:
         """Sends one HTTP/1.1 request with the attempt's deadline, mostly on a connection that was kept."""
         if attempt.timeout_s:
             target += f"{'&' if '?' in target else '?'}timeout={int(attempt.timeout_s * 1000)}ms"

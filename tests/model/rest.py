@@ -9,7 +9,8 @@ from urllib.parse import urlencode, urlsplit
 
 from msgspec.json import decode, encode
 
-from tests.campaigns.plain_http import Answer, NotSent
+from tests.campaigns.plain_http import NotSent
+from tests.campaigns.plain_http import Response as HttpResponse
 from tests.model.history import Event, Failure, Message, Response, Violation, Watch
 from tests.model.protocol import Attempt, Protocol
 from tests.model.store import (
@@ -176,7 +177,7 @@ class Rest(Protocol):
 
     async def _send(
         self, attempt: Attempt, method: str, target: str, headers: dict[str, str], body: bytes
-    ) -> Answer:
+    ) -> HttpResponse:
         """Follows redirects."""
         if attempt.idempotency_key is not None:
             headers["Idempotency-Key"] = attempt.idempotency_key
@@ -234,7 +235,7 @@ def _range(keys: Range) -> Json:
     )
 
 
-def _decode(operation: Operation, answer: Answer) -> Response:
+def _decode(operation: Operation, answer: HttpResponse) -> Response:
     if isinstance(operation, Get) and operation.keys.is_key and "json" not in answer.headers["content-type"]:
         item = {"value": answer.body.decode(), "mod_revision": int(answer.headers["etag"].strip('"'))}
         return Response({"items": [item]})

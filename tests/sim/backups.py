@@ -30,7 +30,7 @@ from raftkv.backup.ranges import Clock
 from raftkv.backup.recovery import FOUNDED_INDEX, History, Recovered, Target, apply_entry, recover
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, ArchivedLog
+from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.errors import RaftkvError, SnapshotMissing, StoreUnavailable
 from raftkv.kv.command import log_time_of
 from raftkv.kv.machine import Machine
@@ -251,7 +251,7 @@ class Neighbour:
     def __init__(self, world: BackupWorld) -> None:
         self._world = world
         self._store = BackupStore(world.store, lambda: WALL_MS / 1000 + world.scheduler.now)
-        self._log = ArchivedLog(self._store, NEIGHBOUR)
+        self._log = StoredLog(self._store, NEIGHBOUR)
         self._entries: list[tuple[int, bytes]] = []
         world.scheduler.after(1.0, None, self._work)
 

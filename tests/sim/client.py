@@ -50,7 +50,7 @@ class Unknown(Exception):
     """The request may have been applied, or may yet be."""
 
 
-Answer = Callable[[object], None]  # with the result, a Refused or an Unknown
+Response = Callable[[object], None]  # with the result, a Refused or an Unknown
 
 
 class Client:

@@ -1,8 +1,8 @@
 """Worlds in which members come and go: spare nodes join, are promoted, are removed, lose their disks.
 
-The decisions are raftkv's own: `KnownMembers` and `handshake.judge` open and shut the doors of the network,
-`Forming` tells who was added, `Engine.maintain_members` binds and promotes. What `node/raft_node.py` does
-with threads and sockets around them, `MemberProcess` does here in virtual time.
+The decisions are raftkv's own: `KnownMembers` and `handshake.check_admission` open and shut the doors of the
+network, `Forming` tells who was added, `Engine.maintain_members` binds and promotes. What `node/raft_node.py`
+does with threads and sockets around them, `MemberProcess` does here in virtual time.
 
 A disk is lost only where the promise holds all the same: of voters at most one disk is lost at a time, and
 those with theirs are a majority. Whoever was removed is given an empty disk, and may be added again. Members
@@ -27,17 +27,17 @@ from raftkv.peers.forming import (
     Formed,
     Forming,
     Persist,
-    Tell,
+    SendControl,
     decode_control,
     encode_control,
 )
-from raftkv.peers.handshake import Hello, Refusal, Standing, judge
+from raftkv.peers.handshake import AdmissionState, Hello, Refusal, check_admission
 from raftkv.peers.handshake import Refused as DoorShut
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Change, Promote, Remove, decode_membership
 from raftkv.raft.quorum import majority
 from raftkv.snapshot.codec import Manifest
-from tests.sim.client import Answer, Refused, Request
+from tests.sim.client import Refused, Request, Response
 from tests.sim.disk import MemoryDisk
 from tests.sim.invariants import Entry, Violation
 from tests.sim.network import Doors
@@ -128,8 +128,8 @@ class MemberProcess(NodeProcess):
     def _act(self, actions: Iterable[Action]) -> None:
         for action in actions:
             match action:
-                case Tell(peer, control):
-                    own = self.standing.hello(target=peer, release="")
+                case SendControl(peer, control):
+                    own = self.admission_state.hello(target=peer, release="")
                     self._world.network.send(self.name, peer, (encode_control(control), own))
                 case Persist():
                     self._persist(action)
@@ -183,8 +183,8 @@ class MemberProcess(NodeProcess):
     # --- doors --------------------------------------------------------------------------------------------
 
     @property
-    def standing(self) -> Standing:
-        return self.known.standing(self.forming.identity)
+    def admission_state(self) -> AdmissionState:
+        return self.known.admission_state(self.forming.identity)
 
     @property
     def dials(self) -> tuple[str, ...]:
@@ -211,8 +211,8 @@ class MemberProcess(NodeProcess):
                 f"{self.name} has {manifest.membership} in its snapshot {manifest.id}, not {expected}",
             )
 
-    def judge(self, hello: Hello) -> Refusal | None:
-        return judge(hello, self.standing)
+    def check_admission(self, hello: Hello) -> Refusal | None:
+        return check_admission(hello, self.admission_state)
 
     def _on_membership(self) -> None:
         if self.formed:
@@ -223,7 +223,7 @@ class MemberProcess(NodeProcess):
             self._act(self.forming.membership_committed(self.known.committed))
 
     def _stays(self, dialed: bool, peer: str, hello: Hello) -> bool:
-        return (not dialed or peer in self.dials) and self.judge(hello) is None
+        return (not dialed or peer in self.dials) and self.check_admission(hello) is None
 
     def called(self, hello: Hello) -> None:
         if self.known.called(hello):
@@ -278,7 +278,7 @@ class MemberProcess(NodeProcess):
         else:
             self._world.scheduler.after(self._host.tick_s, self.owner, self._tick)
 
-    def submit(self, request: Request, answer: Answer, timeout_s: float) -> None:
+    def submit(self, request: Request, answer: Response, timeout_s: float) -> None:
         if self.formed:
             super().submit(request, answer, timeout_s)
         else:
@@ -360,14 +360,14 @@ class MemberWorld(World):
         def doors(dialer: MemberProcess, acceptor: MemberProcess) -> tuple[Hello, Hello] | None:
             if acceptor.name not in dialer.dials:
                 return None
-            own = dialer.standing.hello(target=acceptor.name, release="")
-            other = acceptor.standing.hello(target=dialer.name, release="")
-            refusal = acceptor.judge(own)
+            own = dialer.admission_state.hello(target=acceptor.name, release="")
+            other = acceptor.admission_state.hello(target=dialer.name, release="")
+            refusal = acceptor.check_admission(own)
             if refusal is not None:
                 refused = DoorShut(other, refusal, by_peer=True)
                 self.scheduler.after(0.0, dialer.owner, dialer.refused, acceptor.name, refused)
                 return None
-            if dialer.judge(other) is not None:
+            if dialer.check_admission(other) is not None:
                 return None
             dialer.hellos[acceptor.name] = other
             self.scheduler.after(0.0, acceptor.owner, acceptor.called, own)

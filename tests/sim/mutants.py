@@ -304,14 +304,14 @@ MUTANTS: tuple[Mutant, ...] = (
     _mutant(
         "journal-cleared-at-start",
         "a start keeps of the journal only what the snapshot covers [3]",
-        (startup, "judge", 'return "keep" if', 'return "reset" if'),
+        (startup, "reconcile_log", 'return "keep" if', 'return "reset" if'),
     ),
     _mutant(
         "older-suffix-kept",
         "a start keeps a log that ends below the snapshot [3]",
         (
             startup,
-            "judge",
+            "reconcile_log",
             'if log[-1][0] < index:\n        return "reset"',
             'if log[-1][0] < index:\n        return "keep"',
         ),

@@ -47,7 +47,7 @@ from raftkv.snapshot import store as snapshot_store
 from raftkv.snapshot.codec import CHUNK_RAW_BYTES
 from raftkv.snapshot.directory import DirectoryStore
 from tests.campaigns.linearizability import Append, CompareAndSet, Delete, Get, Increment, Put
-from tests.sim.client import Answer, Refused, Request, Unknown
+from tests.sim.client import Refused, Request, Response, Unknown
 from tests.sim.disk import Crash, MemoryDisk
 from tests.sim.invariants import Durable, Entry, Invariants, Now, Violation
 from tests.sim.scheduler import Owner
@@ -430,7 +430,7 @@ class NodeProcess:
     def take_snapshot(self) -> None:
         self.engine.compaction.request(Caller(self, lambda _: None, math.inf))
 
-    def submit(self, request: Request, answer: Answer, timeout_s: float) -> None:
+    def submit(self, request: Request, answer: Response, timeout_s: float) -> None:
         timeout_s = max(min(timeout_s, TIMEOUT_S_MAX), self._host.timeout_s_min)
         caller = Caller(self, answer, timeout_s)
         try:
@@ -447,7 +447,7 @@ class NodeProcess:
             raise Violation("read lease", f"{self.name} would read what another leader has replaced")
         return able
 
-    def _read(self, key: bytes, answer: Answer, timeout_s: float) -> None:
+    def _read(self, key: bytes, answer: Response, timeout_s: float) -> None:
         def done(error: RaftkvError | None) -> None:
             if error is not None:
                 answer(Refused())
@@ -461,7 +461,7 @@ class NodeProcess:
         else:
             self.engine.read_index(done, timeout_s)
 
-    def _write(self, request: Request, caller: Caller, tell: Answer, timeout_s: float) -> None:
+    def _write(self, request: Request, caller: Caller, tell: Response, timeout_s: float) -> None:
         def done(outcome: Sequence[Applied] | RaftkvError) -> None:
             if not isinstance(outcome, RaftkvError):
                 caller(result_of(outcome[0].result))

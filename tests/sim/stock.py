@@ -23,7 +23,7 @@ from pysyncobj.node import Node
 from pysyncobj.transport import Transport
 
 from tests.campaigns.linearizability import Append, CompareAndSet, Delete, Get, Increment, Put
-from tests.sim.client import Answer, Refused, Request, Unknown
+from tests.sim.client import Refused, Request, Response, Unknown
 from tests.sim.invariants import Durable, Entry, Now
 from tests.sim.scheduler import Owner
 from tests.sim.world import Result, World
@@ -249,7 +249,7 @@ class StockProcess:
     def peer_disconnected(self, peer: str) -> None:
         self._transport._onNodeDisconnected(self._nodes[peer])
 
-    def submit(self, request: Request, answer: Answer, timeout_s: float) -> None:
+    def submit(self, request: Request, answer: Response, timeout_s: float) -> None:
         leader = self.core._getLeader()
         if not self.is_leader:
             answer(Refused(None if leader is None else leader.id))

@@ -16,7 +16,7 @@ from raftkv.kv.command import encode
 from raftkv.kv.operations import Put
 from raftkv.model import Applied, Identity, Member, Membership
 from raftkv.node.startup import found, open_state
-from raftkv.peers.handshake import Hello, Refusal, Standing, judge
+from raftkv.peers.handshake import AdmissionState, Hello, Refusal, check_admission
 from raftkv.raft import protocol
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.core import Timing
@@ -168,7 +168,9 @@ class Node:
             target=self.name,
             membership=caller.membership,
         )
-        return judge(hello, Standing(self.identity, self.membership, (), self.engine.membership))
+        return check_admission(
+            hello, AdmissionState(self.identity, self.membership, (), self.engine.membership)
+        )
 
     # --- Ports --------------------------------------------------------------------------------------------
 

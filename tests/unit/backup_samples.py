@@ -13,7 +13,7 @@ from raftkv.backup.ranges import Clock, Entry
 from raftkv.backup.recovery import FOUNDED_INDEX, Recovered, Target, apply_entry, recover
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, ArchivedLog, Newest
+from raftkv.backup.stored_log import Addition, Newest, StoredLog
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, Increment, Put
@@ -38,7 +38,7 @@ class Source:
         self.bucket = bucket or self.memory
         self.store = BackupStore(self.bucket, lambda: TIME_MS / 1000 + count)
         self.store.identify(CLUSTER, None)
-        self.archived = ArchivedLog(self.store, CLUSTER)
+        self.archived = StoredLog(self.store, CLUSTER)
         self.snapshots = PublishedSnapshots(self.store, CLUSTER)
         self.local = DirectoryStore.open(directory / "local")
         self.log: dict[int, Entry] = {}

@@ -14,9 +14,9 @@ import uvloop
 
 from raftkv.model import Identity, Member, Membership
 from raftkv.net.tls.credentials import Credentials
-from raftkv.peers.forming import Action, Control, Formed, Forming, Persist, Tell
+from raftkv.peers.forming import Action, Control, Formed, Forming, Persist, SendControl
 from raftkv.peers.frames import FORM, Sealer
-from raftkv.peers.handshake import Dialer, Established, Hello, Refusal, Send, Standing
+from raftkv.peers.handshake import AdmissionState, Dialer, Established, Hello, Refusal, Send
 from raftkv.peers.transport import RELEASE, Callbacks, Limits, Transport
 from raftkv.raft.messages import Message
 
@@ -60,7 +60,7 @@ class Node:
     secrets: tuple[bytes, ...] = (SECRET,)
     limits: Limits = field(default_factory=Limits)
     port: int = 0
-    standing: Standing | None = None
+    admission_state: AdmissionState | None = None
     on_message: Callable[[str, Message], None] | None = None
     credentials: Credentials | None = None
     messages: list[tuple[str, Message]] = field(default_factory=list)
@@ -70,11 +70,13 @@ class Node:
     refusals: list[tuple[str, Refusal]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.standing = self.standing or Standing(Identity(self.name, instance_of(self.name), ""), None, ())
+        self.admission_state = self.admission_state or AdmissionState(
+            Identity(self.name, instance_of(self.name), ""), None, ()
+        )
         self.transport = Transport(
             listen=("127.0.0.1", self.port),
             secrets=self.secrets,
-            standing=self._standing,
+            admission_state=self._admission_state,
             callbacks=Callbacks(
                 on_message=self._heard,
                 on_part=lambda peer: self.parts.add(peer.name),
@@ -87,9 +89,9 @@ class Node:
             credentials=self.credentials,
         )
 
-    def _standing(self) -> Standing:
-        assert self.standing is not None
-        return self.standing
+    def _admission_state(self) -> AdmissionState:
+        assert self.admission_state is not None
+        return self.admission_state
 
     def _heard(self, peer: Hello, message: Message) -> None:
         self.messages.append((peer.name, message))
@@ -112,8 +114,10 @@ def introduce(*nodes: Node, dial: bool = True) -> tuple[Member, ...]:
     """Each is told of all, as the initial members."""
     members = tuple(node.member for node in nodes)
     for node in nodes:
-        assert node.standing is not None
-        node.standing = Standing(node.standing.identity, node.standing.membership, members)
+        assert node.admission_state is not None
+        node.admission_state = AdmissionState(
+            node.admission_state.identity, node.admission_state.membership, members
+        )
     if dial:
         for node in nodes:
             node.transport.set_members(members)
@@ -139,14 +143,14 @@ class BarePeer:
     async def shake_hands(
         self, name: str, target: Node, *, instance: str = "", frame_form: int = FORM
     ) -> BarePeer:
-        assert target.standing is not None
-        members = target.standing.initial_members
-        standing = Standing(Identity(name, instance or instance_of(name), ""), None, members)
-        hello = standing.hello(target=target.name, release=RELEASE)
+        assert target.admission_state is not None
+        members = target.admission_state.initial_members
+        admission_state = AdmissionState(Identity(name, instance or instance_of(name), ""), None, members)
+        hello = admission_state.hello(target=target.name, release=RELEASE)
         return await self.introduce(msgspec.structs.replace(hello, frame_form=frame_form), SECRET)
 
     async def introduce(self, hello: Hello, secret: bytes) -> BarePeer:
-        dialer = Dialer(secret=secret, nonce=os.urandom(32), hello=hello, judge=lambda _: None)
+        dialer = Dialer(secret=secret, nonce=os.urandom(32), hello=hello, check_admission=lambda _: None)
         self.writer.write(dialer.greeting)
         while True:
             data = await self.reader.read(65536)
@@ -183,10 +187,10 @@ class FormingNode(Node):
     founding: Membership | None = None
 
     def form(self, members: tuple[Member, ...]) -> None:
-        assert self.standing is not None
+        assert self.admission_state is not None
         self.formed: Membership | None = None
         self.forming = Forming(
-            self.standing.identity, members, founding=self.founding, draw=lambda: os.urandom(16).hex()
+            self.admission_state.identity, members, founding=self.founding, draw=lambda: os.urandom(16).hex()
         )
         callbacks = Callbacks(
             on_message=self._heard,
@@ -196,7 +200,7 @@ class FormingNode(Node):
             on_refused=lambda peer, refused: self.refusals.append((peer, refused.refusal)),
         )
         self.transport._context.callbacks = callbacks
-        self.standing = Standing(self.forming.identity, self.forming.membership, members)
+        self.admission_state = AdmissionState(self.forming.identity, self.forming.membership, members)
         self.transport.set_members(members)
         self.act(self.forming.start())
 
@@ -204,17 +208,17 @@ class FormingNode(Node):
         self.act(self.forming.peer_connected(peer))
 
     def act(self, actions: tuple[Action, ...]) -> None:
-        assert self.standing is not None
+        assert self.admission_state is not None
         for action in actions:
             match action:
-                case Tell():
+                case SendControl():
                     self.transport.send_control(action.peer, action.control)
                 case Persist():
                     self.founding = action.membership
                     asyncio.get_running_loop().call_soon(lambda: self.act(self.forming.persisted()))
                 case Formed():
                     self.formed = action.membership
-                    self.standing = Standing(
-                        self.forming.identity, self.forming.membership, self.standing.initial_members
+                    self.admission_state = AdmissionState(
+                        self.forming.identity, self.forming.membership, self.admission_state.initial_members
                     )
                     self.transport.set_members(action.membership.members)

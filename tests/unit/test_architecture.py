@@ -66,7 +66,7 @@ PARTS = {
     "access": WORDS | {"budget", "kv", "net.tls.contexts"},
     "wire": WORDS | {"access", "budget", "config.limits", "kv", "service"},
     # A node that forwards a write is a client of the leader.
-    "api": SERVING | {"backup", "client.answers", "client.retry"},
+    "api": SERVING | {"backup", "client.responses", "client.retry"},
     "rest": SERVING | {"api", "backup", "snapshot"},
     "etcd": SERVING | {"api", "rest.leases"},
     "http": SERVING | {"api", "rest"},

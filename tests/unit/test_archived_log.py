@@ -13,7 +13,7 @@ from raftkv.backup import stored_log
 from raftkv.backup.catalogue import Stretch
 from raftkv.backup.ranges import Clock, Entry, Head, decode_range, encode_range, object_name
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, ArchivedLog, Newest
+from raftkv.backup.stored_log import Addition, Newest, StoredLog
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreFenced, StoreUnavailable
 from raftkv.kv.command import encode_entry
 from tests.sim.bucket import MemoryBucket
@@ -32,7 +32,7 @@ class Log:
         self.bucket = MemoryBucket()
         self.store = BackupStore(self.bucket)
         self.store.identify(CLUSTER, None)
-        self.archived = ArchivedLog(self.store, CLUSTER)
+        self.archived = StoredLog(self.store, CLUSTER)
 
     def begin(self, index: int = 1, newest: Newest | None = None) -> Newest:
         return self.archived.begin(newest, index, an_entry(index)[0] if index > 1 else 0)

@@ -12,10 +12,16 @@ import pytest
 from raftkv.backup import catalogue, stored_log
 from raftkv.backup.catalogue import Window
 from raftkv.backup.ranges import Clock
-from raftkv.backup.snapshot_shipper import HANGING_S, HOUSEKEEPING_S, ArchivePolicy, Archiver, Situation
+from raftkv.backup.snapshot_shipper import (
+    HANGING_S,
+    HOUSEKEEPING_S,
+    ArchivePolicy,
+    ShipperInput,
+    SnapshotShipper,
+)
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import Addition, ArchivedLog
+from raftkv.backup.stored_log import Addition, StoredLog
 from raftkv.errors import StoreFenced, StoreUnavailable
 from raftkv.snapshot.codec import Manifest, time_of
 from raftkv.snapshot.directory import DirectoryStore
@@ -39,8 +45,8 @@ class Node:
         store = BackupStore(self.bucket, self.wall)
         store.identify(CLUSTER, None)
         self.remote = PublishedSnapshots(store, CLUSTER)
-        self.log = ArchivedLog(store, CLUSTER)
-        self.archiver = Archiver(
+        self.log = StoredLog(store, CLUSTER)
+        self.archiver = SnapshotShipper(
             PublishedSnapshots(store, CLUSTER),
             self.log,
             self.local,
@@ -82,7 +88,7 @@ class Node:
     def advance(self, passed_s: float = 0.0) -> bool:
         self.now_s += passed_s
         return self.archiver.advance(
-            Situation(self.term, self.newest, self.revision, int(self.now_s * 1000), self.gap)
+            ShipperInput(self.term, self.newest, self.revision, int(self.now_s * 1000), self.gap)
         )
 
     def work(self) -> int:

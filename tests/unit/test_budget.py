@@ -16,7 +16,7 @@ class Holding:
     gives_way: bool = True
     ended: bool = False
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         self.ended = self.gives_way
         return self.gives_way
 

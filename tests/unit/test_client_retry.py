@@ -7,12 +7,12 @@ from random import Random
 
 import pytest
 
-from raftkv.client.answers import (
-    Answer,
+from raftkv.client.responses import (
     BadRequest,
     NotFound,
     OutcomeUnknown,
     PreconditionFailed,
+    Response,
     Unavailable,
 )
 from raftkv.client.retry import (
@@ -39,9 +39,9 @@ def refusal(
     retryable: bool = False,
     settled: bool = False,
     **headers: str,
-) -> Answer:
+) -> Response:
     document = {"code": code, "outcome": outcome, "retryable": retryable, "settled": settled, "detail": ""}
-    return Answer(
+    return Response(
         status, {"content-type": "application/problem+json", **headers}, json.dumps(document).encode()
     )
 
@@ -52,11 +52,11 @@ TIMED_OUT = refusal(504, "commit_timeout", outcome="unknown", retryable=True)
 
 def test_success_and_not_modified_are_results() -> None:
     for status in (200, 201, 202, 304):
-        assert attempts().answered(Answer(status, {}, b"")) == Accept()
+        assert attempts().responded(Response(status, {}, b"")) == Accept()
 
 
 def test_what_was_not_applied_is_tried_again_even_without_a_key() -> None:
-    for step in (attempts(keyed=False).answered(NO_LEADER), attempts(keyed=False).not_sent("refused")):
+    for step in (attempts(keyed=False).responded(NO_LEADER), attempts(keyed=False).not_sent("refused")):
         assert isinstance(step, Again)
 
 
@@ -64,7 +64,7 @@ def test_what_may_have_been_applied_is_tried_again_only_under_a_key() -> None:
     for attempt in ("timed out", "lost"):
 
         def step_of(the: Attempts, attempt: str = attempt) -> Step:
-            return the.lost("reset") if attempt == "lost" else the.answered(TIMED_OUT)
+            return the.lost("reset") if attempt == "lost" else the.responded(TIMED_OUT)
 
         assert isinstance(step_of(attempts(keyed=True)), Again)
         step = step_of(attempts(keyed=False))
@@ -77,12 +77,12 @@ def test_doubt_outlasts_a_later_refusal() -> None:
     """One attempt was lost; that the next was not applied says nothing about the first."""
     doubtful = attempts()
     doubtful.lost("reset")
-    doubtful.answered(NO_LEADER)
+    doubtful.responded(NO_LEADER)
     assert isinstance(doubtful.out_of_time(), OutcomeUnknown)
 
 
 def test_a_key_that_is_forgotten_leaves_the_outcome_unknown() -> None:
-    step = attempts().answered(refusal(422, "idempotency_expired", outcome="unknown"))
+    step = attempts().responded(refusal(422, "idempotency_expired", outcome="unknown"))
     assert isinstance(step, Fail)
     assert isinstance(step.error, OutcomeUnknown)
 
@@ -90,19 +90,19 @@ def test_a_key_that_is_forgotten_leaves_the_outcome_unknown() -> None:
 @pytest.mark.parametrize("code", ["value_too_large", "idempotency_mismatch", "unauthenticated"])
 def test_a_refusal_after_a_lost_attempt_leaves_the_outcome_unknown(code: str) -> None:
     """The node that refused may have other limits, or not know the token yet; it tells of its own attempt."""
-    fresh = attempts().answered(refusal(413, code))
+    fresh = attempts().responded(refusal(413, code))
     assert isinstance(fresh, Fail)
     assert isinstance(fresh.error, BadRequest)
     doubtful = attempts()
     doubtful.lost("reset")
-    assert isinstance(doubtful.answered(refusal(413, code)), Again)
+    assert isinstance(doubtful.responded(refusal(413, code)), Again)
     assert isinstance(doubtful.out_of_time(), OutcomeUnknown)
 
 
 def test_what_the_state_machine_answered_settles_a_lost_attempt() -> None:
     doubtful = attempts()
     doubtful.lost("reset")
-    step = doubtful.answered(refusal(412, "precondition_failed", settled=True, etag='"7"'))
+    step = doubtful.responded(refusal(412, "precondition_failed", settled=True, etag='"7"'))
     assert isinstance(step, Fail)
     assert isinstance(step.error, PreconditionFailed)
     assert step.error.current == 7
@@ -111,7 +111,7 @@ def test_what_the_state_machine_answered_settles_a_lost_attempt() -> None:
 
 def test_without_doubt_the_deadline_means_not_applied() -> None:
     patient = attempts()
-    patient.answered(NO_LEADER)
+    patient.responded(NO_LEADER)
     error = patient.out_of_time()
     assert isinstance(error, Unavailable)
     assert error.outcome == "not_applied"
@@ -120,25 +120,25 @@ def test_without_doubt_the_deadline_means_not_applied() -> None:
 
 
 def test_a_missing_key_is_not_tried_again() -> None:
-    step = attempts(write=False, keyed=False).answered(refusal(404, "key_not_found"))
+    step = attempts(write=False, keyed=False).responded(refusal(404, "key_not_found"))
     assert isinstance(step, Fail)
     assert isinstance(step.error, NotFound)
 
 
 def test_in_flight_is_asked_again_and_is_doubt() -> None:
     waiting = attempts()
-    step = waiting.answered(refusal(409, "in_flight", outcome="unknown", retryable=True))
+    step = waiting.responded(refusal(409, "in_flight", outcome="unknown", retryable=True))
     assert isinstance(step, Again)
     assert isinstance(waiting.out_of_time(), OutcomeUnknown)
 
 
 def test_a_proxys_5xx_is_doubt_and_its_4xx_is_not() -> None:
-    bad_gateway = Answer(502, {"content-type": "text/html"}, b"<h1>Bad Gateway</h1>")
-    step = attempts(keyed=False).answered(bad_gateway)
+    bad_gateway = Response(502, {"content-type": "text/html"}, b"<h1>Bad Gateway</h1>")
+    step = attempts(keyed=False).responded(bad_gateway)
     assert isinstance(step, Fail)
     assert isinstance(step.error, OutcomeUnknown)
-    assert isinstance(attempts().answered(bad_gateway), Again)
-    step = attempts().answered(Answer(403, {"content-type": "text/html"}, b"no"))
+    assert isinstance(attempts().responded(bad_gateway), Again)
+    step = attempts().responded(Response(403, {"content-type": "text/html"}, b"no"))
     assert isinstance(step, Fail)
     assert isinstance(step.error, BadRequest)
 
@@ -148,7 +148,7 @@ def test_a_proxys_5xx_is_doubt_and_its_4xx_is_not() -> None:
 )
 def test_an_answer_of_another_server_says_so(body: bytes, told: str) -> None:
     """Somebody may have mistaken the port. A page for browsers would hide that."""
-    step = attempts().answered(Answer(404, {}, body))
+    step = attempts().responded(Response(404, {}, body))
     assert isinstance(step, Fail)
     assert step.error.problem.detail == (
         f"status 404 from a proxy or another server, not from a raftkv node{told}"
@@ -156,7 +156,7 @@ def test_an_answer_of_another_server_says_so(body: bytes, told: str) -> None:
 
 
 def test_an_internal_error_of_a_write_is_unknown_and_final() -> None:
-    step = attempts().answered(refusal(500, "internal", outcome="unknown"))
+    step = attempts().responded(refusal(500, "internal", outcome="unknown"))
     assert isinstance(step, Fail)
     assert isinstance(step.error, OutcomeUnknown)
 
@@ -165,7 +165,7 @@ def test_waiting_grows_with_jitter_and_stays_bounded() -> None:
     waiting = attempts()
     delays = []
     for _ in range(40):
-        step = waiting.answered(NO_LEADER)
+        step = waiting.responded(NO_LEADER)
         assert isinstance(step, Again)
         delays.append(step.delay_s)
     assert 0.01 <= delays[0] <= 0.02
@@ -175,7 +175,7 @@ def test_waiting_grows_with_jitter_and_stays_bounded() -> None:
 
 def test_retry_after_of_a_full_queue_is_obeyed_within_a_bound() -> None:
     for text, least, most in (("1", 1, 1), ("3600", 5, 5), ("soon", 0, 1)):
-        step = attempts().answered(refusal(429, "overloaded", retryable=True, **{"retry-after": text}))
+        step = attempts().responded(refusal(429, "overloaded", retryable=True, **{"retry-after": text}))
         assert isinstance(step, Again)
         assert least <= step.delay_s <= most
 

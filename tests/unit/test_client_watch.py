@@ -8,9 +8,9 @@ from typing import Any, Self, cast
 import msgspec
 import pytest
 
-from raftkv.client.answers import Answer
 from raftkv.client.nodes import Nodes
 from raftkv.client.requests import Requests
+from raftkv.client.responses import Response
 from raftkv.client.watching import Change, Watching
 from raftkv.model import Item
 from raftkv.wire.responses import envelope
@@ -108,9 +108,9 @@ async def test_a_long_wait_for_a_change_is_made_of_short_requests() -> None:
         def __init__(self) -> None:
             self._requests = cast(Requests, self)
 
-        async def read(self, path: str, query: dict[str, Any]) -> Answer:
+        async def read(self, path: str, query: dict[str, Any]) -> Response:
             asked.append(dict(query))
-            return Answer(statuses.pop(0), {}, b"")
+            return Response(statuses.pop(0), {}, b"")
 
     assert await Answers().changed("a/", after=7, timeout_s=60)
     assert [(each["after"], each["timeout"]) for each in asked] == [(7, "2.000s")] * 3

@@ -301,7 +301,7 @@ def test_key_limits_apply_only_below_level_5(monkeypatch: pytest.MonkeyPatch, be
         machine.apply(1, 0, command)
     machine = Machine.load(machine.state(), pages_of(machine)[1:])
     limited = begin is KeepHistory
-    assert (EVERYTHING.answer_bytes(Incoming(machine)) >= TOO_MUCH) == limited
+    assert (EVERYTHING.response_bytes(Incoming(machine)) >= TOO_MUCH) == limited
     assert isinstance(machine.apply(2, 0, LeasedPut(b"7th", b"", lease=7)).result, LeaseRefused) == limited
     assert isinstance(machine.apply(3, 0, EVERYTHING).result, TooMuchToRead) == limited
     assert machine.items.count_within(b"p/", b"p0") == (6 if limited else 0)

@@ -18,19 +18,19 @@ from raftkv.errors import ConfigError
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.forming import (
     Action,
-    Ask,
     Confirmed,
     Control,
     Formed,
     Forming,
     Found,
     Persist,
+    Probe,
     Ready,
-    Tell,
+    SendControl,
     decode_control,
     encode_control,
 )
-from raftkv.peers.handshake import Hello, Standing, admit
+from raftkv.peers.handshake import AdmissionState, Hello, admit
 
 
 def members(count: int) -> tuple[Member, ...]:
@@ -67,8 +67,8 @@ class Process:
             draw=lambda: f"{world.random.getrandbits(128):032x}",
         )
 
-    def standing(self, initial: tuple[Member, ...]) -> Standing:
-        return Standing(self.forming.identity, self.forming.membership, initial)
+    def admission_state(self, initial: tuple[Member, ...]) -> AdmissionState:
+        return AdmissionState(self.forming.identity, self.forming.membership, initial)
 
 
 @dataclass
@@ -123,7 +123,7 @@ class World:
         dialer, acceptor = self.processes[source], self.processes[target]
         if source in dialer.dialed or target in dialer.dialed:
             return
-        mine, theirs = dialer.standing(self.members), acceptor.standing(self.members)
+        mine, theirs = dialer.admission_state(self.members), acceptor.admission_state(self.members)
         hello, answer = mine.hello(target=target, release="0"), theirs.hello(target=source, release="0")
         refusal = admit(hello, theirs.identity, theirs.membership, self.members)
         if refusal is not None:
@@ -137,7 +137,7 @@ class World:
         dialer = connection.dialer
         if not dialer.alive or connection.up or dialer.dialed.get(connection.acceptor.name) is not connection:
             return
-        mine = dialer.standing(self.members)
+        mine = dialer.admission_state(self.members)
         if admit(connection.acceptor_hello, mine.identity, mine.membership, self.members) is not None:
             del dialer.dialed[connection.acceptor.name]
             return
@@ -176,7 +176,7 @@ class World:
     def do(self, process: Process, actions: tuple[Action, ...]) -> None:
         for action in actions:
             match action:
-                case Tell():
+                case SendControl():
                     connection = process.dialed.get(action.peer)
                     if connection is not None and connection.up:
                         connection.queue.append(encode_control(action.control))
@@ -191,7 +191,7 @@ class World:
 
     def judge_again(self, process: Process) -> None:
         """A node that has formed drops whom it would no longer let in, as `Transport.set_members` does."""
-        mine = process.standing(self.members)
+        mine = process.admission_state(self.members)
         for name, connection in list(process.accepted.items()):
             if admit(connection.dialer_hello, mine.identity, mine.membership, self.members) is not None:
                 del process.accepted[name]
@@ -319,8 +319,8 @@ def forming(name: str, count: int = 3, founding: Membership | None = None) -> Fo
 
 def asked(actions: tuple[Action, ...]) -> str:
     (action,) = actions
-    assert isinstance(action, Tell)
-    assert isinstance(action.control, Ask)
+    assert isinstance(action, SendControl)
+    assert isinstance(action.control, Probe)
     return action.control.round
 
 
@@ -349,7 +349,9 @@ def test_nothing_is_said_of_the_cluster_before_it_is_on_disk() -> None:
     actions = node.persisted()
     assert actions[0] == Formed(membership)
     assert {
-        action.peer for action in actions if isinstance(action, Tell) and isinstance(action.control, Found)
+        action.peer
+        for action in actions
+        if isinstance(action, SendControl) and isinstance(action.control, Found)
     } == {
         "n2",
         "n3",
@@ -394,20 +396,20 @@ def test_a_member_gives_no_ready_once_it_holds_a_membership() -> None:
     node = forming("n2")
     node.peer_connected(hello("n1"))
     assert node.receive(hello("n1"), Found(membership)) == (Persist(membership),)
-    assert node.receive(hello("n1"), Ask("r" * 32)) == ()
+    assert node.receive(hello("n1"), Probe("r" * 32)) == ()
 
 
 def test_ready_goes_only_to_the_disk_that_asked() -> None:
     node = forming("n2")
     node.peer_connected(hello("n1"))
-    assert node.receive(hello("n1", instance="e" * 32), Ask("r" * 32)) == ()
-    assert node.peer_connected(hello("n1", instance="e" * 32)) == (Tell("n1", Ready("r" * 32)),)
+    assert node.receive(hello("n1", instance="e" * 32), Probe("r" * 32)) == ()
+    assert node.peer_connected(hello("n1", instance="e" * 32)) == (SendControl("n1", Ready("r" * 32)),)
 
 
 def test_only_the_coordinator_is_answered() -> None:
     node = forming("n3")
     node.peer_connected(hello("n2"))
-    assert node.receive(hello("n2"), Ask("r" * 32)) == ()
+    assert node.receive(hello("n2"), Probe("r" * 32)) == ()
 
 
 @pytest.mark.parametrize(("receiver", "sender"), [("e" * 32, "1" * 32), ("2" * 32, "e" * 32)])
@@ -431,7 +433,7 @@ def test_a_formed_node_tells_a_late_member_with_the_right_disk_only() -> None:
     _, membership = formed_by_n1()
     node = forming("n2", founding=membership)
     assert node.start() == (Formed(membership),)
-    assert node.peer_connected(hello("n3")) == (Tell("n3", Found(membership)),)
+    assert node.peer_connected(hello("n3")) == (SendControl("n3", Found(membership)),)
     assert node.peer_connected(hello("n3", instance="e" * 32)) == ()
     assert node.peer_connected(hello("n1", cluster=membership.cluster)) == ()
 
@@ -459,7 +461,7 @@ def test_a_node_outside_its_own_members_is_a_configuration_error() -> None:
 @pytest.mark.parametrize(
     "control",
     [
-        Ask("r"),
+        Probe("r"),
         Ready("r"),
         Confirmed("c" * 32),
         Found(Membership("c" * 32, members(2), (("n1", "1"), ("n2", "2")))),

@@ -210,7 +210,7 @@ async def test_a_change_of_other_tokens_costs_no_verification_and_resets_no_rate
         world.guard.check_rate(caller)
     epoch = world.guard.epoch
     other = world.has(("admin", b""))
-    world.guard.check_still(caller)
+    world.guard.recheck_token(caller)
     world.run(RevokeToken(other.record.id))
     assert world.guard.caller(bearer(made)) is caller
     assert world.guard.epoch is not epoch
@@ -231,7 +231,7 @@ async def test_a_change_of_a_role_counts_at_once_and_costs_no_verification(world
     ):
         world.run(SetRole(Role("deployer", grants)))
         with pytest.raises(Unauthenticated):
-            world.guard.check_still(caller)  # of a request that has waited: it is asked again
+            world.guard.recheck_token(caller)  # of a request that has waited: it is asked again
         caller = world.guard.caller(bearer(made))
         assert caller.may("read", b"app/x") is reads
         assert caller.may("read", b"own/x")
@@ -265,10 +265,10 @@ async def test_what_was_remembered_goes_with_the_token(world: World) -> None:
     world.has(("admin", b""))
     made = world.has(("read", b""))
     caller = await world.guard.identify(bearer(made), timeout_s=60)
-    world.guard.check_still(caller)
+    world.guard.recheck_token(caller)
     world.run(RevokeToken(made.record.id))
     with pytest.raises(Unauthenticated):
-        world.guard.check_still(caller)
+        world.guard.recheck_token(caller)
     with pytest.raises(Unauthenticated):
         await world.guard.identify(bearer(made), timeout_s=60)
 
@@ -298,7 +298,7 @@ async def test_a_token_ends_with_its_maker_and_shares_its_rate(world: World) -> 
     ]
     world.now = 1002.0
     with pytest.raises(Unauthenticated, match="expired"):
-        world.guard.check_still(callers[2])
+        world.guard.recheck_token(callers[2])
     world.now = 1000.0
     world.run(RevokeToken(maker.record.id))
     for each in (maker, child, grandchild):
@@ -401,7 +401,7 @@ async def test_expiry_is_by_the_wall_clock(world: World) -> None:
     world.now = 1000.999
     assert world.guard.caller(bearer(made)) is caller
     world.now = 1001.0
-    for check in (lambda: world.guard.caller(bearer(made)), lambda: world.guard.check_still(caller)):
+    for check in (lambda: world.guard.caller(bearer(made)), lambda: world.guard.recheck_token(caller)):
         with pytest.raises(Unauthenticated, match="expired"):
             check()
 
@@ -535,7 +535,7 @@ async def test_the_first_token_is_made_once_whoever_leads(monkeypatch: pytest.Mo
     assert asked > 0, "or a leader without a token of its own would keep all others waiting"
     assert all(each.only_first for each in proposals)
     (token,) = machine.tokens
-    assert token.rules_everything
+    assert token.is_root
     parts = split(text)
     assert parts is not None
     assert is_secret_of(parts[1], token)

@@ -17,6 +17,7 @@ from raftkv.peers.handshake import (
     STATEMENT_BYTES_MAX,
     VERSION,
     Acceptor,
+    AdmissionState,
     Dialer,
     Established,
     Event,
@@ -26,7 +27,6 @@ from raftkv.peers.handshake import (
     Refusal,
     Refused,
     Send,
-    Standing,
     admit,
 )
 from raftkv.raft.membership import MEMBERS_MAX
@@ -38,26 +38,30 @@ CLUSTER = "c" * 32
 MEMBERSHIP = Membership(CLUSTER, MEMBERS, tuple((f"n{i}", str(i) * 32) for i in (1, 2, 3)))
 
 
-def standing(name: str, *, formed: bool = False, instance: str = "") -> Standing:
+def admission_state(name: str, *, formed: bool = False, instance: str = "") -> AdmissionState:
     identity = Identity(name, instance or name[-1] * 32, CLUSTER if formed else "")
-    return Standing(identity, MEMBERSHIP if formed else None, MEMBERS)
+    return AdmissionState(identity, MEMBERSHIP if formed else None, MEMBERS)
 
 
-def dialer(me: Standing, *, target: str = "n2", secret: bytes = SECRET, nonce: bytes = b"d" * 32) -> Dialer:
+def dialer(
+    me: AdmissionState, *, target: str = "n2", secret: bytes = SECRET, nonce: bytes = b"d" * 32
+) -> Dialer:
     return Dialer(
         secret=secret,
         nonce=nonce,
         hello=me.hello(target=target, release="0"),
-        judge=lambda hello: admit(hello, me.identity, me.membership, me.initial_members),
+        check_admission=lambda hello: admit(hello, me.identity, me.membership, me.initial_members),
     )
 
 
-def acceptor(me: Standing, *, secrets: Sequence[bytes] = (SECRET,), nonce: bytes = b"a" * 32) -> Acceptor:
+def acceptor(
+    me: AdmissionState, *, secrets: Sequence[bytes] = (SECRET,), nonce: bytes = b"a" * 32
+) -> Acceptor:
     return Acceptor(
         secrets=secrets,
         nonce=nonce,
         introduce=lambda name: me.hello(target=name, release="0"),
-        judge=lambda hello: admit(hello, me.identity, me.membership, me.initial_members),
+        check_admission=lambda hello: admit(hello, me.identity, me.membership, me.initial_members),
     )
 
 
@@ -96,7 +100,9 @@ def feed(end: Dialer | Acceptor, data: bytes, piece_bytes: int) -> list[Event]:
 @settings(max_examples=20, deadline=None)
 @given(piece_bytes=st.integers(1, 400))
 def test_both_ends_agree_however_the_bytes_are_cut(piece_bytes: int) -> None:
-    calling, called = converse(dialer(standing("n1")), acceptor(standing("n2")), piece_bytes=piece_bytes)
+    calling, called = converse(
+        dialer(admission_state("n1")), acceptor(admission_state("n2")), piece_bytes=piece_bytes
+    )
     assert isinstance(calling, Established)
     assert isinstance(called, Established)
     assert calling.peer.name == "n2"
@@ -119,13 +125,14 @@ def test_members_with_the_longest_addresses_still_greet_and_refuse_each_other() 
     )
     for other_disk in (False, True):
         ends = [
-            Standing(Identity(name, ("2" if other_disk else "1") * 32, CLUSTER), membership, members)
+            AdmissionState(Identity(name, ("2" if other_disk else "1") * 32, CLUSTER), membership, members)
             for name in names[:2]
         ]
         for outcome in converse(dialer(ends[0], target=names[1]), acceptor(ends[1])):
             assert isinstance(outcome, Refused if other_disk else Established)
     ends = [
-        Standing(Identity(name, "1" * 32, ""), None, members[skip:]) for skip, name in enumerate(names[:2])
+        AdmissionState(Identity(name, "1" * 32, ""), None, members[skip:])
+        for skip, name in enumerate(names[:2])
     ]
     told, _ = converse(dialer(ends[0], target=names[1]), acceptor(ends[1]))
     assert isinstance(told, Refused)
@@ -135,7 +142,7 @@ def test_members_with_the_longest_addresses_still_greet_and_refuse_each_other() 
 def test_the_secret_never_crosses_the_wire_and_keys_differ_by_connection() -> None:
     keys = set()
     for nonce in (b"1" * 32, b"2" * 32):
-        calling, called = dialer(standing("n1"), nonce=nonce), acceptor(standing("n2"))
+        calling, called = dialer(admission_state("n1"), nonce=nonce), acceptor(admission_state("n2"))
         greeting = sent(called.feed(calling.greeting))
         statement = sent(calling.feed(greeting))
         events = called.feed(statement)
@@ -149,60 +156,65 @@ def test_the_secret_never_crosses_the_wire_and_keys_differ_by_connection() -> No
 
 def test_a_dialer_with_another_secret_is_not_heard() -> None:
     with pytest.raises(HandshakeFailed, match="secret"):
-        converse(dialer(standing("n1"), secret=b"another secret"), acceptor(standing("n2")))
+        converse(dialer(admission_state("n1"), secret=b"another secret"), acceptor(admission_state("n2")))
 
 
 def test_an_acceptor_with_several_secrets_takes_each_and_answers_with_the_same() -> None:
     secrets = (b"the next secret", SECRET)
     for secret in secrets:
-        ends = converse(dialer(standing("n1"), secret=secret), acceptor(standing("n2"), secrets=secrets))
+        ends = converse(
+            dialer(admission_state("n1"), secret=secret), acceptor(admission_state("n2"), secrets=secrets)
+        )
         assert [type(end) for end in ends] == [Established, Established]
         assert {end.secret for end in ends if isinstance(end, Established)} == {secret}
     with pytest.raises(HandshakeFailed, match="secret"):
-        converse(dialer(standing("n1"), secret=b"a dropped one"), acceptor(standing("n2"), secrets=secrets))
+        converse(
+            dialer(admission_state("n1"), secret=b"a dropped one"),
+            acceptor(admission_state("n2"), secrets=secrets),
+        )
 
 
 def test_an_acceptor_with_another_secret_is_not_believed() -> None:
     """The acceptor answers anyway (as an attacker would): its answer must not pass at the dialer."""
-    calling = dialer(standing("n1"))
-    impostor = acceptor(standing("n2"), secrets=[b"another secret"])
+    calling = dialer(admission_state("n1"))
+    impostor = acceptor(admission_state("n2"), secrets=[b"another secret"])
     statement = sent(calling.feed(sent(impostor.feed(calling.greeting))))
-    forged = _statement_under(b"k" * 32, HelloReply(standing("n2").hello(target="n1", release="0")))
+    forged = _statement_under(b"k" * 32, HelloReply(admission_state("n2").hello(target="n1", release="0")))
     assert statement
     with pytest.raises(HandshakeFailed, match="secret"):
         calling.feed(forged)
 
 
 def test_a_replayed_handshake_fails_at_a_fresh_nonce() -> None:
-    calling, called = dialer(standing("n1")), acceptor(standing("n2"))
+    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     statement = sent(calling.feed(sent(called.feed(calling.greeting))))
     assert isinstance(outcome(called.feed(statement)), Established)
 
-    again = acceptor(standing("n2"), nonce=b"b" * 32)
+    again = acceptor(admission_state("n2"), nonce=b"b" * 32)
     again.feed(calling.greeting)
     with pytest.raises(HandshakeFailed, match="secret"):
         again.feed(statement)
 
 
 def test_a_replayed_answer_fails_at_a_fresh_nonce() -> None:
-    calling, called = dialer(standing("n1")), acceptor(standing("n2"))
+    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     greeting = sent(called.feed(calling.greeting))
     answer = sent(called.feed(sent(calling.feed(greeting))))
 
-    again = dialer(standing("n1"), nonce=b"e" * 32)
+    again = dialer(admission_state("n1"), nonce=b"e" * 32)
     again.feed(greeting)
     with pytest.raises(HandshakeFailed, match="secret"):
         again.feed(answer)
 
 
 def test_a_greeting_sent_back_is_refused_by_role() -> None:
-    calling = dialer(standing("n1"))
+    calling = dialer(admission_state("n1"))
     with pytest.raises(HandshakeFailed, match="role"):
         calling.feed(calling.greeting)
 
 
 def test_a_greeting_sent_back_under_the_other_role_is_refused_by_nonce() -> None:
-    calling = dialer(standing("n1"))
+    calling = dialer(admission_state("n1"))
     reflected = calling.greeting.replace(b"RAFTKV\x01D", b"RAFTKV\x01A")
     with pytest.raises(HandshakeFailed, match="own greeting back"):
         calling.feed(reflected)
@@ -210,18 +222,18 @@ def test_a_greeting_sent_back_under_the_other_role_is_refused_by_nonce() -> None
 
 def test_two_ends_of_the_same_role_do_not_talk() -> None:
     with pytest.raises(HandshakeFailed, match="wrong role"):
-        dialer(standing("n1")).feed(dialer(standing("n2"), nonce=b"e" * 32).greeting)
+        dialer(admission_state("n1")).feed(dialer(admission_state("n2"), nonce=b"e" * 32).greeting)
     with pytest.raises(HandshakeFailed, match="wrong role"):
-        acceptor(standing("n1")).feed(ACCEPTOR_GREETING)
+        acceptor(admission_state("n1")).feed(ACCEPTOR_GREETING)
 
 
 def test_an_answer_to_another_statement_is_refused() -> None:
     """Even under the same nonces: the answer's MAC covers the statement that it answers."""
-    called = acceptor(standing("n2"))
-    other = dialer(standing("n3"))
+    called = acceptor(admission_state("n2"))
+    other = dialer(admission_state("n3"))
     answer = sent(called.feed(sent(other.feed(sent(called.feed(other.greeting))))))
     assert answer
-    calling = dialer(standing("n1"))
+    calling = dialer(admission_state("n1"))
     calling.feed(ACCEPTOR_GREETING)
     with pytest.raises(HandshakeFailed, match="secret"):
         calling.feed(answer)
@@ -229,7 +241,7 @@ def test_an_answer_to_another_statement_is_refused() -> None:
 
 def test_a_statement_sent_back_is_refused() -> None:
     """The dialer's own statement as the acceptor's answer: another key, and another text under the MAC."""
-    calling, called = dialer(standing("n1")), acceptor(standing("n2"))
+    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     statement = sent(calling.feed(sent(called.feed(calling.greeting))))
     with pytest.raises(HandshakeFailed, match="secret"):
         calling.feed(statement)
@@ -237,14 +249,14 @@ def test_a_statement_sent_back_is_refused() -> None:
 
 def test_a_node_relayed_to_itself_is_refused() -> None:
     """Someone in between connects n1's call to n1's own port: both ends hold the secret, and yet."""
-    calling, called = converse(dialer(standing("n1")), acceptor(standing("n1")))
+    calling, called = converse(dialer(admission_state("n1")), acceptor(admission_state("n1")))
     assert isinstance(called, Refused)
     assert called.refusal.code == "own_name"
     assert isinstance(calling, Refused)
 
 
 def test_a_node_relayed_to_another_member_is_refused() -> None:
-    calling, called = converse(dialer(standing("n1"), target="n2"), acceptor(standing("n3")))
+    calling, called = converse(dialer(admission_state("n1"), target="n2"), acceptor(admission_state("n3")))
     assert isinstance(called, Refused)
     assert called.refusal.code == "wrong_target"
     assert isinstance(calling, Refused)
@@ -253,21 +265,21 @@ def test_a_node_relayed_to_another_member_is_refused() -> None:
 
 def test_a_dialer_believes_no_other_member_in_the_place_of_the_one_it_called() -> None:
     """The acceptor is content (it judges nothing): the dialer must not be."""
-    me = standing("n3")
+    me = admission_state("n3")
     careless = Acceptor(
         secrets=[SECRET],
         nonce=b"a" * 32,
         introduce=lambda name: me.hello(target=name, release="0"),
-        judge=lambda hello: None,
+        check_admission=lambda hello: None,
     )
-    calling, _ = converse(dialer(standing("n1"), target="n2"), careless)
+    calling, _ = converse(dialer(admission_state("n1"), target="n2"), careless)
     assert isinstance(calling, Refused)
     assert calling.refusal.code == "wrong_target"
     assert not calling.by_peer
 
 
 def _transcript() -> tuple[bytes, bytes, bytes, bytes]:
-    calling, called = dialer(standing("n1")), acceptor(standing("n2"))
+    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     greeting = sent(called.feed(calling.greeting))
     statement = sent(calling.feed(greeting))
     return calling.greeting, greeting, statement, sent(called.feed(statement))
@@ -285,7 +297,7 @@ def test_no_bit_of_the_dialers_half_can_be_changed() -> None:
     for bit in _flips(len(whole)):
         changed = bytearray(whole)
         changed[bit // 8] ^= 1 << bit % 8
-        called = acceptor(standing("n2"))
+        called = acceptor(admission_state("n2"))
         try:
             events = called.feed(bytes(changed[: len(DIALER_GREETING)]))
             events += called.feed(bytes(changed[len(DIALER_GREETING) :]))
@@ -299,7 +311,7 @@ def test_no_bit_of_the_acceptors_half_can_be_changed() -> None:
     for bit in _flips(len(whole)):
         changed = bytearray(whole)
         changed[bit // 8] ^= 1 << bit % 8
-        calling = dialer(standing("n1"))
+        calling = dialer(admission_state("n1"))
         try:
             events = calling.feed(bytes(changed[: len(ACCEPTOR_GREETING)]))
             events += calling.feed(bytes(changed[len(ACCEPTOR_GREETING) :]))
@@ -311,7 +323,7 @@ def test_no_bit_of_the_acceptors_half_can_be_changed() -> None:
 def test_a_truncated_half_decides_nothing() -> None:
     half = DIALER_GREETING + STATEMENT
     for length in range(len(half)):
-        assert outcome(acceptor(standing("n2")).feed(half[:length])) is None, length
+        assert outcome(acceptor(admission_state("n2")).feed(half[:length])) is None, length
 
 
 @settings(max_examples=200, deadline=None)
@@ -319,7 +331,7 @@ def test_a_truncated_half_decides_nothing() -> None:
 def test_random_bytes_never_get_through(data: bytes) -> None:
     for prefix in (b"", b"RAFTKV\x01D", DIALER_GREETING):
         try:
-            events = acceptor(standing("n2")).feed(prefix + data)
+            events = acceptor(admission_state("n2")).feed(prefix + data)
         except HandshakeFailed:
             continue
         assert outcome(events) is None
@@ -327,14 +339,14 @@ def test_random_bytes_never_get_through(data: bytes) -> None:
 
 def test_a_length_out_of_bounds_is_refused_before_its_bytes_arrive() -> None:
     for length in (0, STATEMENT_BYTES_MAX + 1, 0xFFFF):
-        called = acceptor(standing("n2"))
+        called = acceptor(admission_state("n2"))
         called.feed(DIALER_GREETING)
         with pytest.raises(HandshakeFailed, match="are allowed"):
             called.feed(length.to_bytes(2, "little"))
 
 
 def test_bytes_out_of_turn_are_refused() -> None:
-    calling, called = dialer(standing("n1")), acceptor(standing("n2"))
+    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     statement = sent(calling.feed(sent(called.feed(calling.greeting))))
     with pytest.raises(HandshakeFailed, match="turn"):
         called.feed(statement + b"x")
@@ -345,16 +357,18 @@ def test_bytes_out_of_turn_are_refused() -> None:
 def test_a_newer_version_is_named_to_both_ends() -> None:
     newer = DIALER_GREETING[:6] + bytes([VERSION + 1]) + DIALER_GREETING[7:]
     with pytest.raises(HandshakeFailed, match=f"version {VERSION + 1}.*upgrade this node") as failure:
-        acceptor(standing("n2")).feed(newer)
+        acceptor(admission_state("n2")).feed(newer)
     # The reply lets the newer end see which version this one speaks; an older end sees it likewise.
     assert failure.value.reply[:7] == b"RAFTKV" + bytes([VERSION])
     with pytest.raises(HandshakeFailed, match="upgrade the peer"):
-        dialer(standing("n1")).feed(ACCEPTOR_GREETING[:6] + bytes([VERSION - 1]) + ACCEPTOR_GREETING[7:])
+        dialer(admission_state("n1")).feed(
+            ACCEPTOR_GREETING[:6] + bytes([VERSION - 1]) + ACCEPTOR_GREETING[7:]
+        )
 
 
 def test_a_version_rolled_back_on_the_way_is_noticed() -> None:
     """The version is under the MAC: an attacker can't make two newer ends speak an older version."""
-    calling, called = dialer(standing("n1")), acceptor(standing("n2"))
+    calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     altered = calling.greeting[:-1] + bytes([calling.greeting[-1] ^ 1])
     statement = sent(calling.feed(sent(called.feed(altered))))
     with pytest.raises(HandshakeFailed, match="secret"):
@@ -363,9 +377,9 @@ def test_a_version_rolled_back_on_the_way_is_noticed() -> None:
 
 def test_another_protocol_is_refused_at_its_first_wrong_byte() -> None:
     with pytest.raises(HandshakeFailed, match="magic"):
-        acceptor(standing("n2")).feed(b"G")
+        acceptor(admission_state("n2")).feed(b"G")
     with pytest.raises(HandshakeFailed, match="magic"):
-        dialer(standing("n1")).feed(b"HTTP/1.1 400 Bad Request\r\n")
+        dialer(admission_state("n1")).feed(b"HTTP/1.1 400 Bad Request\r\n")
 
 
 @pytest.mark.parametrize(
@@ -383,7 +397,7 @@ def test_another_protocol_is_refused_at_its_first_wrong_byte() -> None:
     ids=range(8),
 )
 def test_a_hello_of_another_form_is_refused_even_under_the_secret(payload: bytes) -> None:
-    called = acceptor(standing("n2"))
+    called = acceptor(admission_state("n2"))
     greeting = sent(called.feed(DIALER_GREETING))
     base = _hmac(SECRET, b"raftkv raft port 1" + DIALER_GREETING + greeting)
     with pytest.raises(HandshakeFailed, match="form"):
@@ -409,7 +423,7 @@ def hello(name: str = "n2", *, instance: str = "", cluster: str = "", target: st
     return Hello(VERSION, "0", cluster, name, instance or name[-1] * 32, target, members)
 
 
-def judged(peer: Hello, me: Standing) -> str:
+def judged(peer: Hello, me: AdmissionState) -> str:
     refusal = admit(peer, me.identity, me.membership, me.initial_members)
     return refusal.code if refusal is not None else "admitted"
 
@@ -429,13 +443,13 @@ def judged(peer: Hello, me: Standing) -> str:
     ],
 )
 def test_admit(peer: Hello, unformed: str, formed: str) -> None:
-    assert judged(peer, standing("n1")) == unformed
-    assert judged(peer, standing("n1", formed=True)) == formed
+    assert judged(peer, admission_state("n1")) == unformed
+    assert judged(peer, admission_state("n1", formed=True)) == formed
 
 
 def test_nodes_started_with_different_members_are_told_both_lists() -> None:
     other = msgspec.structs.replace(hello(), members=(*MEMBERS[:2], Member("n3", "10.0.0.9:1", "http://x")))
-    refusal = admit(other, standing("n1").identity, None, MEMBERS)
+    refusal = admit(other, admission_state("n1").identity, None, MEMBERS)
     assert refusal is not None
     assert refusal.code == "other_members"
     assert "10.0.0.9:1" in refusal.reason
@@ -443,22 +457,22 @@ def test_nodes_started_with_different_members_are_told_both_lists() -> None:
 
 
 def test_the_order_of_the_members_on_the_command_line_does_not_matter() -> None:
-    shuffled = Standing(standing("n2").identity, None, MEMBERS[::-1])
-    calling, called = converse(dialer(standing("n1")), acceptor(shuffled))
+    shuffled = AdmissionState(admission_state("n2").identity, None, MEMBERS[::-1])
+    calling, called = converse(dialer(admission_state("n1")), acceptor(shuffled))
     assert isinstance(calling, Established)
     assert isinstance(called, Established)
 
 
 def test_membership_wins_over_the_command_line() -> None:
     """Formed nodes don't look at initial members any more, neither their own nor the peer's."""
-    me = Standing(Identity("n1", "1" * 32, CLUSTER), MEMBERSHIP, ())
+    me = AdmissionState(Identity("n1", "1" * 32, CLUSTER), MEMBERSHIP, ())
     assert judged(hello(cluster=CLUSTER), me) == "admitted"
 
 
 @pytest.mark.parametrize("target_formed", [True, False])
 def test_a_refused_node_learns_why_under_the_mac(target_formed: bool) -> None:
-    wiped = standing("n1", instance="e" * 32) if target_formed else standing("n9")
-    calling, called = converse(dialer(wiped), acceptor(standing("n2", formed=target_formed)))
+    wiped = admission_state("n1", instance="e" * 32) if target_formed else admission_state("n9")
+    calling, called = converse(dialer(wiped), acceptor(admission_state("n2", formed=target_formed)))
     assert isinstance(calling, Refused)
     assert isinstance(called, Refused)
     assert calling.by_peer
@@ -476,7 +490,7 @@ def test_fifty_members_with_long_addresses_fit_into_a_hello() -> None:
         )
         for i in range(50)
     )
-    me = Standing(Identity("node-000", "0" * 32, ""), None, many)
-    peer = Standing(Identity("node-001", "1" * 32, ""), None, many)
+    me = AdmissionState(Identity("node-000", "0" * 32, ""), None, many)
+    peer = AdmissionState(Identity("node-001", "1" * 32, ""), None, many)
     calling, _ = converse(dialer(me, target="node-001"), acceptor(peer))
     assert isinstance(calling, Established)

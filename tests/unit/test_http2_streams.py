@@ -7,7 +7,7 @@ from typing import Any, cast
 
 from raftkv.budget import Budget
 from raftkv.wire.http2.frames import HEAD_BYTES
-from raftkv.wire.http2.header_blocks import Request
+from raftkv.wire.http2.header_blocks import RequestHeaders
 from raftkv.wire.http2.streams import Link, Stream
 
 
@@ -22,7 +22,7 @@ class Client:
     def __init__(self) -> None:
         self.memory = Budget(1 << 30)
         self.received = b""
-        self.stream = Stream(cast(Link, self), 1, cast(Request, None))
+        self.stream = Stream(cast(Link, self), 1, cast(RequestHeaders, None))
 
     def takes(self, size: int) -> None:
         self.window += size

@@ -15,7 +15,7 @@ from hypothesis import strategies as st
 
 from cluster.formats import csv_file, directory, env_file, json_file, source, streams, yaml_file
 from cluster.formats.records import Damaged, Entry, FormatError
-from raftkv.client.answers import bytes_of, key_text
+from raftkv.client.responses import bytes_of, key_text
 from tests.unit.test_text_files import saved
 
 __all__ = ["saved"]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import msgspec
 
 from raftkv.model import Identity, Member, Membership
-from raftkv.peers.handshake import Hello, Refusal, Refused, judge
+from raftkv.peers.handshake import Hello, Refusal, Refused, check_admission
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import Add, Bind, Remove, changed
 
@@ -64,9 +64,9 @@ def test_a_removed_member_is_not_let_in_by_what_it_knew_as_it_called() -> None:
     made.effective = removed
     said = msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=FOUNDING)
     me = Identity("n1", "1" * 32, FOUNDING.cluster)
-    assert judge(said, made.standing(me)) is None, "its removal is not committed yet"
+    assert check_admission(said, made.admission_state(me)) is None, "its removal is not committed yet"
     made.learn(removed)
-    refusal = judge(said, made.standing(me))
+    refusal = check_admission(said, made.admission_state(me))
     assert refusal is not None
     assert refusal.code == "unknown_name"
 
@@ -77,10 +77,12 @@ def test_what_one_peer_claims_of_the_members_shuts_out_nobody() -> None:
     stranger = Member("n9", "10.0.0.9:8401", "http://10.0.0.9:8400")
     alone = Membership(FOUNDING.cluster, (stranger,), (("n9", "9" * 32),), term=99, index=99)
     claim = msgspec.structs.replace(hello("n9", "9" * 32, FOUNDING.cluster), membership=alone)
-    assert judge(claim, made.standing(me)) is None, "it may have been added while this node was away"
+    assert check_admission(claim, made.admission_state(me)) is None, (
+        "it may have been added while this node was away"
+    )
     made.called(claim)
     assert made.refused_by_majority(me) is None
-    assert judge(hello("n2", "2" * 32, FOUNDING.cluster), made.standing(me)) is None
+    assert check_admission(hello("n2", "2" * 32, FOUNDING.cluster), made.admission_state(me)) is None
     assert made.members == MEMBERS
     assert made.dialed == (*MEMBERS, stranger)
 
@@ -95,7 +97,9 @@ def test_who_is_let_in_because_of_others_is_called_too() -> None:
     assert made.dialed == (MEMBERS[0], MEMBERS[2])
     made.called(msgspec.structs.replace(hello("n3", "3" * 32, FOUNDING.cluster), membership=again))
     assert (
-        judge(hello("n2", "2" * 32, FOUNDING.cluster), made.standing(Identity("n1", "1" * 32, "c" * 32)))
+        check_admission(
+            hello("n2", "2" * 32, FOUNDING.cluster), made.admission_state(Identity("n1", "1" * 32, "c" * 32))
+        )
         is None
     )
     assert made.dialed == MEMBERS

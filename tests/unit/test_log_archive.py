@@ -10,10 +10,10 @@ import pytest
 
 from raftkv.backup import log_shipper
 from raftkv.backup.bucket import Register
-from raftkv.backup.log_shipper import HANGING_S, LOOK_S, LogArchive, Position
+from raftkv.backup.log_shipper import HANGING_S, LOOK_S, LogShipper, Position
 from raftkv.backup.ranges import Entry
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import ArchivedLog
+from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import StoreUnavailable
 from raftkv.kv.command import encode_entry
 from tests.sim.bucket import MemoryBucket
@@ -61,7 +61,7 @@ class Node:
         self.bucket = bucket or Away()
         self.store = BackupStore(self.bucket)
         self.store.identify(CLUSTER, None)
-        self.archived = ArchivedLog(self.store, CLUSTER)
+        self.archived = StoredLog(self.store, CLUSTER)
         self.now = 100.0
         self.wall_ahead_s = 0.0
         self.log_time_base_ms = 0
@@ -69,7 +69,7 @@ class Node:
         self.applied = 1
         self.term: int | None = 1
         self.held: list[tuple[Callable[[], Any], Callable[[Any], None]]] | None = None
-        self.archive = LogArchive(
+        self.archive = LogShipper(
             self.archived,
             node=name,
             interval_s=1.0,

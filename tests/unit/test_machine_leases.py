@@ -320,7 +320,7 @@ def test_a_node_does_not_read_all_ranges_to_refuse_an_answer(
     deletes = DeleteRange(b"p/", b"p0", 9, return_previous=True)
 
     def size_of(*steps: Step) -> int:
-        return Transaction((), steps, ()).answer_bytes(Incoming(log.machine))
+        return Transaction((), steps, ()).response_bytes(Incoming(log.machine))
 
     assert size_of(every, first, first) < size_of(first, deletes) < MIB
     monkeypatch.setattr(Table, "read", None)  # nobody may call it
@@ -343,7 +343,7 @@ def test_a_transaction_deletes_a_bounded_number_of_keys(log: Log, monkeypatch: p
 def test_a_transaction_answers_with_a_bounded_number_of_bytes(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transaction, "ANSWER_BYTES_MAX", 25)
+    monkeypatch.setattr(transaction, "RESPONSE_BYTES_MAX", 25)
     log(Put(b"a", b"v" * 10))
     read = GetRange(b"a", b"b", 9, MIB)
     assert isinstance(log(Transaction((), (read, read), ())), TransactionDone)

@@ -185,7 +185,7 @@ class Model:
 
 
 def rules(token: Token) -> bool:
-    """As `Token.rules_everything`, said otherwise."""
+    """As `Token.is_root`, said otherwise."""
     return token.expires_ms == 0 and Grant("admin", b"") in token.grants
 
 

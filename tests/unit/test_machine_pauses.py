@@ -14,7 +14,7 @@ from typing import cast
 
 import pytest
 
-from raftkv.api.request import Call
+from raftkv.api.request import Request
 from raftkv.kv import collector
 from raftkv.kv.image import PAGE_RECORDS
 from raftkv.kv.machine import Machine
@@ -71,13 +71,13 @@ async def test_an_export_makes_few_lines_at_a_time() -> None:
     """A thousand held the loop for 2.7 ms, and a write waits for several of its turns."""
     machine = filled(1_000)
     exports = SimpleNamespace(image=lambda *_: contextlib.closing(machine.image()))
-    call = SimpleNamespace(
+    request = SimpleNamespace(
         service=SimpleNamespace(exports=exports),
         connection=SimpleNamespace(who=""),
         admission=SimpleNamespace(still=lambda _: None),
         caller=None,
     )
-    lines = [part.count(b"\n") async for part in export_lines(cast(Call, call), b"")]
+    lines = [part.count(b"\n") async for part in export_lines(cast(Request, request), b"")]
     assert (max(lines), sum(lines)) == (250, 1_001)
 
 

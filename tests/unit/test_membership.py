@@ -19,7 +19,7 @@ from raftkv.errors import (
     QuorumAtRisk,
 )
 from raftkv.model import Applied, Identity, Member, Membership, Reconfigured
-from raftkv.peers.handshake import Hello, judge
+from raftkv.peers.handshake import Hello, check_admission
 from raftkv.peers.known_members import KnownMembers
 from raftkv.raft.membership import (
     Add,
@@ -369,11 +369,11 @@ def test_a_node_that_was_away_lets_in_a_leader_that_it_has_never_heard_of() -> N
     me = Identity("n1", instance_of("n1"), THREE.cluster)
     grown = after(THREE, Add(N4), Bind("n4", "4" * 32), Promote("n4"))
     stranger = hello("n4", "4" * 32, THREE.cluster)
-    refusal = judge(stranger, known.standing(me))
+    refusal = check_admission(stranger, known.admission_state(me))
     assert refusal is not None
     assert refusal.code == "unknown_name"
     newer = hello("n4", "4" * 32, THREE.cluster, grown)
-    assert judge(newer, known.standing(me)) is None
+    assert check_admission(newer, known.admission_state(me)) is None
     assert known.called(newer)
     assert [member.name for member in known.dialed] == ["n1", "n2", "n3", "n4"]
     assert known.refused_by_majority(me) is None
@@ -383,9 +383,9 @@ def test_a_member_that_was_added_may_come_with_an_empty_disk_or_the_one_that_it_
     known = KnownMembers(THREE.members, None, joining=False)
     known.learn(after(THREE, Add(N4)))
     me = Identity("n1", instance_of("n1"), THREE.cluster)
-    assert judge(hello("n4", "4" * 32, ""), known.standing(me)) is None
-    assert judge(hello("n4", "4" * 32, THREE.cluster), known.standing(me)) is None
-    elsewhere = judge(hello("n4", "4" * 32, "d" * 32), known.standing(me))
+    assert check_admission(hello("n4", "4" * 32, ""), known.admission_state(me)) is None
+    assert check_admission(hello("n4", "4" * 32, THREE.cluster), known.admission_state(me)) is None
+    elsewhere = check_admission(hello("n4", "4" * 32, "d" * 32), known.admission_state(me))
     assert elsewhere is not None
     assert elsewhere.code == "other_cluster"
 
@@ -395,9 +395,11 @@ def test_an_uncommitted_removal_shuts_no_door() -> None:
     known.learn(THREE)
     known.effective = after(THREE, Remove("n2"))
     me = Identity("n1", instance_of("n1"), THREE.cluster)
-    assert judge(hello("n2", instance_of("n2"), THREE.cluster), known.standing(me)) is None
+    assert check_admission(hello("n2", instance_of("n2"), THREE.cluster), known.admission_state(me)) is None
     known.learn(known.effective)
-    assert judge(hello("n2", instance_of("n2"), THREE.cluster), known.standing(me)) is not None
+    assert (
+        check_admission(hello("n2", instance_of("n2"), THREE.cluster), known.admission_state(me)) is not None
+    )
 
 
 def test_new_addresses_of_a_member_are_noticed() -> None:

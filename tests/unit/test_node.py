@@ -15,7 +15,7 @@ from raftkv.model import Identity, Member, Membership
 from raftkv.node import startup
 from raftkv.node.raft_node import NodeSettings, RaftNode
 from raftkv.peers import identity
-from raftkv.peers.handshake import Standing
+from raftkv.peers.handshake import AdmissionState
 from raftkv.raft.membership import Remove, changed
 from raftkv.server.node import REPLACING, replace_lost_member
 from raftkv.snapshot.directory import DirectoryStore
@@ -38,8 +38,12 @@ async def test_a_node_stops_once_a_majority_says_that_it_was_removed(
         )
         form(tmp_path, "n1", founding)
         without_n1 = changed(founding, Remove("n1"), term=1, index=2)
-        n2.standing = Standing(Identity("n2", instance_of("n2"), founding.cluster), without_n1, members)
-        n3.standing = Standing(Identity("n3", instance_of("n3"), founding.cluster), founding, members)
+        n2.admission_state = AdmissionState(
+            Identity("n2", instance_of("n2"), founding.cluster), without_n1, members
+        )
+        n3.admission_state = AdmissionState(
+            Identity("n3", instance_of("n3"), founding.cluster), founding, members
+        )
         n1 = RaftNode(
             NodeSettings("n1", tmp_path, members, (SECRET,), ("127.0.0.1", 0)),
             open_store=lambda directory: DirectoryStore.open(directory / "snapshots"),
@@ -49,7 +53,9 @@ async def test_a_node_stops_once_a_majority_says_that_it_was_removed(
             await n1.start()
             await until(lambda: "no member n1" in n1.status().ready_reason)
             assert not fatals
-            n3.standing = Standing(Identity("n3", instance_of("n3"), founding.cluster), without_n1, members)
+            n3.admission_state = AdmissionState(
+                Identity("n3", instance_of("n3"), founding.cluster), without_n1, members
+            )
             n3.transport.set_members(())
             await until(lambda: bool(fatals))
         finally:
@@ -71,7 +77,7 @@ async def test_a_node_with_an_empty_disk_learns_whether_it_is_a_member(
         )
         if not there:
             membership = changed(membership, Remove("n1"), term=1, index=2)
-        n2.standing = Standing(Identity("n2", instance_of("n2"), "c" * 32), membership, members)
+        n2.admission_state = AdmissionState(Identity("n2", instance_of("n2"), "c" * 32), membership, members)
         n1 = RaftNode(
             NodeSettings("n1", tmp_path, members, (SECRET,), ("127.0.0.1", 0)),
             open_store=lambda directory: DirectoryStore.open(directory / "snapshots"),

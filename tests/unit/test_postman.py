@@ -39,7 +39,7 @@ def test_every_documented_operation_is_asked_for() -> None:
         except Exception:  # noqa: BLE001  # the refusals: no such route, or no such method there
             continue
         asked.add((route.method, "?key=" if route in BY_QUERY.values() else route.template))
-    there = {(route.method, route.template) for route in ROUTES if route.answers}
+    there = {(route.method, route.template) for route in ROUTES if route.responses}
     assert there | {(method, "?key=") for method in BY_QUERY} == asked
     described = {
         (method.upper(), path)

@@ -7,7 +7,7 @@ from pathlib import Path
 from raftkv.backup.catalogue import Window
 from raftkv.backup.recovery import History
 from raftkv.backup.restorable import Restorable
-from raftkv.backup.snapshot_shipper import Situation
+from raftkv.backup.snapshot_shipper import ShipperInput
 from tests.unit.backup_samples import Source, log_time_ms
 from tests.unit.snapshot_samples import CLUSTER
 from tests.unit.test_archiver import Node
@@ -49,7 +49,9 @@ def test_an_idle_cluster_releases_garbage_after_the_window(tmp_path: Path) -> No
 
     def tick(passed_s: float) -> bool:
         node.now_s += passed_s
-        now = Situation(1, node.newest, first.revision, int(node.now_s * 1000), retired_index=retired_index)
+        now = ShipperInput(
+            1, node.newest, first.revision, int(node.now_s * 1000), retired_index=retired_index
+        )
         node.archiver.advance(now)
         node.work()
         return node.archiver.advance(now)

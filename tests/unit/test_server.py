@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 from cluster.local import find_base_port, ports_of
-from raftkv.server.main import where_it_answers
+from raftkv.server.main import listening_urls
 
 
 @pytest.mark.parametrize(("flag", "form"), [("--api", "text"), ("--raft", "json"), ("--ops-listen", "text")])
@@ -90,7 +90,7 @@ print((before - memory_resident()) // 10**6)
     ],
 )
 def test_ready_at_names_a_port_that_listens(host: str, port: int, client_url: str, said: str) -> None:
-    assert where_it_answers(host, port, client_url) == said
+    assert listening_urls(host, port, client_url) == said
 
 
 def test_a_node_that_must_stop_ends_though_it_can_not_say_why() -> None:

@@ -312,7 +312,7 @@ async def test_a_draining_leader_takes_no_writes_and_answers_reads() -> None:
     assert consensus.drained
     with pytest.raises(Draining):
         await service.write(PUT, timeout_s=5)
-    await service.reach(Freshness(), timeout_s=5)
+    await service.read_barrier(Freshness(), timeout_s=5)
     with pytest.raises(Draining):
         await service.check_ready(timeout_s=5)
 
@@ -328,16 +328,16 @@ async def test_a_node_that_brings_the_first_token_is_ready_once_there_is_one() -
 
 async def test_freshness() -> None:
     consensus, service = make(reads_in_flight_max=1)
-    await service.reach(Freshness("stale"), timeout_s=5)
+    await service.read_barrier(Freshness("stale"), timeout_s=5)
     consensus.staleness = 100
-    await service.reach(Freshness("stale", None, 100), timeout_s=5)
+    await service.read_barrier(Freshness("stale", None, 100), timeout_s=5)
     with pytest.raises(TooStale):
-        await service.reach(Freshness("stale", None, 99), timeout_s=5)
-    waiting = asyncio.create_task(service.reach(Freshness("stale", 1), timeout_s=5))
+        await service.read_barrier(Freshness("stale", None, 99), timeout_s=5)
+    waiting = asyncio.create_task(service.read_barrier(Freshness("stale", 1), timeout_s=5))
     while not service.reads.in_flight:  # noqa: ASYNC110  # until it has begun
         await asyncio.sleep(0)
     with pytest.raises(Overloaded, match="--reads-in-flight-max"):
-        await service.reach(Freshness(), timeout_s=5)
+        await service.read_barrier(Freshness(), timeout_s=5)
     await service.write(PUT, timeout_s=5)
     await waiting
     assert service.reads.in_flight == 0
@@ -468,4 +468,4 @@ async def test_a_node_without_a_cluster_answers_no_read(
     consensus, service = make()
     consensus.formed = False
     with pytest.raises(NotReady, match="not formed"):
-        await service.reach(Freshness(consistency), timeout_s=1)
+        await service.read_barrier(Freshness(consistency), timeout_s=1)

@@ -17,7 +17,7 @@ from raftkv.backup.directory import DirectoryBucket
 from raftkv.backup.encrypted import EncryptedBucket
 from raftkv.backup.moments import text_of
 from raftkv.backup.store import BackupStore
-from raftkv.backup.stored_log import ArchivedLog
+from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import StoreUnavailable
 from raftkv.snapshot import store as store_module
 from raftkv.snapshot.codec import Manifest, time_of
@@ -419,7 +419,7 @@ def test_backups_of_a_cluster_that_has_ended_can_go(tmp_path: Path, monkeypatch:
     bucket = DirectoryBucket(tmp_path / "store")
     source = Source(tmp_path / "source", bucket=bucket)
     other = "f" * 32
-    ArchivedLog(source.store, other).begin(None, 1, 0)
+    StoredLog(source.store, other).begin(None, 1, 0)
     others = set(bucket.names(""))
     source.archive(*range(3, 26))
     snapshot = source.publish(8).id

@@ -15,7 +15,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Put
 from raftkv.model import Member, Membership
 from raftkv.node.data_directory import DataDirectory
-from raftkv.node.startup import Opened, found, judge, open_state, sync
+from raftkv.node.startup import Opened, found, open_state, reconcile_log, sync
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.snapshot.store import SnapshotWriter
 from tests.sim.disk import MemoryDisk
@@ -173,10 +173,10 @@ def test_verdict_on_every_small_log() -> None:
                 continue
             log = [(first + number, term) for number, term in enumerate(terms)]
             for index, term in product(range(1, 10), range(1, 4)):
-                verdict = judge(log, index, term)
+                verdict = reconcile_log(log, index, term)
                 assert (verdict == "keep") == ((index, term) in log)
                 assert (verdict == "refuse") == (first > index)
-    assert judge([], 3, 1) == "refuse"
+    assert reconcile_log([], 3, 1) == "refuse"
 
 
 def test_founding_is_written_once(disks: Disks) -> None:

@@ -16,7 +16,7 @@ from raftkv.errors import ConfigError
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers import outbound
 from raftkv.peers.frames import FORM
-from raftkv.peers.handshake import Standing
+from raftkv.peers.handshake import AdmissionState
 from raftkv.peers.transport import Limits, split_address
 from raftkv.raft import messages
 from raftkv.raft.messages import AppendEntries, Echo, Entry, SnapshotPart
@@ -235,7 +235,9 @@ def test_a_refused_node_hears_the_reason_and_goes_on_trying(loop: str) -> None:
         async with Node("n1", limits=QUICK) as n1, Node("n2", limits=QUICK) as n2:
             members = introduce(n1, n2, dial=False)
             formed = Membership("c" * 32, members, (("n1", instance_of("n1")), ("n2", "e" * 32)))
-            n1.standing = Standing(Identity("n1", instance_of("n1"), formed.cluster), formed, members)
+            n1.admission_state = AdmissionState(
+                Identity("n1", instance_of("n1"), formed.cluster), formed, members
+            )
             n2.transport.set_members(members)
             await until(lambda: bool(n2.refusals))
             peer, refusal = n2.refusals[0]
@@ -245,7 +247,7 @@ def test_a_refused_node_hears_the_reason_and_goes_on_trying(loop: str) -> None:
             await until(lambda: n2.transport._connectors["n1"]._failures >= before + 3)
             assert set(n2.refusals) == {("n1", refusal)}
 
-            n1.standing = Standing(Identity("n1", instance_of("n1"), ""), None, members)
+            n1.admission_state = AdmissionState(Identity("n1", instance_of("n1"), ""), None, members)
             await until(lambda: n2.transport.connected("n1"))
             assert n2.transport.problem("n1") == ""
 
@@ -257,7 +259,9 @@ def test_an_address_that_leads_to_another_member_is_named(loop: str) -> None:
         async with Node("n1", limits=QUICK) as n1, Node("n3", limits=QUICK) as n3:
             members = (n1.member, Member("n2", n3.member.peer, "http://n2"), n3.member)
             for node in (n1, n3):
-                node.standing = Standing(Identity(node.name, instance_of(node.name), ""), None, members)
+                node.admission_state = AdmissionState(
+                    Identity(node.name, instance_of(node.name), ""), None, members
+                )
             n1.transport.set_members(members[:2])
             await until(lambda: bool(n1.refusals))
             assert n1.refusals[0][1].code == "wrong_target"
@@ -321,7 +325,9 @@ def test_a_member_that_is_removed_is_hung_up_on(loop: str) -> None:
             members = introduce(n1, n2)
             await connected(n1, n2)
             alone = Membership("c" * 32, members[:1], (("n1", instance_of("n1")),))
-            n1.standing = Standing(Identity("n1", instance_of("n1"), alone.cluster), alone, members)
+            n1.admission_state = AdmissionState(
+                Identity("n1", instance_of("n1"), alone.cluster), alone, members
+            )
             n1.transport.set_members(alone.members)
             await until(lambda: n1.links == ["+n2", "-n2"] and bool(n2.refusals))
             assert n2.refusals[0][1].code == "unknown_name"
@@ -467,8 +473,8 @@ def test_a_node_with_an_empty_disk_is_told_to_be_readmitted_over_the_wire(
                     node.form(members)
                 await until(lambda: all(node.formed for node in (n1, n2, n3)))
                 port = n3.transport.address[1]
-            empty = Standing(Identity("n3", "f" * 32, ""), None, members)
-            async with FormingNode("n3", limits=QUICK, port=port, standing=empty) as wiped:
+            empty = AdmissionState(Identity("n3", "f" * 32, ""), None, members)
+            async with FormingNode("n3", limits=QUICK, port=port, admission_state=empty) as wiped:
                 wiped.form(members)
                 await until(lambda: {peer for peer, _ in wiped.refusals} == {"n1", "n2"})
                 assert {refusal.code for _, refusal in wiped.refusals} == {"empty_disk"}

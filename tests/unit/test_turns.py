@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
-from raftkv.api.scheduler import ROUND_S, Turns
+from raftkv.api.scheduler import ROUND_S, Scheduler
 
 
 @dataclass
@@ -22,7 +22,7 @@ class World:
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        self.turns = Turns(
+        self.turns = Scheduler(
             lambda: self.shared,
             lambda: self.asks,
             clock=lambda: self.now,

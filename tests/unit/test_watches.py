@@ -22,7 +22,7 @@ from raftkv.service.feeds import Feed, FeedIndex, Range, Revision
 from raftkv.service.watches import Watches
 from raftkv.workers import watches as held_watches
 from raftkv.workers.following import Following
-from raftkv.workers.frames import Follow
+from raftkv.workers.frames import PollWatches
 from raftkv.workers.watches import HeldWatches
 
 KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 0)
@@ -83,14 +83,14 @@ class Front:
     """Watches that another process holds for the node. Messages between the two take their time."""
 
     def __init__(self, node: Watches, loop: Loop) -> None:
-        self.following = Following(node, None, lambda each: self._send(self.watches.answered, each))
+        self.following = Following(node, None, lambda each: self._send(self.watches.responded, each))
         self.watches = HeldWatches(lambda asked: self._send(self._ask, asked), loop.soon)
         self.sent: deque[tuple[Callable[[Any], None], Any]] = deque()
 
     def _send(self, to: Callable[[Any], None], message: object) -> None:
         self.sent.append((to, message))
 
-    def _ask(self, asked: Follow) -> None:
+    def _ask(self, asked: PollWatches) -> None:
         for each in asked.wanted:
             self.following.begin(each)
 

@@ -29,7 +29,7 @@ from raftkv.wire.parsing import (
     stored_content_type,
     write_conditions,
 )
-from raftkv.wire.responses import Answer, fields_of
+from raftkv.wire.responses import Response, fields_of
 
 LIMITS_IN_FORCE = Limits()
 keys = st.text(min_size=1, max_size=200).filter(lambda key: not any("\ud800" <= c <= "\udfff" for c in key))
@@ -153,7 +153,7 @@ def test_a_content_type_that_is_none_is_never_stored(sent: str) -> None:
 
 
 def test_the_headers_of_an_answer() -> None:
-    answer = Answer(200, b"{}", headers=(("ETag", '"1"'),))
+    answer = Response(200, b"{}", headers=(("ETag", '"1"'),))
     kind = "Content-Type: application/json\r\n"
     assert fields_of(answer) == f'{kind}Content-Length: 2\r\nETag: "1"\r\n'
     assert (
@@ -161,7 +161,7 @@ def test_the_headers_of_an_answer() -> None:
         == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\nTransfer-Encoding: chunked\r\n'
     )
     assert fields_of(answer, chunked=False) == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\n'
-    assert fields_of(Answer(304)) == ""
+    assert fields_of(Response(304)) == ""
 
 
 def test_a_json_document_is_kept_as_it_was_written() -> None:

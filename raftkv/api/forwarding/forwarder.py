@@ -26,11 +26,11 @@ from time import monotonic
 from typing import Any
 from urllib.parse import urlsplit
 
-from raftkv.api.forwarding.pool import LeaderConnections, NotAnswered
-from raftkv.api.request import Call, Streamed
+from raftkv.api.forwarding.pool import LeaderConnections, NoResponse
+from raftkv.api.request import Request, Streamed
 from raftkv.api.telemetry.trace import TraceContext, trace_context
-from raftkv.client.answers import Answer as Received
-from raftkv.client.answers import Problem, problem_of
+from raftkv.client.responses import Problem, problem_of
+from raftkv.client.responses import Response as Received
 from raftkv.client.retry import Again, Attempts, Fail, KeyNumbers
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, Draining, NoLeader, NotLeader, RaftkvError
@@ -38,7 +38,7 @@ from raftkv.net.tls.credentials import Credentials
 from raftkv.service.kv_service import KVService
 from raftkv.wire.body import TooLarge
 from raftkv.wire.parsing import body_too_large, split_target, value_too_large
-from raftkv.wire.responses import Answer
+from raftkv.wire.responses import Response
 
 HEADERS_PASSED = (
     "Accept",
@@ -114,86 +114,88 @@ class Forwarder:
     async def close(self) -> None:
         await self._connections.close()
 
-    async def relay(self, call: Call, *, shared: bool = False) -> Answer | Streamed:
+    async def relay(self, request: Request, *, shared: bool = False) -> Response | Streamed:
         """Returns the leader's response, or this node's own if it leads by then. `shared` marks a small
         single-key write, which may share its connection with others.
 
         Raises rejections (not applied), CommitTimeout (unknown), and errors from reading the body."""
-        if call.route.name == "batch":
-            return await self._stream(call)
-        body = await call.body.read(*self._body_bound(call))
-        key = self._keys.make() if _takes_key(call) and "Idempotency-Key" not in call.headers else None
+        if request.route.name == "batch":
+            return await self._stream(request)
+        body = await request.body.read(*self._body_bound(request))
+        key = self._keys.make() if _takes_key(request) and "Idempotency-Key" not in request.headers else None
         if key is not None:
-            call.head = call.head.under_key(key.text)
-        work = self._see_through(call, body, shared, asyncio.get_running_loop().time() + call.timeout_s)
+            request.head = request.head.under_key(key.text)
+        work = self._see_through(request, body, shared, asyncio.get_running_loop().time() + request.timeout_s)
         began = monotonic()
         try:
-            return await (self._while_awaited(call, work) if _waits(call) else work)
+            return await (self._while_awaited(request, work) if _waits(request) else work)
         finally:
             if key is not None:
                 key.done()
-            if _waits(call):
-                call.waited(monotonic() - began)
+            if _waits(request):
+                request.waited(monotonic() - began)
 
     async def _while_awaited(
-        self, call: Call, work: Coroutine[Any, Any, Answer | Streamed]
-    ) -> Answer | Streamed:
+        self, request: Request, work: Coroutine[Any, Any, Response | Streamed]
+    ) -> Response | Streamed:
         """Awaits `work`, but cancels it and raises ConnectionResetError if the client disconnects. If the
         client can't return to the request's lease, revokes it at the leader. The leader can't do that itself,
         because this node may retry after a lost connection."""
         loop = asyncio.get_running_loop()
-        answer, left = loop.create_task(work), loop.create_task(call.body.abandonment())
+        response, left = loop.create_task(work), loop.create_task(request.body.abandonment())
         try:
-            await asyncio.wait((answer, left), return_when=asyncio.FIRST_COMPLETED)
-            if answer.done():
-                return answer.result()
+            await asyncio.wait((response, left), return_when=asyncio.FIRST_COMPLETED)
+            if response.done():
+                return response.result()
         finally:
-            answer.cancel()
+            response.cancel()
             left.cancel()
-        if call.lease:
-            await self._end_lease(call)
+        if request.lease:
+            await self._end_lease(request)
         raise ConnectionResetError("the client is gone")
 
-    async def _end_lease(self, call: Call) -> None:
+    async def _end_lease(self, current: Request) -> None:
         """Revokes the request's lease. If this fails, the lease expires later."""
         loop = asyncio.get_running_loop()
         deadline = loop.time() + END_LEASE_S
         while loop.time() < deadline and (url := self._service.leadership.leader_url) is not None:
-            line = f"DELETE /v1/leases/{call.lease:x}"
-            request = self._head(call, {}, url, "Content-Length: 0", line=line)
+            line = f"DELETE /v1/leases/{current.lease:x}"
+            request = self._head(current, {}, url, "Content-Length: 0", line=line)
             self.sent["DELETE"] += 1
-            with suppress(NotAnswered):
-                caller = call.connection.who
-                asked = self._connections.ask(
+            with suppress(NoResponse):
+                caller = current.connection.who
+                asked = self._connections.send(
                     url, request, deadline, caller=caller, shared=False, fresh=False
                 )
                 if (await asked).status == 200:
                     return
             await asyncio.sleep(END_LEASE_AGAIN_S)  # the leader may not have granted the lease yet
 
-    def _body_bound(self, call: Call) -> tuple[int, TooLarge]:
+    def _body_bound(self, request: Request) -> tuple[int, TooLarge]:
         """Returns the same body limit as the route's handler uses."""
         limits = self._limits
-        if call.route.name in ("put_key", "change_key"):
+        if request.route.name in ("put_key", "change_key"):
             return limits.value_bytes_max, partial(value_too_large, limits)
         return limits.body_bytes_max, partial(body_too_large, limits)
 
-    async def _see_through(self, call: Call, body: bytes, shared: bool, deadline: float) -> Answer | Streamed:
+    async def _see_through(
+        self, request: Request, body: bytes, shared: bool, deadline: float
+    ) -> Response | Streamed:
         """Retries the request until it gets a final response or the deadline passes."""
         loop = asyncio.get_running_loop()
-        write = call.route.effect != "read"
-        attempts = Attempts(write=write, keyed=_takes_key(call), random=self._random)
+        write = request.route.effect != "read"
+        attempts = Attempts(write=write, keyed=_takes_key(request), random=self._random)
         cause = ""
         while True:
             try:
-                answer = await self._attempt(call, body, shared, deadline)
-                if isinstance(answer, Streamed) or answer.status < 400:
-                    return answer
-                problem = problem_of(_received(answer), write=write)
+                response = await self._attempt(request, body, shared, deadline)
+                if isinstance(response, Streamed) or response.status < 400:
+                    return response
+                problem = problem_of(_received(response), write=write)
                 step = attempts.refused(problem, {})
                 if isinstance(step, Fail) or not (attempts.in_doubt or problem.code in LEADERSHIP_MOVES):
-                    return answer
-            except NotAnswered as lost:
+                    return response
+            except NoResponse as lost:
                 cause = str(lost)
                 step = attempts.lost(str(lost)) if lost.sent else attempts.not_sent(str(lost))
             except RaftkvError as error:  # from this node itself
@@ -208,49 +210,51 @@ class Forwarder:
                 )
             await asyncio.sleep(step.delay_s)
 
-    async def _attempt(self, call: Call, body: bytes, shared: bool, deadline: float) -> Answer | Streamed:
-        """Returns the leader's response. This node may lead by now. Raises NotAnswered or RaftkvError."""
+    async def _attempt(
+        self, request: Request, body: bytes, shared: bool, deadline: float
+    ) -> Response | Streamed:
+        """Returns the leader's response. This node may lead by now. Raises NoResponse or RaftkvError."""
         try:
-            call.service.check_leads()
-            call.timeout_s = deadline - asyncio.get_running_loop().time()
-            return await call.serve()
+            request.service.check_leads()
+            request.timeout_s = deadline - asyncio.get_running_loop().time()
+            return await request.serve()
         except NotLeader as error:
             url = error.leader_url
-        head = self._head(call, call.headers, url, f"Content-Length: {len(body)}", call.trace)
+        head = self._head(request, request.headers, url, f"Content-Length: {len(body)}", request.trace)
         shared = shared and len(head) <= SHARED_HEAD_BYTES_MAX
-        fresh = not _takes_key(call) and call.route.effect != "read"
-        self.sent[call.method] += 1
-        return await self._connections.ask(
+        fresh = not _takes_key(request) and request.route.effect != "read"
+        self.sent[request.method] += 1
+        return await self._connections.send(
             url,
             head + body,
             deadline,
-            caller=call.connection.who,
+            caller=request.connection.who,
             shared=shared,
             fresh=fresh,
-            waits=_waits(call),
+            waits=_waits(request),
         )
 
-    async def _stream(self, call: Call) -> Answer | Streamed:
+    async def _stream(self, request: Request) -> Response | Streamed:
         """Streams the body to the leader, and the response back to the client."""
         try:
-            call.service.check_leads()
-            return await call.serve()
+            request.service.check_leads()
+            return await request.serve()
         except NotLeader as error:
             url = error.leader_url
         length = "Transfer-Encoding: chunked\r\nExpect: 100-continue"
-        head = self._head(call, call.headers, url, length, call.trace)
-        self.sent[call.method] += 1
+        head = self._head(request, request.headers, url, length, request.trace)
+        self.sent[request.method] += 1
         try:
-            client = call.connection
+            client = request.connection
             return await self._connections.stream(
-                url, head, call.body.pieces(), call.timeout_s, caller=client.who, client=client
+                url, head, request.body.pieces(), request.timeout_s, caller=client.who, client=client
             )
-        except NotAnswered as error:
+        except NoResponse as error:
             raise _unreachable(str(error)) from error
 
     def _head(
         self,
-        request: Call,
+        request: Request,
         headers: Mapping[str, str],
         url: str,
         length: str,
@@ -267,7 +271,7 @@ class Forwarder:
             f"Host: {urlsplit(url).netloc}",
             length,
         ]
-        shown = request.admission.shown(request.head, request.connection.certificate)
+        shown = request.admission.credentials(request.head, request.connection.certificate)
         if shown is not None:
             lines.append(f"Authorization: {shown}")
         lines += [f"{name}: {headers[name]}" for name in HEADERS_PASSED if name in headers]
@@ -283,13 +287,13 @@ class Forwarder:
         return self._credentials.client if self._credentials is not None else True
 
 
-def _waits(call: Call) -> bool:
+def _waits(request: Request) -> bool:
     """Whether the request may wait for a lock, which can take long."""
-    return call.route.name.rpartition("/")[2].lower() in WAITING
+    return request.route.name.rpartition("/")[2].lower() in WAITING
 
 
-def _takes_key(call: Call) -> bool:
-    return "Idempotency-Key" in call.route.headers
+def _takes_key(request: Request) -> bool:
+    return "Idempotency-Key" in request.route.headers
 
 
 def _target(target: bytes) -> str:
@@ -302,8 +306,8 @@ def _target(target: bytes) -> str:
     return "".join(chr(each) if each < 0x80 else f"%{each:02X}" for each in whole)
 
 
-def _received(answer: Answer) -> Received:
-    return Received(answer.status, {"content-type": answer.content_type}, answer.body)
+def _received(response: Response) -> Received:
+    return Received(response.status, {"content-type": response.content_type}, response.body)
 
 
 def _problem(error: RaftkvError) -> Problem:

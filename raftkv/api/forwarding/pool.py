@@ -30,7 +30,7 @@ from raftkv.errors import CommitTimeout, Overloaded, RaftkvError
 from raftkv.net.resolver import Resolver
 from raftkv.system.clock import now_s
 from raftkv.wire.pause_detector import AWAY_S
-from raftkv.wire.responses import JSON, Answer
+from raftkv.wire.responses import JSON, Response
 
 T = TypeVar("T")
 
@@ -72,7 +72,7 @@ BROKEN = (OSError, EOFError, ValueError, asyncio.LimitOverrunError)  # what read
 Destination = tuple[str, ssl.SSLContext | bool]  # an origin, and how to verify its certificate
 
 
-class NotAnswered(Exception):
+class NoResponse(Exception):
     """No response arrived. If `sent`, some or all of the request was sent, so it may have been applied."""
 
     def __init__(self, detail: str, *, sent: bool) -> None:
@@ -89,13 +89,13 @@ def parse_head(head: bytes) -> tuple[int, dict[str, str]]:
     return int(status[1]), {_FIELDS[name.lower()]: value.decode("latin-1") for name, value in found}
 
 
-def relayed(status: int, fields: dict[str, str], body: bytes = b"") -> Answer:
+def relayed(status: int, fields: dict[str, str], body: bytes = b"") -> Response:
     """Returns the response for the client, without the connection headers."""
     kind = fields.pop("Content-Type", JSON)
-    return Answer(status, body, kind, tuple(each for each in fields.items() if each[0] not in _CONNECTIONS))
+    return Response(status, body, kind, tuple(each for each in fields.items() if each[0] not in _CONNECTIONS))
 
 
-def notice_vanishing(transport: asyncio.BaseTransport) -> None:
+def enable_keepalive(transport: asyncio.BaseTransport) -> None:
     """Sets a TCP timeout to detect a dead leader host. Without it, requests would hang for minutes."""
     connection: socket.socket | None = transport.get_extra_info("socket")
     if connection is not None and hasattr(socket, "TCP_USER_TIMEOUT"):
@@ -106,7 +106,7 @@ class LeaderConnection(asyncio.Protocol):
     def __init__(self, to: Destination, loop: asyncio.AbstractEventLoop) -> None:
         self.to = to
         self.usable = True
-        self.unanswered: deque[tuple[asyncio.Future[Answer], float]] = deque()  # in order, with deadlines
+        self.unanswered: deque[tuple[asyncio.Future[Response], float]] = deque()  # in order, with deadlines
         self.leaves = True  # close on a leader change, so that its requests are retried there
         self._loop = loop
         self._transport: asyncio.Transport
@@ -116,11 +116,11 @@ class LeaderConnection(asyncio.Protocol):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
-        notice_vanishing(transport)
+        enable_keepalive(transport)
 
-    def ask(self, request: bytes, deadline: float) -> asyncio.Future[Answer]:
-        """Sends a request. Returns a future of the response, which can fail with NotAnswered."""
-        future: asyncio.Future[Answer] = self._loop.create_future()
+    def send(self, request: bytes, deadline: float) -> asyncio.Future[Response]:
+        """Sends a request. Returns a future of the response, which can fail with NoResponse."""
+        future: asyncio.Future[Response] = self._loop.create_future()
         self.unanswered.append((future, deadline))
         if not self._unsent:
             self._unsent_since = now_s()
@@ -137,27 +137,27 @@ class LeaderConnection(asyncio.Protocol):
             self._transport.write(b"".join(self._unsent))
             self._unsent.clear()
 
-    def look(self, now: float, leader_url: str | None) -> None:
+    def check_timeouts(self, now: float, leader_url: str | None) -> None:
         """Fails requests on a timeout or a leader change. A paused leader never responds, and is replaced."""
         if self.leaves and leader_url is not None and self.to[0] != leader_url:
             self.end("another node leads now")
         for future, deadline in self.unanswered:
             if deadline <= now and not future.done():
-                future.set_exception(NotAnswered("no answer in time", sent=True))
+                future.set_exception(NoResponse("no answer in time", sent=True))
         if self.unanswered and all(future.done() for future, _ in self.unanswered):
             self.end("nobody waits for its answers")
 
     def data_received(self, data: bytes) -> None:
         self._received += data
         try:
-            while self._received and (answer := self._take_answer()) is not None:
+            while self._received and (response := self._take_answer()) is not None:
                 future, _ = self.unanswered.popleft()
                 if not future.done():  # the client may be gone
-                    future.set_result(answer)
+                    future.set_result(response)
         except ValueError as error:
             self.end(f"the leader's answer can't be read: {error}")
 
-    def _take_answer(self) -> Answer | None:
+    def _take_answer(self) -> Response | None:
         """Returns the next response, or None if it is incomplete. Raises ValueError."""
         received = self._received
         end = received.find(HEAD_END)
@@ -186,20 +186,20 @@ class LeaderConnection(asyncio.Protocol):
         while self.unanswered:
             future, _ = self.unanswered.popleft()
             if not future.done():
-                future.set_exception(NotAnswered(why, sent=True))
+                future.set_exception(NoResponse(why, sent=True))
 
 
-class Place:
+class Slot:
     """The slot of a request that needs its own connection. Only a request that `repeats` can be evicted."""
 
     is_idle = False
 
-    def __init__(self, places: Budget, caller: str, *, repeats: bool) -> None:
-        self.part = Part(places, caller, self)
+    def __init__(self, slots: Budget, caller: str, *, repeats: bool) -> None:
+        self.part = Part(slots, caller, self)
         self.connection: LeaderConnection | None = None
         self._repeats = repeats
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         if self.connection is None or not self._repeats:
             return False
         self.connection.end("another client needed its place")
@@ -220,11 +220,11 @@ class LeaderStream:
         head: bytes,
         pieces: AsyncIterator[bytes],
         timeout_s: float,
-        place: Part,
+        slot: Part,
     ) -> None:
         """`timeout_s` applies to each line."""
         self.to = to
-        self._place = place
+        self._slot = slot
         self.usable = True
         self._silence_s_max = timeout_s + SILENCE_S
         self._sent_at = asyncio.get_running_loop().time()  # when the leader had all the input that it needs
@@ -246,15 +246,15 @@ class LeaderStream:
                         writer.write(b"%x\r\n%b\r\n" % (len(piece), piece))
                         await writer.drain()
                     except (OSError, RuntimeError):  # uvloop raises RuntimeError on a lost connection
-                        return  # the leader's side failed, which `answer` reports
+                        return  # the leader's side failed, which `response` reports
             writer.write(b"0\r\n\r\n")
             self._sent_at = asyncio.get_running_loop().time()
         except BaseException:
             writer.transport.abort()  # a truncated body must not look complete
             raise
 
-    async def answer(self) -> Answer | Streamed:
-        """Returns the response. Raises NotAnswered if the leader never requested the body, CommitTimeout, and
+    async def response(self) -> Response | Streamed:
+        """Returns the response. Raises NoResponse if the leader never requested the body, CommitTimeout, and
         errors from reading the body."""
         try:
             status, fields = await self._head()
@@ -303,7 +303,7 @@ class LeaderStream:
         the body implies that nothing was applied, which is true only if none of it was relayed."""
         self.end("it is broken")
         if self._sending is None:
-            return NotAnswered(f"the leader took none of it: {error}", sent=False)
+            return NoResponse(f"the leader took none of it: {error}", sent=False)
         failure = failure_of(self._sending) if self._sending.done() else None
         if failure is not None and not (self._passed_on and isinstance(failure, RaftkvError)):
             return failure
@@ -312,7 +312,7 @@ class LeaderStream:
             "lines without an answer may have been done"
         )
 
-    def look(self, now: float, leader_url: str | None) -> None:
+    def check_timeouts(self, now: float, leader_url: str | None) -> None:
         """Closes the stream on a leader change, or if the leader is silent. A paused leader would hang the
         batch forever, and no other may be elected."""
         if leader_url is not None and self.to[0] != leader_url:
@@ -322,7 +322,7 @@ class LeaderStream:
 
     def end(self, why: str) -> None:
         self.usable = False
-        self._place.release()
+        self._slot.release()
         if self._sending is not None:
             self._sending.cancel()
         self._writer.transport.abort()
@@ -334,12 +334,12 @@ def failure_of(task: asyncio.Task[Any]) -> BaseException | None:
 
 
 async def _in_time(wanted: Awaitable[T], deadline: float) -> T:
-    """Raises NotAnswered."""
+    """Raises NoResponse."""
     try:
         async with asyncio.timeout_at(deadline):
             return await wanted
     except OSError as error:  # includes TimeoutError
-        raise NotAnswered(str(error) or "no connection in time", sent=False) from error
+        raise NoResponse(str(error) or "no connection in time", sent=False) from error
 
 
 class LeaderConnections:
@@ -356,14 +356,14 @@ class LeaderConnections:
         self._shared: list[LeaderConnection] = []
         self._single: list[LeaderConnection] = []
         self._streams: list[LeaderStream] = []
-        self._places = Budget(SINGLE_MAX)
+        self._slots = Budget(SINGLE_MAX)
         self._waiting_places = Budget(WAITING_MAX)
         self._freed = asyncio.Event()  # a slot may be free
         self._stream_places = Budget(STREAMS_MAX)
         self._opening: asyncio.Task[None] | None = None  # opens a shared connection
         self._timer: asyncio.TimerHandle | None = None
 
-    async def ask(
+    async def send(
         self,
         url: str,
         request: bytes,
@@ -373,8 +373,8 @@ class LeaderConnections:
         shared: bool,
         fresh: bool,
         waits: bool = False,
-    ) -> Answer:
-        """Returns the response of the node at `url`. Raises NotAnswered.
+    ) -> Response:
+        """Returns the response of the node at `url`. Raises NoResponse.
 
         `fresh` requires a new connection: an idle one may be about to close, which would leave the outcome
         unknown. The request counts toward the slots of `caller`. `waits` means that the response depends on
@@ -382,22 +382,22 @@ class LeaderConnections:
         to = self._to(url)
         if shared:
             connection = await _in_time(self._share(to), deadline)
-            return await connection.ask(request, deadline)
-        place = Place(self._waiting_places if waits else self._places, caller, repeats=not fresh)
-        await _in_time(self._take_place(place), deadline)
+            return await connection.send(request, deadline)
+        slot = Slot(self._waiting_places if waits else self._slots, caller, repeats=not fresh)
+        await _in_time(self._take_place(slot), deadline)
         try:
-            connection = place.connection = await _in_time(self._take(to, fresh), deadline)
+            connection = slot.connection = await _in_time(self._take(to, fresh), deadline)
             try:
-                return await connection.ask(request, deadline)
+                return await connection.send(request, deadline)
             finally:
                 if fresh:  # it is never reused
                     connection.end("it was for one request")
         finally:
-            place.part.release()
+            slot.part.release()
             self._freed.set()
 
-    async def _take_place(self, place: Place) -> None:
-        while not place.part.resize(1):
+    async def _take_place(self, slot: Slot) -> None:
+        while not slot.part.resize(1):
             self._freed.clear()
             await self._freed.wait()
 
@@ -410,15 +410,15 @@ class LeaderConnections:
         *,
         caller: str,
         client: Holder,
-    ) -> Answer | Streamed:
-        """Like `ask`, for a streamed body. `head` must declare it as chunked, and `timeout_s` applies to each
-        line. `client` is evicted if another caller needs the slot.
+    ) -> Response | Streamed:
+        """Like `send`, for a streamed body. `head` must declare it as chunked, and `timeout_s` applies to
+        each line. `client` is evicted if another caller needs the slot.
 
-        Raises NotAnswered if the leader accepted none of the body, Overloaded, CommitTimeout, and errors from
+        Raises NoResponse if the leader accepted none of the body, Overloaded, CommitTimeout, and errors from
         reading the body."""
         self._streams = [each for each in self._streams if each.usable]
-        place = self._stream_places.take(caller, client)
-        if place is None:
+        slot = self._stream_places.take(caller, client)
+        if slot is None:
             raise Overloaded(
                 f"{STREAMS_MAX} batches are on their way to the leader already; try again, or ask it directly"
             )
@@ -426,15 +426,15 @@ class LeaderConnections:
         try:
             reader, writer = await self._dial(to, asyncio.open_connection)
         except BaseException as error:
-            place.release()
+            slot.release()
             if not isinstance(error, OSError):
                 raise
-            raise NotAnswered(f"{url}: {error or 'no connection in time'}", sent=False) from error
-        notice_vanishing(writer.transport)
-        stream = LeaderStream(to, reader, writer, head, pieces, timeout_s, place)
+            raise NoResponse(f"{url}: {error or 'no connection in time'}", sent=False) from error
+        enable_keepalive(writer.transport)
+        stream = LeaderStream(to, reader, writer, head, pieces, timeout_s, slot)
         self._streams.append(stream)
         self._watch()
-        return await stream.answer()
+        return await stream.response()
 
     async def close(self) -> None:
         if self._opening is not None:
@@ -518,7 +518,7 @@ class LeaderConnections:
         self._timer = None
         now, leader_url = asyncio.get_running_loop().time(), self._leader_url()
         for each in self._all():
-            each.look(now, leader_url)
+            each.check_timeouts(now, leader_url)
         self._shared = [each for each in self._shared if each.usable or each.unanswered]
         self._single = [each for each in self._single if each.usable or each.unanswered]
         self._streams = [each for each in self._streams if each.usable]

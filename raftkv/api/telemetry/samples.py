@@ -87,7 +87,7 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     ]
     for name, help, value in numbers:
         yield Sample(name, help, float(value), {})
-    missing = what_is_missing(known, lacks_token=service.lacks_token)
+    missing = readiness_problem(known, lacks_token=service.lacks_token)
     for reason in MISSING:
         help = "1 for what keeps this node from being ready."
         yield Sample("not_ready", help, float(reason == missing), {"reason": reason})
@@ -97,7 +97,7 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
         yield from _archive_samples(known.archive)
     if known.drill is not None:
         yield from _drill_samples(known.drill)
-    yield Sample("info", "Who this is, and of which release.", 1.0, labels_of_info(known, version))
+    yield Sample("info", "Who this is, and of which release.", 1.0, info_labels(known, version))
     for what in ("tls", "peer_tls", "auth"):
         help = "1 where it is on: TLS for clients, between members, and tokens."
         yield Sample("security_on", help, float(what not in security.off), {"what": what})
@@ -114,7 +114,7 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     yield Sample("state_hash_mismatches", "Those that differed.", checks.mismatches, {}, counter=True)
 
 
-def labels_of_info(known: NodeStatus, version: str) -> dict[str, str]:
+def info_labels(known: NodeStatus, version: str) -> dict[str, str]:
     return {
         "node": known.name,
         "cluster_id": known.cluster_id,
@@ -123,7 +123,7 @@ def labels_of_info(known: NodeStatus, version: str) -> dict[str, str]:
     }
 
 
-def what_is_missing(known: NodeStatus, *, lacks_token: bool) -> str | None:
+def readiness_problem(known: NodeStatus, *, lacks_token: bool) -> str | None:
     """Returns why the node is not ready, as one of `MISSING`, or None. /readyz gives the details."""
     if known.draining:
         return "stopping"

@@ -35,7 +35,7 @@ class Append(KeyWrite, frozen=True, tag="a"):
     name: ClassVar[str] = "append"
     does: ClassVar[str] = "adds the body to the end of the value"
     takes: ClassVar[tuple[Parameter, ...]] = (VALUE,)
-    answer: ClassVar[type[Result]] = Appended
+    result_type: ClassVar[type[Result]] = Appended
 
     key: Key
     value: bytes

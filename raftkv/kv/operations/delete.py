@@ -55,7 +55,7 @@ class Delete(KeyWrite, frozen=True, tag="d"):
     name: ClassVar[str] = "delete"
     does: ClassVar[str] = "deletes the key"
     takes: ClassVar[tuple[Parameter, ...]] = (PREV,)
-    answer: ClassVar[type[Result]] = Deleted
+    result_type: ClassVar[type[Result]] = Deleted
 
     key: Key
     condition: Condition | None = None
@@ -133,7 +133,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         if self.return_previous:
             caller.check_between("read", self.start, self.end)
 
-    def answer_bytes(self, incoming: Incoming) -> int:
+    def response_bytes(self, incoming: Incoming) -> int:
         if not self.return_previous:
             return 0
         if self.limit < ALL_KEYS:

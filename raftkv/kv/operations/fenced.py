@@ -46,8 +46,8 @@ class Fenced(Operation, frozen=True, tag="f"):
     def growth(self, sizes: Sizes) -> int:
         return self.command.growth(sizes)
 
-    def answer_bytes(self, incoming: Incoming) -> int:
-        return self.command.answer_bytes(incoming)
+    def response_bytes(self, incoming: Incoming) -> int:
+        return self.command.response_bytes(incoming)
 
     @property
     def only_reads(self) -> bool:

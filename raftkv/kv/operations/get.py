@@ -62,7 +62,7 @@ class Get(KeyOperation, frozen=True, tag="g"):
     def permit(self, caller: Rights) -> None:
         caller.check_key("read", self.key)
 
-    def answer_bytes(self, incoming: Incoming) -> int:
+    def response_bytes(self, incoming: Incoming) -> int:
         return incoming.held(self.key)
 
     @property
@@ -100,7 +100,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
     def apply(self, machine: Machine, revision: int) -> GotRange:
         items, start, end = machine.items, self.start, self.end
-        if not self.takes_the_first:
+        if not self.takes_first_keys:
             keys, records, _ = items.read(start, end, items.count)
             return self.select(zip(keys, records, strict=True))
         bytes_max = None if self.keys_only else self.bytes_max
@@ -111,8 +111,8 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
     def permit(self, caller: Rights) -> None:
         caller.check_between("read", self.start, self.end)
 
-    def answer_bytes(self, incoming: Incoming) -> int:
-        limit = self.limit if self.takes_the_first else incoming.machine.items.count
+    def response_bytes(self, incoming: Incoming) -> int:
+        limit = self.limit if self.takes_first_keys else incoming.machine.items.count
         return incoming.first_of(self.start, self.end, limit, self.bytes_max, keys_only=self.keys_only)
 
     @property
@@ -120,17 +120,17 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         return True
 
     def searched(self, machine: Machine) -> int:
-        return 0 if self.takes_the_first else machine.items.count_within(self.start, self.end)
+        return 0 if self.takes_first_keys else machine.items.count_within(self.start, self.end)
 
     def range_keys(self, machine: Machine) -> int:
         count = machine.items.count_within(self.start, self.end)
-        return min(max(self.limit, 0), count) if self.takes_the_first else count
+        return min(max(self.limit, 0), count) if self.takes_first_keys else count
 
     def meant(self) -> Self:
         return msgspec.structs.replace(self, limit=0, bytes_max=0)
 
     @property
-    def takes_the_first(self) -> bool:
+    def takes_first_keys(self) -> bool:
         """Whether the result is the start of the range, so that the rest need not be scanned."""
         any_revision = self.create_revisions == self.mod_revisions == (0, 0)
         return self.order == "key" and not self.descending and any_revision

@@ -36,7 +36,7 @@ class Increment(KeyWrite, frozen=True, tag="i"):
     takes: ClassVar[tuple[Parameter, ...]] = (
         Parameter("by", "integer", "Number to add.", least=INTEGER_MIN, default="1"),
     )
-    answer: ClassVar[type[Result]] = Incremented
+    result_type: ClassVar[type[Result]] = Incremented
     tells_value: ClassVar[bool] = True
 
     key: Key

@@ -142,7 +142,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
         """Returns an upper bound on the bytes added to the state, if all conditions hold. May be <= 0."""
         return 0
 
-    def answer_bytes(self, incoming: Incoming) -> int:
+    def response_bytes(self, incoming: Incoming) -> int:
         """Returns an upper bound on the size of the returned items. Records its writes in `incoming`."""
         return 0
 
@@ -229,7 +229,7 @@ class KeyWrite(KeyOperation, frozen=True):
     """A write of one key, which may have a condition."""
 
     does: ClassVar[str]  # a short description for the OpenAPI document
-    answer: ClassVar[type[Result]]  # the type of its result on success
+    result_type: ClassVar[type[Result]]  # the type of its result on success
     tells_value: ClassVar[bool] = False  # its result reveals the key's value
 
     @property
@@ -260,7 +260,7 @@ class KeyWrite(KeyOperation, frozen=True):
         if self.tells_value or self.return_previous:
             caller.check_key("read", self.key)
 
-    def answer_bytes(self, incoming: Incoming) -> int:
+    def response_bytes(self, incoming: Incoming) -> int:
         size = incoming.held(self.key) if self.return_previous else 0
         incoming.note(self.key, self.size_bytes)
         return size

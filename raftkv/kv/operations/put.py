@@ -30,7 +30,7 @@ class Put(KeyWrite, frozen=True, tag="p"):
     name: ClassVar[str] = "put"
     does: ClassVar[str] = "writes the value"
     takes: ClassVar[tuple[Parameter, ...]] = (VALUE, PREV, TTL, LEASE)
-    answer: ClassVar[type[Result]] = Written
+    result_type: ClassVar[type[Result]] = Written
 
     key: Key
     value: bytes

@@ -105,7 +105,7 @@ class RevokeToken(Operation, frozen=True, tag="r"):
             return TokenRefused("missing")
         if isinstance(token, User) and token.name == ROOT and tokens.enabled:
             return TokenRefused("root")
-        # `rules_everything` is the better rule, and the request handler checks it. This check must stay as it
+        # `is_root` is the better rule, and the request handler checks it. This check must stay as it
         # is, so that members on different releases reach the same result.
         if token.lasts and sum(each.lasts for each in tokens) == 1:
             return TokenRefused("last_admin")

@@ -32,7 +32,7 @@ class Touch(KeyWrite, frozen=True, tag="u"):
     name: ClassVar[str] = "touch"
     does: ClassVar[str] = "gives an existing key another time to live; without `ttl` and `lease` it stays"
     takes: ClassVar[tuple[Parameter, ...]] = (TTL, LEASE)
-    answer: ClassVar[type[Result]] = Written
+    result_type: ClassVar[type[Result]] = Written
     since: ClassVar[int] = 2
 
     key: Key

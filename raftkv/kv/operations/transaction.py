@@ -32,7 +32,7 @@ CompareTarget = Literal["value", "mod_revision", "create_revision", "version", "
 RangeTarget = Literal["value", "mod_revision", "create_revision", "version", "exists", "lease"]
 CompareOperator = Literal["==", "!=", "<", ">"]
 
-ANSWER_BYTES_MAX: Final = 256 << 20  # the total size of the values in one response
+RESPONSE_BYTES_MAX: Final = 256 << 20  # the total size of the values in one response
 VALUE_BYTES_MAX_BEFORE: Final = 1 << 20  # the default in releases of level 1
 
 Plan = tuple[bool, list[Any]]  # (succeeded, operations and the plans of nested transactions)
@@ -132,12 +132,12 @@ class Transaction(Operation, frozen=True, tag="t"):
             sizes[key] = min(success[key], failure[key], key=lambda size: -1 if size is None else size)
         return more
 
-    def answer_bytes(self, incoming: Incoming) -> int:
+    def response_bytes(self, incoming: Incoming) -> int:
         success = failure = 0
         for each in self.success:
-            success += each.answer_bytes(incoming)
+            success += each.response_bytes(incoming)
         for each in self.failure:
-            failure += each.answer_bytes(incoming)
+            failure += each.response_bytes(incoming)
         return max(success, failure)
 
     @property
@@ -232,8 +232,8 @@ def _follow(plan: Plan, machine: Machine, revision: int) -> Result:
         responses.append(response)
         if type(response) is not Written:
             size += _size_of(response)
-            if size > ANSWER_BYTES_MAX:
-                return TooMuchToRead("bytes", ANSWER_BYTES_MAX)
+            if size > RESPONSE_BYTES_MAX:
+                return TooMuchToRead("bytes", RESPONSE_BYTES_MAX)
     return TransactionDone(succeeded, machine.revision, tuple(responses))
 
 

@@ -156,7 +156,7 @@ def _broken(reason: str) -> Broken:
 # --- requests --------------------------------------------------------------------------------------------
 
 
-class Request(msgspec.Struct, frozen=True, gc=False):
+class RequestHeaders(msgspec.Struct, frozen=True, gc=False):
     """`fields` holds the headers as received, without pseudo-headers. `headers` holds them as text, with
     repeats joined. gRPC's `timeout` is in neither, since it differs from call to call."""
 
@@ -178,10 +178,10 @@ class HeaderBlocks:
 
     def __init__(self, list_bytes_max: int) -> None:
         self._table = Table(list_bytes_max)
-        self._known: dict[bytes, Request] = {}
+        self._known: dict[bytes, RequestHeaders] = {}
         self._known_at = 0  # the table's `changes` when they were decoded
 
-    def request(self, block: bytes, stream: int) -> Request:
+    def request(self, block: bytes, stream: int) -> RequestHeaders:
         """Raises Broken."""
         found = self._known.get(block)
         if found is not None:
@@ -207,7 +207,7 @@ class HeaderBlocks:
         return fields
 
 
-def read_request(fields: list[Field], read: Callable[[tuple[Field, ...]], Request]) -> Request:
+def read_request(fields: list[Field], read: Callable[[tuple[Field, ...]], RequestHeaders]) -> RequestHeaders:
     """Raises Malformed."""
     for at in range(len(fields) - 1, -1, -1):  # clients send it near the end
         if fields[at][0] == b"grpc-timeout":
@@ -225,7 +225,7 @@ _OF_CONNECTIONS = frozenset(
 )
 
 
-def _read_request(fields: tuple[Field, ...]) -> Request:
+def _read_request(fields: tuple[Field, ...]) -> RequestHeaders:
     """Validates a request against RFC 9113 §8.2 and §8.3."""
     pseudo: dict[bytes, bytes] = {}
     for name, value, _ in fields:
@@ -243,7 +243,9 @@ def _read_request(fields: tuple[Field, ...]) -> Request:
         key, text = name.decode("ascii"), value.decode("latin-1")
         headers[key] = f"{headers[key]}, {text}" if key in headers else text
     grpc = headers.get("content-type", "").startswith("application/grpc")
-    return Request(pseudo[b":method"], pseudo[b":path"], pseudo.get(b":authority"), regular, headers, grpc)
+    return RequestHeaders(
+        pseudo[b":method"], pseudo[b":path"], pseudo.get(b":authority"), regular, headers, grpc
+    )
 
 
 _known_request = lru_cache(maxsize=1024)(_read_request)

@@ -12,7 +12,7 @@ from hpack.huffman_constants import REQUEST_CODES, REQUEST_CODES_LENGTH
 END = 256  # the EOS symbol, which is never sent
 
 
-class Place(dict[int, tuple["Place", bytes]]):
+class Node(dict[int, tuple["Node", bytes]]):
     """A node of the code tree. Maps the next byte to the next node and the decoded characters."""
 
     __slots__ = ("_next", "may_end")
@@ -20,32 +20,32 @@ class Place(dict[int, tuple["Place", bytes]]):
     def __init__(self, *, may_end: bool = False) -> None:
         """`may_end`: the bits since the last character are ones, and fewer than 8."""
         self.may_end = may_end
-        self._next: list[Place | int] = []  # the children for bits 0 and 1: a node or a character
+        self._next: list[Node | int] = []  # the children for bits 0 and 1: a node or a character
 
-    def __missing__(self, byte: int) -> tuple[Place, bytes]:
+    def __missing__(self, byte: int) -> tuple[Node, bytes]:
         """Raises ValueError if there is no such code."""
-        place, text = self, b""
+        node, text = self, b""
         for shift in range(7, -1, -1):
-            found = place._next[byte >> shift & 1]
+            found = node._next[byte >> shift & 1]
             if found == END:
                 raise ValueError
             if isinstance(found, int):
-                place, text = START, text + bytes((found,))
+                node, text = START, text + bytes((found,))
             else:
-                place = found
-        self[byte] = place, text
-        return place, text
+                node = found
+        self[byte] = node, text
+        return node, text
 
     @classmethod
-    def after(cls, bits: str, codes: dict[str, int]) -> Place:
+    def after(cls, bits: str, codes: dict[str, int]) -> Node:
         """Builds the subtree that these bits lead to."""
-        place = cls(may_end=len(bits) < 8 and "0" not in bits)
+        node = cls(may_end=len(bits) < 8 and "0" not in bits)
         for each in (bits + "0", bits + "1"):
-            place._next.append(codes[each] if each in codes else cls.after(each, codes))
-        return place
+            node._next.append(codes[each] if each in codes else cls.after(each, codes))
+        return node
 
 
-START = Place.after(
+START = Node.after(
     "",
     {
         format(code, f"0{length}b"): character
@@ -56,10 +56,10 @@ START = Place.after(
 
 def decode(data: bytes) -> bytes:
     """Raises ValueError."""
-    place, parts = START, []
+    node, parts = START, []
     for byte in data:
-        place, text = place[byte]
+        node, text = node[byte]
         parts.append(text)
-    if not place.may_end:
+    if not node.may_end:
         raise ValueError
     return b"".join(parts)

@@ -39,7 +39,7 @@ from raftkv.wire.http2.frames import (
     frame,
     header_frames,
 )
-from raftkv.wire.http2.header_blocks import Headers, Request, encoded, encoded_once
+from raftkv.wire.http2.header_blocks import Headers, RequestHeaders, encoded, encoded_once
 from raftkv.wire.parsing import body_too_large
 
 GRPC_HEADERS: Final[Headers] = ((":status", "200"), ("content-type", "application/grpc"))
@@ -130,17 +130,17 @@ class Stream:
         "on_sent",
         "owed",
         "place",
-        "request",
+        "received",
         "room",
         "task",
         "who",
         "window",
     )
 
-    def __init__(self, link: Link, number: int, request: Request) -> None:
+    def __init__(self, link: Link, number: int, received: RequestHeaders) -> None:
         self.link = link
         self.number = number
-        self.request = request
+        self.received = received
         self.began = link.active_at
         self.window = link.first_window  # the send window, in bytes
         self.room = ROOM_BYTES  # the receive window, in bytes
@@ -168,15 +168,15 @@ class Stream:
 
     @property
     def method(self) -> str:
-        return self.request.method.decode("latin-1")
+        return self.received.method.decode("latin-1")
 
     @property
     def path(self) -> str:
-        return self.request.path.decode("latin-1")
+        return self.received.path.decode("latin-1")
 
     @property
     def headers(self) -> Mapping[str, str]:
-        return self.request.headers
+        return self.received.headers
 
     async def read(self) -> bytes:
         """Waits for more of the body and returns it, or b"" at its end. Raises StreamEnded."""
@@ -310,7 +310,7 @@ class Stream:
         """Whether the client has stopped reading the response."""
         return bool(self._unsent) and monotonic() - self.moved_at > PATIENCE_S
 
-    def give_way(self) -> bool:
+    def evict(self) -> bool:
         """Evicts the stream in favor of another client."""
         self.cut(ENHANCE_YOUR_CALM)
         return True
@@ -395,9 +395,9 @@ class UnaryStream(Stream):
     __slots__ = ("_handler", "_server", "_size")
 
     def __init__(
-        self, link: Link, number: int, request: Request, handler: Unary, server: UnaryServer
+        self, link: Link, number: int, received: RequestHeaders, handler: Unary, server: UnaryServer
     ) -> None:
-        super().__init__(link, number, request)
+        super().__init__(link, number, received)
         self._handler = handler
         self._server = server
         server.requests_in_flight += 1

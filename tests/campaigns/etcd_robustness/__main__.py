@@ -22,7 +22,7 @@ import msgspec
 
 from cluster.local import LocalCluster, find_base_port
 from loadtest.bench.load import go_tool
-from raftkv.etcd.answers import signed
+from raftkv.etcd.conversions import signed
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import Wal
 from raftkv.kv import command, operations

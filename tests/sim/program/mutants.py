@@ -65,7 +65,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "read-lease-never-responds",
         "with a read lease, the read barrier doesn't call back",
-        (Edit(reads.Reads, "reach_soon", "reads_at_once():\n        done(None)", "reads_at_once():"),),
+        (Edit(reads.Reads, "read_barrier_soon", "reads_at_once():\n        done(None)", "reads_at_once():"),),
         shows_in=lambda shape: shape.read_lease,
     ),
     # --- watches ---
@@ -119,7 +119,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "keepalives-one-by-one",
         "each keepalive of a stream waits for its own round to a majority",
-        (Edit(grpc.EtcdGrpc, "_keep_alive", "if batch and not call.sent_on:", "if False:"),),
+        (Edit(grpc.EtcdGrpc, "_keep_alive", "if batch and not request.sent_on:", "if False:"),),
         shows_in=story("distance"),
     ),
     Mutant(
@@ -136,7 +136,8 @@ MUTANTS: tuple[Mutant, ...] = (
                 locks._Waiter,
                 "_wait_for",
                 "self._client.waited(",
-                "await service.reach(LINEARIZABLE, timeout_s=self._request.timeout_s); self._client.waited(",
+                "await service.read_barrier(LINEARIZABLE, timeout_s=self._request.timeout_s); "
+                "self._client.waited(",
             ),
             Edit(locks._Removal, "_ended", "retries = isinstance", "retries = False and isinstance"),
         ),
@@ -201,7 +202,7 @@ MUTANTS: tuple[Mutant, ...] = (
         "absence-unnoticed",
         "a node that was paused for minutes does what it finds in its sockets",
         (
-            Edit(pause_detector.Presence, "stay", "away_s > self.away_s", "False"),
+            Edit(pause_detector.PauseDetector, "stay", "away_s > self.away_s", "False"),
             Edit(
                 http1_connection.Connection,
                 "connection_made",
@@ -221,7 +222,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "archive-waits-after-an-election",
         "a new leader sends the log only when it would have looked again as a follower",
-        (Edit(log_shipper.LogArchive, "_note", 'self._due_at = float("-inf")', "pass"),),
+        (Edit(log_shipper.LogShipper, "_note", 'self._due_at = float("-inf")', "pass"),),
         shows_in=story("disaster"),
     ),
     Mutant(

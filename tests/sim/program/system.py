@@ -89,7 +89,7 @@ def _install_in_libraries() -> None:
     watched_files.Watcher.start = lambda self: (
         None
     )  # Its thread would wait forever, and no file changes here.
-    threads.Worker = Worker  # type: ignore[assignment,misc]  # it has no thread
+    threads.ExecutorThread = ExecutorThread  # type: ignore[assignment,misc]  # it has no thread
     resources.disk_free = lambda path: _running().host.disk_free
     resources.memory_available = lambda root=None: 1 << 33
     resources.memory_resident = lambda root=None: 1 << 27
@@ -185,7 +185,8 @@ _real_start = threading.Thread.start
 
 
 def _start_thread(thread: threading.Thread) -> None:
-    """Whatever a thread does is one job. One that waits for others needs a class here: see `Worker`."""
+    """Whatever a thread does is one job. One that waits for others needs a class here: see
+    `ExecutorThread`."""
     if running is None:
         _real_start(thread)
     else:
@@ -222,8 +223,8 @@ class Executor(concurrent.futures.Executor):
             self._process.finish_jobs(self._name)
 
 
-class Worker:
-    """As `raftkv.node.threads.Worker`, whose own thread would wait for jobs for ever."""
+class ExecutorThread:
+    """As `raftkv.node.threads.ExecutorThread`, whose own thread would wait for jobs for ever."""
 
     def __init__(self, name: str) -> None:
         self._name = name

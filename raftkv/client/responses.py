@@ -206,7 +206,7 @@ class NotARaftkv(ClientError):
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class Response:
     """An HTTP response. The names in `headers` are in lower case."""
 
     status: int
@@ -227,36 +227,36 @@ class Answer:
         return self.headers.get("raftkv-replayed") == "true"
 
 
-def problem_of(answer: Answer, *, write: bool) -> Problem:
+def problem_of(response: Response, *, write: bool) -> Problem:
     """Parses an error response. One that isn't problem+json came from a proxy: a 4xx status means that the
     proxy rejected the request, while after a 5xx status a node behind it may have applied the write."""
     document: Json = {}
-    if answer.headers.get("content-type", "").startswith("application/problem+json"):
+    if response.headers.get("content-type", "").startswith("application/problem+json"):
         try:
-            document = answer.json()
+            document = response.json()
         except NotARaftkv:
             document = {}
     if not document:
-        document = {"detail": _by_whom(answer)}
-    vague = answer.status >= 500
+        document = {"detail": _by_whom(response)}
+    vague = response.status >= 500
     outcome = document.get("outcome")
     default: Outcome = "unknown" if vague and write else "not_applied"
     return Problem(
-        status=answer.status,
-        code=str(document.get("code", f"http_{answer.status}")),
+        status=response.status,
+        code=str(document.get("code", f"http_{response.status}")),
         detail=str(document.get("detail", "")),
         outcome=outcome if outcome in ("not_applied", "unknown") else default,
         retryable=bool(document.get("retryable", vague)),
         settled=document.get("settled") is True,
-        request_id=str(document.get("request_id", answer.headers.get("request-id", ""))),
+        request_id=str(document.get("request_id", response.headers.get("request-id", ""))),
         fields=document,
     )
 
 
-def _by_whom(answer: Answer) -> str:
+def _by_whom(response: Response) -> str:
     """Describes a response from another server, to reveal a wrong address. HTML bodies are left out."""
-    told = f"status {answer.status} from a proxy or another server, not from a raftkv node"
-    text = answer.body[:200].decode(errors="replace").strip()
+    told = f"status {response.status} from a proxy or another server, not from a raftkv node"
+    text = response.body[:200].decode(errors="replace").strip()
     return told if not text or text.startswith("<") else f"{told}: {text}"
 
 
