@@ -7,15 +7,35 @@ from __future__ import annotations
 
 import base64
 from dataclasses import dataclass
+from typing import Annotated, ClassVar
 
 import msgspec
 
 DEFAULT_CONTENT_TYPE = "application/octet-stream"
 
+Unsigned = Annotated[int, msgspec.Meta(ge=0, le=1 << 56)]  # small enough that sums fit into 64 bits
+
+
+class Reference(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The place of a value in the store: `length` bytes at `offset` of an object (`kv/objects.py`).
+
+    `digest` is the value's SHA-256. A `large` value was uploaded into an object of its own, and lists and
+    watches show only its size and digest. Any other is a cold value, which clients see like one in memory.
+    """
+
+    object: Unsigned
+    offset: Unsigned
+    length: Unsigned
+    digest: bytes
+    large: bool = False
+
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A key at one revision. `version` counts its writes since creation, from 1. `lease` is 0 for none."""
+    """A key at one revision. `version` counts its writes since creation, from 1. `lease` is 0 for none.
+
+    If `reference` is set, the value is in the store, and `value` is empty until it has been fetched.
+    """
 
     key: bytes
     value: bytes
@@ -24,6 +44,12 @@ class Item:
     mod_revision: int
     version: int
     lease: int = 0
+    reference: Reference | None = None
+
+    @property
+    def size(self) -> int:
+        """The value's length, wherever it is."""
+        return len(self.value) if self.reference is None else self.reference.length
 
 
 def key_fields(key: bytes, name: str = "key") -> dict[str, str]:
@@ -44,9 +70,17 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     dataclass. Stored outcomes identify their type by its `tag`, so a tag must never change.
     """
 
+    final: ClassVar[bool] = True  # if False, it is not stored under an idempotency key
+
 
 class Refused(Result, frozen=True, gc=False):
     """The command was rejected, and nothing has changed."""
+
+
+class Cold(Refused, frozen=True, gc=False, tag="V?"):
+    """The command needs values that are in the store. Propose it again with them (`WithValues`)."""
+
+    final: ClassVar[bool] = False
 
 
 class IdempotencyMismatch(Result, frozen=True, gc=False):

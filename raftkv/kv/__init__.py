@@ -13,6 +13,7 @@ Time comes with the entries. One thread does all the work, so a command's cost m
     history.py       recent changes, for watches and reads at past revisions
     idempotency.py   stored outcomes, so that a retried write is applied once
     leases.py        keys that expire together
+    objects.py       the objects in the store that hold values
     image.py         a point-in-time view that stays valid while writes continue
 
 **Concepts.**

@@ -35,6 +35,7 @@ from __future__ import annotations
 
 import re
 import struct
+from dataclasses import replace
 from functools import cache
 from typing import Any, Final, NamedTuple
 
@@ -42,7 +43,7 @@ import msgspec
 from msgspec.structs import astuple
 
 from raftkv.kv.table import Table
-from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Refused, Result
+from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Item, Reference, Refused, Result
 
 KEEP_MS: Final = 120_000
 WINDOW: Final = 1_024  # four times the 256 that a client may have in flight
@@ -134,6 +135,12 @@ class IdempotencyTable:
         if stored is None or n < lowest:
             return Known(IdempotencyExpired(lowest), False)
         return _answer(_decode(stored), fingerprint)
+
+    def fingerprint(self, key: bytes) -> bytes | None:
+        stored, match = self.plain.get(key), _CLIENT_KEY.fullmatch(key)
+        if match is not None and (header := self.clients.get(match[1])) is not None:
+            stored = self.outcomes.get(_OUTCOME_KEY.pack(_CLIENT.unpack(header)[0], int(match[2])))
+        return None if stored is None else _decode(stored)[-2]
 
     def is_new(self, key: bytes) -> bool:
         """Whether it is a plain key, or the first one of its client."""
@@ -231,9 +238,9 @@ def _answer(outcome: list[Any], fingerprint: bytes) -> Known:
 # --- results as msgpack arrays ---------------------------------------------------------------------------
 #
 #     result = [tag, field*]
-#     item   = [key, value, content_type, create_revision, mod_revision, version, lease?]   older releases
-#                                                                                           know no lease
+#     item   = [key, value, content_type, create_revision, mod_revision, version, lease?, reference?]
 #
+# The last two are left out if they are not set, since older releases don't know them.
 # A tag is text and a key is bytes, so the first element tells these arrays from an array of several.
 
 
@@ -258,6 +265,8 @@ def _plain(field: Any) -> Any:
     if isinstance(field, Item):
         known = (field.key, field.value, field.content_type)
         revisions = (field.create_revision, field.mod_revision, field.version)
+        if field.reference is not None:
+            return (*known, *revisions, field.lease, field.reference)
         return (*known, *revisions, field.lease) if field.lease else known + revisions
     return field
 
@@ -266,6 +275,8 @@ def _loaded(stored: Any) -> Any:
     match stored:
         case [str(tag), *fields]:
             return _kind_of(tag)(*map(_loaded, fields))
+        case [bytes(), *_, list(reference)]:
+            return replace(Item(*stored[:-1]), reference=Reference(*reference))
         case [bytes(), *_]:
             return Item(*stored)
         case [*several]:

@@ -32,6 +32,7 @@ class Section(IntEnum):
     HISTORY = 8
     LEASES = 9
     LEASE_KEYS = 10
+    OBJECTS = 11
 
 
 @dataclass(frozen=True, slots=True)

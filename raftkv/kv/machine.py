@@ -23,11 +23,12 @@ from raftkv.kv.history import DELETED, History, HistoryView, Window
 from raftkv.kv.idempotency import IdempotencyTable, Known
 from raftkv.kv.image import Image, MachineState, Page, Section
 from raftkv.kv.leases import LOCK_KEYS_MAX, Lease, LeaseTable
-from raftkv.kv.record import Key, Record
+from raftkv.kv.objects import ObjectTable
+from raftkv.kv.record import Key, Record, Value
 from raftkv.kv.state_hash import GENESIS, Hash, HashChain
 from raftkv.kv.table import Block, Table, TableView
 from raftkv.kv.tokens import TokenTable
-from raftkv.model import Applied, Item, Refused, Result
+from raftkv.model import Applied, Cold, Item, Reference, Refused, Result
 
 Changed = tuple[int, Key, Record | None, Record]  # an element of `History.new`
 
@@ -47,6 +48,7 @@ class Command(Protocol):
     @property
     def idempotency(self) -> Keyed | None: ...
     def apply(self, machine: Machine, revision: int) -> Result: ...
+    def needs(self, machine: Machine) -> Sequence[Reference]: ...
 
 
 class Machine:
@@ -60,10 +62,12 @@ class Machine:
         "_own_leases",
         "_undo",
         "applied_index",
+        "attached",
         "frozen",
         "items",
         "leases",
         "log_time_ms",
+        "objects",
         "open_history",
         "revision",
         "tokens",
@@ -75,6 +79,8 @@ class Machine:
         self._idempotency = IdempotencyTable(self._hashes.changes)
         self.tokens = TokenTable(self._hashes.changes)  # read only: commands change them
         self.leases = LeaseTable(self._hashes.changes)  # also read only
+        self.objects = ObjectTable(self._hashes.changes)  # also read only
+        self.attached: dict[bytes, Value] = {}  # cold values by digest, while `WithValues` is applied
         self._own_leases: list[int] = []  # made for keys in this transaction
         self.open_history = History(self._hashes.changes)
         self._changes: list[Changed] | None = None  # `History.new`, once a history is kept
@@ -92,7 +98,11 @@ class Machine:
         found = self._idempotency.lookup(keyed.key, keyed.fingerprint)
         return Applied(self.applied_index, *found) if isinstance(found, Known) else None
 
-    # --- state ------- -----------------------------------------------------------------------------
+    def fingerprint(self, key: bytes) -> bytes | None:
+        """Returns the fingerprint of the request whose outcome is stored under this idempotency key."""
+        return self._idempotency.fingerprint(key)
+
+    # --- state -------------------------------------------------------------------------------------
 
     @property
     def level(self) -> int:
@@ -112,7 +122,7 @@ class Machine:
 
     @property
     def bytes(self) -> int:
-        """The total size of keys, values, and content types other than the default."""
+        """The size in memory of keys, values, and content types other than the default."""
         return self.items.bytes - record.HEAD_BYTES * self.items.count
 
     def keeps_more(self, keyed: Keyed) -> bool:
@@ -184,7 +194,7 @@ class Machine:
         """Returns a point-in-time image of the whole state. Taking it is cheap; the caller must close it."""
         state = self.state()  # this comes first, because it completes the history
         views: list[tuple[Section, TableView | HistoryView]] = [
-            (section, table.view()) for section, table in self._sections()
+            (section, table.view(raw=True)) for section, table in self._sections()
         ]
         views.append((Section.HISTORY, self.open_history.view()))
         views.sort(key=lambda each: each[0])
@@ -222,6 +232,9 @@ class Machine:
         except (struct.error, msgspec.MsgspecError, TypeError, IndexError) as error:
             raise ValueError(f"the queue of outcomes begins with what is none: {error}") from error
         machine.tokens.check()
+        machine.objects.load()
+        if machine.objects.is_configured:
+            machine.items.extra_bytes = record.cold_bytes
         return machine
 
     def copy(self) -> Machine:
@@ -241,6 +254,7 @@ class Machine:
         made._idempotency.sequence = self._idempotency.sequence
         made._idempotency.due_ms = self._idempotency.due_ms
         made.tokens.version = self.tokens.version
+        made.objects.load()
         return made
 
     def swap(self, other: Machine) -> None:
@@ -271,6 +285,7 @@ class Machine:
             (Section.HISTORY_BOUNDS, self.open_history.bounds),
             (Section.LEASES, self.leases.leases),
             (Section.LEASE_KEYS, self.leases.keys),
+            (Section.OBJECTS, self.objects.table),
         ]
 
     # --- applying ----------------------------------------------------------------------------------
@@ -293,21 +308,33 @@ class Machine:
             self._idempotency.expire(self.log_time_ms)
         keyed = command.idempotency
         if keyed is None or not keyed.key:
+            if self.objects.count and command.needs(self):
+                return Applied(index, Cold())
             return Applied(index, command.apply(self, self.revision + 1))
         found = self._idempotency.find(keyed.key, keyed.fingerprint, self.log_time_ms)
         if isinstance(found, Known):
             return Applied(index, found.result, found.replayed)
+        if self.objects.count and command.needs(self):
+            return Applied(index, Cold())
         result = command.apply(self, self.revision + 1)
-        self._idempotency.keep(found, keyed.fingerprint, result, self.log_time_ms)
+        if result.final:
+            self._idempotency.keep(found, keyed.fingerprint, result, self.log_time_ms)
         return Applied(index, result)
 
     def _seal(self) -> None:
         """Ends the current entry: settles the history and extends the state hash."""
         if self._changes is not None:
+            if self.objects.count:
+                self.objects.release(self._changes)
             self.open_history.settle(self.log_time_ms)
         self._hashes.seal(self.applied_index, self.revision, self.log_time_ms)
 
     # --- what operations do to the state ------------------------------------------------------------
+
+    def value(self, found: Record) -> Value:
+        """Returns a record's value. If it is in the store, the command must have named it in `needs`."""
+        reference = record.reference(found)
+        return record.value(found) if reference is None else self.attached[reference.digest]
 
     def store(self, block: Block, key: Key, old: Record | None, revision: int, new: Record) -> None:
         """Writes a key, where `block = items.locate(key)` and `old = block.get(key)`."""

@@ -62,6 +62,7 @@ class Past:
         self._row_of = row_of
         self._found: dict[Key, tuple[Key, Record]] = {}  # by row
         self._items = Table()
+        self._items.extra_bytes = machine.items.extra_bytes
         self._changes: deque[Segment] = deque()  # after `revision`; the history may drop them meanwhile
         self._noted = revision
 

@@ -4,27 +4,37 @@
            | lease u64, if the highest bit of that length is set
            | content_type (UTF-8; empty: application/octet-stream) | value        little endian
 
+If the second highest bit of that length is set, the value is in the store, and this takes its place:
+
+    reference = object u64 | offset u64 | length u64 | SHA-256 of the value | large u8
+
 Python's garbage collector doesn't track bytes. With an `Item` for each of a million keys, every full
 collection would walk through a million objects. So an `Item` is built only for a response.
 """
 
 from __future__ import annotations
 
+import hashlib
 import struct
 
-from raftkv.model import DEFAULT_CONTENT_TYPE, Item
+from raftkv.model import DEFAULT_CONTENT_TYPE, Item, Reference
 
 Key = bytes
 Record = bytes
+Value = bytes
 
 HEAD_BYTES = 28
+REFERENCE_BYTES = 57
 _HEAD = struct.Struct("<QQQI")
 _MOD = struct.Struct("<Q")
+_REFERENCE = struct.Struct("<QQQ32s?")
 _LEASED = 1 << 31
+_IN_STORE = 1 << 30
 _pack_head = _HEAD.pack
 _unpack_head = _HEAD.unpack_from
 _unpack_mod = _MOD.unpack_from
 assert _HEAD.size == HEAD_BYTES
+assert _REFERENCE.size == REFERENCE_BYTES
 
 
 def pack(
@@ -47,11 +57,11 @@ def revisions(record: Record) -> tuple[int, int, int]:
 
 
 def fields(record: Record) -> tuple[int, int, int, int, int]:
-    """Returns `(create_revision, mod_revision, version, lease, offset of the value)`."""
+    """Returns `(create_revision, mod_revision, version, lease, offset of the value)`. See `value`."""
     create_revision, mod_revision, version, length = _unpack_head(record)
-    if length < _LEASED:
+    if length < _IN_STORE:
         return create_revision, mod_revision, version, 0, HEAD_BYTES + length
-    return create_revision, mod_revision, version, _unpack_mod(record, HEAD_BYTES)[0], _type_at(length)[1]
+    return create_revision, mod_revision, version, lease(record), _value_at(length)
 
 
 def mod_revision(record: Record) -> int:
@@ -67,7 +77,7 @@ def lease(record: Record) -> int:
 
 def revision_and_value(record: Record) -> tuple[int, bytes] | None:
     """A fast path that unpacks the head only once. Returns `(mod_revision, value)`, or None if the record has
-    a content type or a lease.
+    a content type, a lease or a reference.
     """
     _, revision, _, length = _unpack_head(record)
     return None if length else (revision, record[HEAD_BYTES:])
@@ -75,28 +85,47 @@ def revision_and_value(record: Record) -> tuple[int, bytes] | None:
 
 def _type_at(length: int) -> tuple[int, int]:
     """Returns the offsets of the content type and of the value."""
-    if length < _LEASED:
+    if length < _IN_STORE:
         return HEAD_BYTES, HEAD_BYTES + length
-    start = HEAD_BYTES + _MOD.size
-    return start, start + length - _LEASED
+    start = HEAD_BYTES + _MOD.size if length & _LEASED else HEAD_BYTES
+    return start, start + length % _IN_STORE
+
+
+def _value_at(length: int) -> int:
+    if length & _IN_STORE:
+        raise LookupError("the value is in the store, and was not fetched")
+    return _type_at(length)[1]
 
 
 def value(record: Record) -> bytes:
-    return record[_type_at(_unpack_head(record)[3])[1] :]
+    """Raises LookupError if the value is in the store."""
+    return record[_value_at(_unpack_head(record)[3]) :]
+
+
+def has_value(record: Record, expected: bytes) -> bool:
+    """Compares a value in the store by its length and digest."""
+    found = reference(record)
+    if found is None:
+        return value(record) == expected
+    return found.length == len(expected) and found.digest == hashlib.sha256(expected).digest()
 
 
 def value_length(record: Record) -> int:
-    return len(record) - _type_at(_unpack_head(record)[3])[1]
+    """Returns the value's length, wherever it is."""
+    found = reference(record)
+    return len(record) - _type_at(_unpack_head(record)[3])[1] if found is None else found.length
 
 
 def without_value(record: Record) -> Record:
+    if is_reference(record):
+        return with_value(record, b"")
     return record[: _type_at(_unpack_head(record)[3])[1]]
 
 
 def replaced(record: Record, mod_revision: int, value: bytes) -> Record:
     """Returns the record's next version, with the same create revision, content type and lease."""
     create_revision, _, version, length = _unpack_head(record)
-    head = _pack_head(create_revision, mod_revision, version + 1, length)
+    head = _pack_head(create_revision, mod_revision, version + 1, length & ~_IN_STORE)
     return head + record[HEAD_BYTES : _type_at(length)[1]] + value if length else head + value
 
 
@@ -106,4 +135,48 @@ def item(key: bytes, record: Record) -> Item:
         return Item(key, record[HEAD_BYTES:], DEFAULT_CONTENT_TYPE, create_revision, mod_revision, version)
     begin, end = _type_at(length)
     kind = str(record[begin:end], "utf-8") or DEFAULT_CONTENT_TYPE
+    if length & _IN_STORE:
+        return Item(key, b"", kind, create_revision, mod_revision, version, lease(record), reference(record))
     return Item(key, record[end:], kind, create_revision, mod_revision, version, lease(record))
+
+
+# --- values in the store -------------------------------------------------------------------------------
+
+
+def is_reference(record: Record) -> bool:
+    return record[HEAD_BYTES - 1] & 0x40 != 0
+
+
+def reference(record: Record) -> Reference | None:
+    """Returns None if the value is in memory."""
+    if not record[HEAD_BYTES - 1] & 0x40:
+        return None
+    return Reference(*_REFERENCE.unpack_from(record, len(record) - REFERENCE_BYTES))
+
+
+def cold_bytes(record: Record) -> int:
+    """Returns by how much the record grows in a response, once its cold value is fetched.
+
+    Page limits count this, so that a page ends at the same key wherever its values are.
+    """
+    if not record[HEAD_BYTES - 1] & 0x40 or record[-1]:
+        return 0
+    return value_length(record) - REFERENCE_BYTES
+
+
+def with_reference(record: Record, to: Reference) -> Record:
+    """Returns the same version of the key, with its value in the store."""
+    return _with_tail(
+        record, _IN_STORE, _REFERENCE.pack(to.object, to.offset, to.length, to.digest, to.large)
+    )
+
+
+def with_value(record: Record, value: bytes) -> Record:
+    """Returns the same version of the key, with its value in memory."""
+    return _with_tail(record, 0, value)
+
+
+def _with_tail(record: Record, flag: int, tail: bytes) -> Record:
+    *counters, length = _unpack_head(record)
+    head = _pack_head(*counters, length & ~_IN_STORE | flag)
+    return b"".join((head, record[HEAD_BYTES : _type_at(length)[1]], tail))

@@ -22,9 +22,9 @@ views, and they keep the old values that they still need.
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import accumulate
-from operator import lt
+from operator import add, lt
 
 BLOCK_KEYS_MAX = 340
 _BLOCK_KEYS_HALF = BLOCK_KEYS_MAX // 2
@@ -37,7 +37,7 @@ Block = dict[bytes, bytes]
 class Table:
     """Values are never empty. In a view, an empty value means that the key didn't exist."""
 
-    __slots__ = ("_blocks", "_changes", "_lows", "_views", "bytes", "count")
+    __slots__ = ("_blocks", "_changes", "_lows", "_views", "bytes", "count", "extra_bytes")
 
     def __init__(self, changes: list[bytes] | None = None) -> None:
         """Each change is also appended to `changes` as the key and its new value, which is empty for a
@@ -49,6 +49,8 @@ class Table:
         self._views: list[TableView] = []
         self.count = 0
         self.bytes = 0  # lengths of all keys and values
+        # What a value counts towards the byte limit of a read, in addition to its length.
+        self.extra_bytes: Callable[[bytes], int] | None = None
 
     # --- one key -----------------------------------------------------------------------------------
 
@@ -133,12 +135,14 @@ class Table:
         count: int,
         bytes_max: int | None = None,
         overlay: Table | None = None,
+        *,
+        raw: bool = False,
     ) -> tuple[list[bytes], list[bytes], bytes | None]:
         """Returns `(keys, values, next)` for the pairs in [start, end), in key order.
 
         An `end` of None is unbounded. Stops after `count` pairs, or after the pair that reaches `bytes_max`.
         `next` is where to continue, or None at the end. Values in `overlay` replace the table's own, and an
-        empty one means that the key is absent.
+        empty one means that the key is absent. With `raw`, `extra_bytes` does not apply.
         """
         keys: list[bytes] = []
         values: list[bytes] = []
@@ -154,7 +158,10 @@ class Table:
                 upper = here[-1] + b"\0"
             found = list(map(block.__getitem__, here))
             if bytes_max is not None:
-                sizes = list(accumulate(map(_pair_length, here, found), initial=size))
+                lengths: Iterator[int] = map(_pair_length, here, found)
+                if self.extra_bytes is not None and not raw:
+                    lengths = map(add, lengths, map(self.extra_bytes, found))
+                sizes = list(accumulate(lengths, initial=size))
                 cut = bisect_left(sizes, bytes_max, 1)  # the number of pairs needed to reach it
                 if cut < len(here):
                     del here[cut:], found[cut:]
@@ -223,6 +230,8 @@ class Table:
             if not whole:
                 block = {key: block[key] for key in _within(block, start, upper)}
             size += sum(map(len, block)) + (0 if keys_only else sum(map(len, block.values())))
+            if self.extra_bytes is not None and not keys_only:
+                size += sum(map(self.extra_bytes, block.values()))
             at += 1
         return size
 
@@ -298,14 +307,15 @@ class Table:
         self._lows = list(other._lows)
         self._blocks = [block.copy() for block in other._blocks]
         self.count, self.bytes = other.count, other.bytes
+        self.extra_bytes = other.extra_bytes
 
     @property
     def viewed(self) -> bool:
         """Whether a view is open."""
         return bool(self._views)
 
-    def view(self, start: bytes = b"", end: bytes | None = None) -> TableView:
-        view = TableView(self, start, end)
+    def view(self, start: bytes = b"", end: bytes | None = None, *, raw: bool = False) -> TableView:
+        view = TableView(self, start, end, raw=raw)
         self._views.append(view)
         return view
 
@@ -333,10 +343,11 @@ class TableView:
     has not read yet, in the worst case its whole range.
     """
 
-    __slots__ = ("_end", "_kept", "_next", "_table")
+    __slots__ = ("_end", "_kept", "_next", "_raw", "_table")
 
-    def __init__(self, table: Table, start: bytes, end: bytes | None) -> None:
+    def __init__(self, table: Table, start: bytes, end: bytes | None, *, raw: bool = False) -> None:
         self._table = table
+        self._raw = raw
         self._end = end
         self._next: bytes | None = start  # keys below it have been read; None once all have
         self._kept = Table()
@@ -356,7 +367,9 @@ class TableView:
         if self._next is None:
             return [], []
         overlay = self._kept if self._kept.count else None
-        keys, values, self._next = self._table.read(self._next, self._end, count, bytes_max, overlay)
+        keys, values, self._next = self._table.read(
+            self._next, self._end, count, bytes_max, overlay, raw=self._raw
+        )
         if self._next is None:
             self.close()
         elif overlay is not None:

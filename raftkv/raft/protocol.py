@@ -19,6 +19,7 @@ member can be rolled back. Afterwards, both the other members and its own disk r
         members that are added by their address alone (`raft.membership`)
         users, key ranges in roles, and `auth enable` (`kv.tokens`)
         entries that ask for no echo (`raft.messages.AppendEntries`)
+        values in the store (`kv.objects`)
 
 The version in the handshake's greeting (`handshake.VERSION`) is separate. It changes only if two releases
 cannot even negotiate a protocol.

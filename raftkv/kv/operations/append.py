@@ -7,11 +7,20 @@ from typing import TYPE_CHECKING, ClassVar, Self
 import msgspec
 
 from raftkv.kv import record
-from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, size_of
+from raftkv.kv.operations.operation import (
+    Condition,
+    Given,
+    Idempotency,
+    KeyWrite,
+    Settings,
+    Sizes,
+    references,
+    size_of,
+)
 from raftkv.kv.operations.parameter import VALUE, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
-from raftkv.model import DEFAULT_CONTENT_TYPE, Refused, Result
+from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
 
 if TYPE_CHECKING:
     from raftkv.kv.machine import Machine
@@ -57,9 +66,17 @@ class Append(KeyWrite, frozen=True, tag="a"):
         if old is None:
             new = record.pack(revision, revision, 1, self.content_type, self.value)
         else:
-            new = record.replaced(old, revision, record.value(old) + self.value)
+            new = record.replaced(old, revision, machine.value(old) + self.value)
         machine.store(block, self.key, old, revision, new)
         return Appended(revision, size)
+
+    def needs(self, machine: Machine) -> list[Reference]:
+        room = self.value_bytes_max - len(self.value)
+        return [each for each in references([machine.lookup(self.key)]) if each.length <= room]
+
+    def growth(self, sizes: Sizes) -> int:
+        """A cold value comes back into memory."""
+        return super().growth(sizes) + sum(each.length for each in self.needs(sizes.machine))
 
     def size_after(self, before: int | None) -> int:
         return (

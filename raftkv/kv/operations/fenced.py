@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, ClassVar, Self
 
 import msgspec
@@ -12,7 +12,7 @@ from raftkv.kv.leases import LOCK_KEYS_MAX
 from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations.operation import Idempotency, Incoming, Operation, Rights, Sizes
 from raftkv.kv.record import Key
-from raftkv.model import Refused, Result
+from raftkv.model import Reference, Refused, Result
 
 if TYPE_CHECKING:
     from raftkv.kv.machine import Machine
@@ -42,6 +42,9 @@ class Fenced(Operation, frozen=True, tag="f"):
         if not caller.may_all("write", self.lock):  # a caller that may hold the lock may know its token
             caller.check_range("read", self.lock)
         self.command.permit(caller)
+
+    def needs(self, machine: Machine) -> Sequence[Reference]:
+        return self.command.needs(machine)
 
     def growth(self, sizes: Sizes) -> int:
         return self.command.growth(sizes)

@@ -16,10 +16,11 @@ from raftkv.kv.operations.operation import (
     RangeOperation,
     Rights,
     Settings,
+    references,
 )
 from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
-from raftkv.model import Item, Result
+from raftkv.model import Item, Reference, Result
 
 if TYPE_CHECKING:
     from raftkv.kv.machine import Machine
@@ -102,6 +103,8 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         items, start, end = machine.items, self.start, self.end
         if not self.takes_first_keys:
             keys, records, _ = items.read(start, end, items.count)
+            if self.order == "value" and machine.attached:
+                records = [record.with_value(each, machine.value(each)) for each in records]
             return self.select(zip(keys, records, strict=True))
         bytes_max = None if self.keys_only else self.bytes_max
         keys, records, _ = items.read(start, end, max(self.limit, 0), bytes_max)
@@ -110,6 +113,11 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
     def permit(self, caller: Rights) -> None:
         caller.check_between("read", self.start, self.end)
+
+    def needs(self, machine: Machine) -> list[Reference]:
+        if self.order != "value":
+            return []
+        return references(machine.items.read(self.start, self.end, machine.items.count)[1])
 
     def response_bytes(self, incoming: Incoming) -> int:
         limit = self.limit if self.takes_first_keys else incoming.machine.items.count
@@ -148,7 +156,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         size = 0
         for key, found in fitting[: max(self.limit, 0)]:
             chosen.append(record.item(key, record.without_value(found) if self.keys_only else found))
-            size += len(key) + (0 if self.keys_only else len(found))
+            size += len(key) + (0 if self.keys_only else len(found) + record.cold_bytes(found))
             if size >= self.bytes_max:
                 break
         return GotRange(tuple(chosen), len(fitting))

@@ -6,17 +6,18 @@ import re
 from typing import TYPE_CHECKING, ClassVar, Self
 
 from raftkv.kv import record
-from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings
+from raftkv.kv.operations.operation import Condition, Given, Idempotency, KeyWrite, Settings, references
 from raftkv.kv.operations.parameter import INTEGER_MAX, INTEGER_MIN, Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
-from raftkv.model import DEFAULT_CONTENT_TYPE, Refused, Result
+from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
 
 if TYPE_CHECKING:
     from raftkv.kv.machine import Machine
 
 DIGITS_MAX = 20  # of a sum
 _INTEGER = re.compile(rb"-?[0-9]{1,32}")
+_INTEGER_BYTES_MAX = 33
 
 
 class Incremented(Result, frozen=True, gc=False, tag="i"):
@@ -53,10 +54,11 @@ class Increment(KeyWrite, frozen=True, tag="i"):
     ) -> Incremented | NotANumber:
         current = 0
         if old is not None:
-            text = record.value(old)
+            size = record.value_length(old)
+            text = machine.value(old) if size <= _INTEGER_BYTES_MAX else b""
             if not _INTEGER.fullmatch(text) or not INTEGER_MIN <= int(text) <= INTEGER_MAX:
                 return NotANumber(
-                    f"the value ({len(text)} bytes) is not a decimal integer of 64 bits:"
+                    f"the value ({size} bytes) is not a decimal integer of 64 bits:"
                     " an optional minus sign and digits, nothing else"
                 )
             current = int(text)
@@ -70,6 +72,9 @@ class Increment(KeyWrite, frozen=True, tag="i"):
             new = record.replaced(old, revision, text)
         machine.store(block, self.key, old, revision, new)
         return Incremented(revision, total)
+
+    def needs(self, machine: Machine) -> list[Reference]:
+        return [each for each in references([machine.lookup(self.key)]) if each.length <= _INTEGER_BYTES_MAX]
 
     def size_after(self, before: int | None) -> int:
         """An existing number is assumed not to grow."""

@@ -43,7 +43,7 @@ class ClaimLock(LeasedPut, frozen=True, tag="L"):
         result: Written | LeaseRefused = Written(machine.revision, False)
         if old is None:
             result = super().write(machine, block, old, revision)
-        elif self.replaces and record.value(old) != self.value:
+        elif self.replaces and not record.has_value(old, self.value):
             super().write(machine, block, old, revision)  # etcd reports the revision before this write
         if machine.leases.waiter(self.lease, self.key) is not None:
             # An earlier request may have told the client that it holds the lock. Then no request abandons it.

@@ -6,7 +6,7 @@ that it needs (`permit`), and how much it can grow the data (`growth`). `__init_
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, ClassVar, Final, Literal, Protocol, Self
 
 import msgspec
@@ -16,7 +16,7 @@ from raftkv.kv.operations.parameter import Parameter
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Block
 from raftkv.kv.tokens import Token
-from raftkv.model import DEFAULT_CONTENT_TYPE, Refused, Result
+from raftkv.model import DEFAULT_CONTENT_TYPE, Reference, Refused, Result
 
 if TYPE_CHECKING:
     from raftkv.kv.machine import Machine
@@ -80,7 +80,7 @@ class Incoming(dict[Key, int]):
     def held(self, key: Key) -> int:
         """Returns an upper bound on the key's size at this point of the transaction."""
         found = self.machine.lookup(key)
-        return self.get(key, 0) + (0 if found is None else len(found))
+        return self.get(key, 0) + (0 if found is None else len(found) + record.cold_bytes(found))
 
     def first_of(
         self, start: Key, end: Key | None, limit: int, bytes_max: int | None, *, keys_only: bool = False
@@ -94,7 +94,8 @@ class Incoming(dict[Key, int]):
         brought = sum(size for key, size in self.items() if start <= key and (end is None or key < end))
         if self._range_keys <= RANGE_KEYS_MAX or limit <= 0:
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
-            return sum(map(len, keys)) + (0 if keys_only else sum(map(len, records)) + brought)
+            cold = 0 if items.extra_bytes is None else sum(map(items.extra_bytes, records))
+            return sum(map(len, keys)) + (0 if keys_only else sum(map(len, records)) + cold + brought)
         if not self.machine.level:
             return TOO_MUCH
         size = items.bytes_within(
@@ -137,6 +138,10 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
     def permit(self, caller: Rights) -> None:
         """Raises Forbidden unless the caller is allowed everything that this operation might do."""
         raise NotImplementedError
+
+    def needs(self, machine: Machine) -> Sequence[Reference]:
+        """Returns the values in the store whose bytes `apply` may use. Without them, the result is `Cold`."""
+        return ()
 
     def growth(self, sizes: Sizes) -> int:
         """Returns an upper bound on the bytes added to the state, if all conditions hold. May be <= 0."""
@@ -278,3 +283,8 @@ class KeyWrite(KeyOperation, frozen=True):
 def size_of(key: Key, value: bytes, content_type: str) -> int:
     """Returns the size of a newly written key, as `Sizes` counts it."""
     return len(key) + len(value) + (0 if content_type == DEFAULT_CONTENT_TYPE else len(content_type.encode()))
+
+
+def references(records: Iterable[Record | None]) -> list[Reference]:
+    """Returns the references among the records."""
+    return list(filter(None, map(record.reference, filter(None, records))))

@@ -60,6 +60,8 @@ class Touch(KeyWrite, frozen=True, tag="u"):
         new = record.pack(
             kept.create_revision, revision, kept.version + 1, kept.content_type, kept.value, lease
         )
+        if kept.reference is not None:
+            new = record.with_reference(new, kept.reference)
         machine.store(block, self.key, old, revision, new)
         return Written(revision, False)
 

@@ -20,10 +20,11 @@ from raftkv.kv.operations.operation import (
     Operation,
     Rights,
     Sizes,
+    references,
 )
 from raftkv.kv.operations.put import Written
 from raftkv.kv.record import Key, Record
-from raftkv.model import Refused, Result
+from raftkv.model import Item, Reference, Refused, Result
 
 if TYPE_CHECKING:
     from raftkv.kv.machine import Machine
@@ -59,7 +60,7 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def holds(self, machine: Machine) -> bool:
         _, records, _ = machine.items.read(self.start, self.end, machine.items.count)
-        return all(_compares(self, each) for each in records) if records else _compares(self, None)
+        return all(_compares(self, each, machine) for each in records or (None,))
 
 
 class TransactionDone(Result, frozen=True, gc=False, tag="t"):
@@ -114,7 +115,7 @@ class Transaction(Operation, frozen=True, tag="t"):
 
     def holds(self, machine: Machine) -> bool:
         for each in self.compare:  # noqa: SIM110
-            if not _compares(each, machine.lookup(each.key)):
+            if not _compares(each, machine.lookup(each.key), machine):
                 return False
         return True
 
@@ -123,6 +124,16 @@ class Transaction(Operation, frozen=True, tag="t"):
             caller.check_key("read", compare.key)
         for operation in chain(self.success, self.failure):
             operation.permit(caller)
+
+    def needs(self, machine: Machine) -> list[Reference]:
+        """Covers both branches."""
+        needed: list[Reference] = []
+        for compare in self.compare:
+            if compare.target == "value" and _orders_values(compare):
+                needed += references([machine.lookup(compare.key)])
+        for each in self.success + self.failure:
+            needed += each.needs(machine)
+        return needed
 
     def growth(self, sizes: Sizes) -> int:
         success, failure = sizes.copy(), sizes.copy()
@@ -190,6 +201,13 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
             not self.ranges or all(each.holds(machine) for each in self.ranges)
         )
 
+    def needs(self, machine: Machine) -> list[Reference]:
+        needed, items = super().needs(machine), machine.items
+        for each in self.ranges:
+            if _orders_values(each):
+                needed += references(items.read(each.start, each.end, items.count)[1])
+        return needed
+
     def searched(self, machine: Machine) -> int:
         count = machine.items.count_within
         compared = sum(count(each.start, each.end) for each in self.ranges)
@@ -241,21 +259,31 @@ def _size_of(response: Result) -> int:
     """Returns the total size of the values in the response."""
     match response:
         case GotRange(items=items) | RangeDeleted(previous=items):
-            return sum(len(item.value) for item in items)
+            return sum(map(_returned_bytes, items))
         case TransactionDone(responses=responses):
             return sum(map(_size_of, responses))
         case _:
             return 0  # at most one value per operation, and their number is limited
 
 
-def _compares(compare: Compare | RangeCompare, found: Record | None) -> bool:
+def _returned_bytes(item: Item) -> int:
+    return 0 if item.reference is not None and item.reference.large else item.size
+
+
+def _orders_values(compare: Compare | RangeCompare) -> bool:
+    return compare.target == "value" and compare.operator in ("<", ">") and type(compare.value) is bytes
+
+
+def _compares(compare: Compare | RangeCompare, found: Record | None, machine: Machine) -> bool:
     expected, operator = compare.value, compare.operator
     actual: bytes | bool | int
     match compare.target:
         case "value":
-            if found is None:
+            if found is None or not isinstance(expected, bytes):
                 return operator == "!="
-            actual = record.value(found)
+            if operator in ("==", "!="):
+                return record.has_value(found, expected) == (operator == "==")
+            actual = machine.value(found)
         case "exists":
             actual = found is not None
         case "create_revision":

@@ -1,0 +1,185 @@
+"""The replicated table of objects in the store that hold values (`--values-in-store`).
+
+Objects never change. The log assigns their numbers, and never reuses one. Each goes through these states:
+
+    reserved    It may be written, up to its size and until its reservation expires.
+    live        Keys refer to it, or the history may. `live` counts the bytes that keys refer to.
+    retired     Nothing has referred to it since `retired_index`. Readers and backups may still do so.
+    condemned   It is being deleted. Afterwards it is forgotten.
+
+An object that is never used goes from reserved to retired. So every object that can exist in the store is in
+this table, and garbage collection needs no listing.
+
+    table   "hold" member                -> msgpack [index, until_ms]
+            "mode"                       -> msgpack "on", "draining" or "off"
+            "next"                       -> msgpack of the next object's number
+            "object" number u64 big endian -> msgpack of `StoredObject`
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterable, Iterator
+from typing import Final, Literal
+
+import msgspec
+from msgspec.structs import replace
+
+from raftkv.kv import record
+from raftkv.kv.record import Key, Record
+from raftkv.kv.table import Table
+
+# While draining, values move back into memory, and no new object can be reserved.
+Mode = Literal["off", "on", "draining"]
+State = Literal["reserved", "live", "retired", "condemned"]
+
+_HOLD, _MODE, _NEXT, _OBJECT = b"hold", b"mode", b"next", b"object"
+_NUMBER = struct.Struct(">Q")
+_SCANNED_AT_ONCE: Final = 250
+
+
+class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """`size` counts bytes of values, without the store's own framing."""
+
+    number: int
+    state: State
+    size: int
+    live: int = 0
+    revision: int = 0  # the last revision that removed a reference to it
+    first_index: int = 0  # the log entry that made it live; 0 if it was never used
+    retired_index: int = 0  # the log entry that retired it; 0 if it was never used
+    time_ms: int = 0  # the log time at which its reservation expires, or at which it was retired
+
+    def is_unused(self, floor: int, log_time_ms: int) -> bool:
+        """Whether it can be retired. `floor` is the history's."""
+        if self.state == "reserved":
+            return self.time_ms <= log_time_ms
+        return self.state == "live" and not self.live and self.revision <= floor
+
+    def is_garbage(self, retired_by_ms: int, needed_index: int | None) -> bool:
+        """Whether it was retired by that log time, and no state from `needed_index` on refers to it."""
+        unneeded = needed_index is None or self.retired_index <= needed_index
+        return self.state == "retired" and self.time_ms <= retired_by_ms and unneeded
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode_object = msgspec.msgpack.Decoder(StoredObject).decode
+_decode_hold = msgspec.msgpack.Decoder(tuple[int, int]).decode
+_decode_mode = msgspec.msgpack.Decoder(Mode).decode
+
+
+class ObjectTable:
+    """Only commands change it. Live bytes are settled at the end of each log entry (`release`)."""
+
+    __slots__ = ("count", "live_bytes", "mode", "stored_bytes", "table")
+
+    def __init__(self, changes: list[bytes]) -> None:
+        self.table = Table(changes)
+        self.mode: Mode = "off"
+        self.count = 0
+        self.stored_bytes = 0  # the size of all objects that are past their reservation
+        self.live_bytes = 0
+
+    @property
+    def garbage_bytes(self) -> int:
+        """The bytes in the store that no key refers to."""
+        return self.stored_bytes - self.live_bytes
+
+    @property
+    def is_configured(self) -> bool:
+        """Whether the mode was ever set."""
+        return self.table.get(_MODE) is not None
+
+    def get(self, number: int) -> StoredObject | None:
+        stored = self.table.get(_OBJECT + _NUMBER.pack(number))
+        return None if stored is None else _decode_object(stored)
+
+    def scan(self, after: int = 0) -> Iterator[StoredObject]:
+        """Yields the objects with a higher number, in order. The table may change in between."""
+        start: bytes | None = _OBJECT + _NUMBER.pack(after + 1)
+        while start is not None:
+            _, rows, start = self.table.read(start, None, _SCANNED_AT_ONCE)
+            yield from map(_decode_object, rows)
+
+    def held_index(self, log_time_ms: int) -> int | None:
+        """Returns the lowest log index whose objects a reader still needs, or None if there is none."""
+        return min((index for _, index, until_ms in self._holds() if until_ms > log_time_ms), default=None)
+
+    def _holds(self) -> list[tuple[bytes, int, int]]:
+        keys, rows, _ = self.table.read(_HOLD, _MODE, self.table.count)
+        return [(key, *_decode_hold(row)) for key, row in zip(keys, rows, strict=True)]
+
+    def load(self) -> None:
+        """Recomputes the mode and the totals after the table was filled. Raises ValueError."""
+        try:
+            mode = self.table.get(_MODE)
+            self.mode = "off" if mode is None else _decode_mode(mode)
+            for found in self.scan():
+                self._account(found, 1)
+        except msgspec.MsgspecError as error:
+            raise ValueError(f"the table of objects can't be read: {error}") from error
+
+    # --- applying the log --------------------------------------------------------------------------
+
+    def set_mode(self, mode: Mode) -> None:
+        self.mode = mode
+        self.table.set(_MODE, _encode(mode))
+
+    def reserve(self, size: int, expires_ms: int) -> int:
+        """Returns the new object's number."""
+        number = self.next_number
+        self.table.set(_NEXT, _encode(number + 1))
+        self.set(StoredObject(number, "reserved", size, time_ms=expires_ms))
+        return number
+
+    @property
+    def next_number(self) -> int:
+        stored = self.table.get(_NEXT)
+        return 1 if stored is None else msgspec.msgpack.decode(stored, type=int)
+
+    def reservation(self, number: int, log_time_ms: int) -> StoredObject | None:
+        """Returns the object if it is reserved and the reservation has not expired."""
+        found = self.get(number)
+        return found if found and found.state == "reserved" and log_time_ms < found.time_ms else None
+
+    def set(self, new: StoredObject) -> None:
+        if (old := self.get(new.number)) is not None:
+            self._account(old, -1)
+        self._account(new, 1)
+        self.table.set(_OBJECT + _NUMBER.pack(new.number), _encode(new))
+
+    def forget(self, old: StoredObject) -> None:
+        self._account(old, -1)
+        self.table.delete(_OBJECT + _NUMBER.pack(old.number))
+
+    def hold(self, member: str, index: int, until_ms: int, log_time_ms: int) -> None:
+        """Replaces the member's hold, and drops those that have expired."""
+        for key, _, expires_ms in self._holds():
+            if expires_ms <= log_time_ms:
+                self.table.delete(key)
+        self.table.set(_HOLD + member.encode(), _encode((index, until_ms)))
+
+    def release(self, changes: Iterable[tuple[int, Key, Record | None, Record]]) -> None:
+        """Subtracts the references that these changes have removed from their objects' live bytes."""
+        freed: dict[int, tuple[int, int]] = {}
+        for revision, _, old, new in changes:
+            if old is None or not record.is_reference(old):
+                continue
+            reference = record.reference(old)
+            assert reference is not None
+            if len(new) < record.HEAD_BYTES or record.reference(new) != reference:
+                size, _ = freed.get(reference.object, (0, 0))
+                freed[reference.object] = size + reference.length, revision
+        for number, (size, revision) in freed.items():
+            self.subtract(number, size, revision)
+
+    def subtract(self, number: int, size: int, revision: int = 0) -> None:
+        """`revision` is that of the change that keeps the old reference in the history, if there is one."""
+        if (found := self.get(number)) is not None:
+            self.set(replace(found, live=found.live - size, revision=max(found.revision, revision)))
+
+    def _account(self, found: StoredObject, sign: int) -> None:
+        self.count += sign
+        if found.state != "reserved":
+            self.stored_bytes += sign * found.size
+            self.live_bytes += sign * found.live
