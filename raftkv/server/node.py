@@ -51,6 +51,7 @@ from raftkv.server.wiring import (
     spans_of,
 )
 from raftkv.service import resources
+from raftkv.service.capacity import memory_of
 from raftkv.service.kv_service import KVService
 from raftkv.snapshot.directory import DirectoryStore
 from raftkv.system.watched_files import Watcher
@@ -61,6 +62,7 @@ LEAVE_S = 6.0  # to finish accepted writes and transfer leadership
 API_CLOSE_S = 2.0  # for clients to receive the responses that are on their way
 
 CAPACITY_POLL_S = 1.0  # what can be written in this time has to fit below --disk-free-bytes-min
+TIGHT_MEMORY_POLL_S = 0.1  # a second of batches can take 20 MB, twice the minimum of a small node
 FIRST_TOKEN_POLL_S = 0.05
 
 REPLACING = "replacing"  # a marker in the empty data directory of a node that replaces its lost member
@@ -301,9 +303,9 @@ async def watch_capacity(service: KVService, config: Config) -> None:
     while True:
         memory = without_workers(config.limits.memory_bytes_max, config.workers)
         reading = await asyncio.to_thread(resources.read, config.data_dir, memory_bytes_max=memory)
-        service.capacity.read(reading)
+        service.capacity.read(reading, memory_of(service.machine))
         service.capacity.update_quota(service.machine.bytes)
-        await asyncio.sleep(CAPACITY_POLL_S)
+        await asyncio.sleep(TIGHT_MEMORY_POLL_S if service.capacity.memory_is_tight else CAPACITY_POLL_S)
 
 
 async def first_token(text: str, service: KVService, api: ApiServer, audit: Audit) -> None:

@@ -6,6 +6,10 @@ Deletes, and values that don't grow, are always accepted, so a client can always
 Only the leader checks, when it admits a write. Nodes must agree on a command's effect, but their disks
 differ, so nothing is checked when a command is applied. Writes in flight can therefore slightly exceed the
 quota.
+
+Python returns the memory of small objects to the system only in arenas of 1 MiB, and a single live object
+pins an arena. So deleting small keys hardly lowers the resident memory, although new keys reuse it. Such
+memory counts toward the minimum, or a node that was full once would reject writes until its next restart.
 """
 
 from __future__ import annotations
@@ -26,6 +30,10 @@ Reason = Literal["quota", "disk", "memory"]
 
 OVERHEAD_BYTES_MAX = 4096 + 1024  # a command's key and content type
 CLEAR_PART = 8  # hysteresis: the alarm clears an eighth above the minimum
+KEY_OVERHEAD_BYTES = 100  # the headers of a key's two objects, and its slot in the table
+# Large values cannot reuse the memory of small ones, so a part of the minimum must be free in any case.
+REUSABLE_SHARE_MAX = 0.75
+TIGHT_FACTOR = 4  # memory is tight below this multiple of the minimum
 
 
 @dataclass(frozen=True, slots=True)
@@ -35,6 +43,11 @@ class Reading:
     disk_free: int | None = None
     memory_available: int | None = None
     memory_resident: int | None = None
+
+
+def memory_of(machine: Machine) -> int:
+    """Estimates the memory that the keys and values take, in bytes."""
+    return machine.items.bytes + KEY_OVERHEAD_BYTES * machine.keys
 
 
 class Capacity:
@@ -50,12 +63,13 @@ class Capacity:
         self.refused = 0
         self._low: dict[Reason, str] = {}
         self._over_quota = False
+        self._peak_data_bytes = self._resident_at_peak = 0
         self.bounded = quota_bytes > 0  # also set while disk or memory is low
 
     # --- free space --------------------------------------------------------------------------------
 
-    def read(self, reading: Reading) -> None:
-        """Records the current free disk space and memory."""
+    def read(self, reading: Reading, data_bytes: int = 0) -> None:
+        """Records the current free disk space and memory. `data_bytes` is the state's `memory_of`."""
         self.reading = reading
         free, least = reading.disk_free, self.disk_free_bytes_min
         if self._is_low("disk", free, least):
@@ -64,12 +78,27 @@ class Capacity:
                 "(--disk-free-bytes-min) nothing that grows is taken: make room on it, or delete keys"
             )
         available, least = reading.memory_available, self.memory_available_bytes_min
-        if self._is_low("memory", available, least):
+        reusable = min(self._reusable_bytes(data_bytes), int(least * REUSABLE_SHARE_MAX))
+        if self._is_low("memory", None if available is None else available + reusable, least):
             self._low["memory"] = (
                 f"the node has {available} bytes of memory left; below {least} "
                 "(--memory-available-bytes-min) nothing that grows is taken: give it more, or delete keys"
             )
         self.bounded = self.quota_bytes > 0 or bool(self._low)
+
+    @property
+    def memory_is_tight(self) -> bool:
+        """Whether writes could soon use up the memory, so that it should be read more often."""
+        available = self.reading.memory_available
+        return available is not None and available < TIGHT_FACTOR * self.memory_available_bytes_min
+
+    def _reusable_bytes(self, data_bytes: int) -> int:
+        """Estimates the memory that was freed since the data was largest, but is still resident."""
+        resident = self.reading.memory_resident or 0
+        if data_bytes >= self._peak_data_bytes:
+            self._peak_data_bytes, self._resident_at_peak = data_bytes, resident
+        returned = max(0, self._resident_at_peak - resident)
+        return max(0, self._peak_data_bytes - data_bytes - returned)
 
     def _is_low(self, reason: Reason, left: int | None, least: int) -> bool:
         was = reason in self._low

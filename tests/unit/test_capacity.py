@@ -167,6 +167,35 @@ def test_a_floor_refuses_what_grows_and_clears_itself(
     assert len(caplog.records) == 1  # the other is of level info
 
 
+@pytest.mark.parametrize(
+    ("data_bytes", "resident", "available", "accepted"),
+    [
+        pytest.param(600, 905, 95, False, id="nothing deleted"),
+        pytest.param(595, 905, 95, False, id="too little deleted"),
+        pytest.param(300, 905, 95, True, id="deleted and still resident"),
+        pytest.param(300, 980, 20, False, id="new values do not fit into the freed memory"),
+        pytest.param(300, 605, 95, False, id="returned and taken by another process"),
+    ],
+)
+def test_the_memory_of_deleted_keys_counts_as_available_while_it_is_resident(
+    data_bytes: int, resident: int, available: int, accepted: bool
+) -> None:
+    room = Capacity(memory_available_bytes_min=100)
+    room.read(Reading(memory_available=95, memory_resident=905), 600)
+    room.read(Reading(memory_available=available, memory_resident=resident), data_bytes)
+
+    assert fits(room, holding(), Put(b"k", b"v")) == accepted
+
+
+def test_memory_is_tight_well_before_writes_are_rejected() -> None:
+    room = Capacity(memory_available_bytes_min=100)
+    room.read(Reading(memory_available=1000))
+    assert not room.memory_is_tight
+    room.read(Reading(memory_available=300))
+    assert room.memory_is_tight
+    assert not room.bounded
+
+
 def test_what_can_not_be_read_refuses_nothing() -> None:
     room = Capacity(disk_free_bytes_min=100, memory_available_bytes_min=50)
     room.read(Reading())
