@@ -13,7 +13,6 @@ scripts/chart.py --check    says which are not what this file makes
 from __future__ import annotations
 
 import base64
-import inspect
 import json
 import re
 import sys
@@ -26,7 +25,7 @@ import installed
 import yaml
 
 from raftkv.config.deprecated import DEPRECATED
-from raftkv.config.settings import SETTINGS, Setting
+from raftkv.config.settings import SETTINGS
 
 ROOT = installed.ROOT
 CHART = ROOT / "helm" / "raftkv"
@@ -59,7 +58,6 @@ OWN_SETTINGS = {
     "ceph_keyring",
     "ceph_user",
 }
-DURATION = "^([0-9]+(\\.[0-9]+)? *(ms|s|m|h|d)? *)+$"
 _KEY = re.compile(r"( *)([A-Za-z]+):.*")
 _COMMENT = re.compile(r" *# ?(.*)")
 
@@ -100,7 +98,7 @@ def made() -> Iterator[tuple[Path, str]]:
 def config_schema() -> str:
     """One setting a line."""
     lines = [
-        f'        "{setting.name}": {json.dumps({"description": setting.help, **schema_of(setting)})}'
+        f'        "{setting.name}": {json.dumps({"description": setting.help, **setting.kind.schema})}'
         for setting in (*SETTINGS, *DEPRECATED)
         if setting.name not in OWN_SETTINGS
     ]
@@ -110,48 +108,6 @@ def config_schema() -> str:
         + ",\n".join(lines)
         + "\n      }\n    }"
     )
-
-
-def schema_of(setting: Setting) -> dict[str, Any]:
-    """By the function that made the setting's parser, and what that function was called with."""
-    if setting.switch:
-        return {"type": "boolean"}
-    if setting.repeated:
-        return {"type": "array", "items": {"type": "string", "minLength": 1}}
-    kind = setting.parse.__qualname__.split(".")[0]
-    known = inspect.getclosurevars(setting.parse).nonlocals if inspect.isfunction(setting.parse) else {}
-    match kind:
-        case "one_of":
-            return {"enum": list(known["words"])}
-        case "integer":
-            return {
-                "type": ["integer", "string"],
-                "minimum": known["least"],
-                "maximum": known["most"],
-                "pattern": "^[0-9]+$",
-            }
-        case "size_bytes":
-            return {
-                "type": ["integer", "string"],
-                "minimum": known["least"],
-                "maximum": known["most"],
-                "pattern": "^[0-9]+ *(B|KiB|MiB|GiB)?$",
-            }
-        case "_setting_of_duration":
-            return {
-                "type": ["integer", "string"],
-                "minimum": known["least"],
-                "maximum": known["most"],
-                "pattern": DURATION,
-            }
-        case "duration":
-            return {
-                "type": ["number", "string"],
-                "minimum": 0,
-                "maximum": known["most_s"],
-                "pattern": DURATION,
-            }
-    return {"type": "string", "minLength": 1}
 
 
 # --- the values ------------------------------------------------------------------------------------------

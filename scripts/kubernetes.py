@@ -128,7 +128,7 @@ def refusals(kv: Release) -> None:
     with counted(kv):
         fails(lambda: kv.helm("upgrade", {"config": {"election_timeout_ms_min": 5000}}))
         said = kubernetes.kubectl("logs", f"job/{kv.name}-raftkv-membership", "-c", "settings")
-        assert "--election-timeout-ms-max 1000 is not above" in said, said
+        assert "(1000) must be greater than" in said, said
         kv.expect(3)
 
 

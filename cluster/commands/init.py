@@ -15,7 +15,8 @@ from cluster.commands.context import store_context, stored_context
 from cluster.deployment.directory import PLAN_FILE, ClusterDirectory, Plan, parse_host
 from cluster.deployment.templates import check_store
 from raftkv.client import SyncClient, tls_context
-from raftkv.config.settings import MEMBERS_MAX, parse_store
+from raftkv.config.kinds import MEMBERS_MAX
+from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.model import Member
 
@@ -90,7 +91,9 @@ def _new_plan(hosts: Sequence[str], port: int, snapshots: str | None, aliases: S
         raise click.UsageError(f"give 1 to {MEMBERS_MAX} hosts; three survive the loss of one")
     try:
         if snapshots is not None:
-            check_store(parse_store(snapshots))
+            check_store(SETTING_BY_NAME["snapshots"].parse(snapshots))
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from None
     except ValueError as error:
         raise click.UsageError(f"--snapshots: {error}") from None
     try:

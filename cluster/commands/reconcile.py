@@ -33,6 +33,7 @@ from cluster.commands.duration import Duration
 from raftkv.client import ClientError, NotFound, OutcomeUnknown, SyncClient, Unavailable
 from raftkv.client.responses import Problem
 from raftkv.config.settings import SETTING_BY_NAME
+from raftkv.errors import ConfigError
 from raftkv.model import Member
 
 LOOK_SECONDS = 0.5  # the polling interval while members catch up or no leader is known
@@ -105,11 +106,10 @@ def may_be_left(shown: Sequence[dict[str, Any]], wanted: Sequence[Member], runni
 
 
 def _members(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> tuple[Member, ...]:
-    setting = SETTING_BY_NAME["member"]
     try:
-        members: tuple[Member, ...] = setting.parse(list(texts))
-    except ValueError as error:
-        raise click.BadParameter(f"{error}; allowed: {setting.allowed}") from None
+        members: tuple[Member, ...] = SETTING_BY_NAME["member"].parse(texts)
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from None
     return members
 
 

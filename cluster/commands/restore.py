@@ -20,6 +20,7 @@ from cluster.local.data_directory import NODES_MAX, claimed, shape_of
 from raftkv.backup.recovery import Target
 from raftkv.config.load import load
 from raftkv.config.settings import SETTING_BY_NAME
+from raftkv.errors import ConfigError
 from raftkv.model import Member
 
 
@@ -131,11 +132,10 @@ def restore(
 
 
 def members_of(texts: tuple[str, ...]) -> tuple[Member, ...]:
-    setting = SETTING_BY_NAME["member"]
     try:
-        members: tuple[Member, ...] = setting.parse(list(texts))
-    except ValueError as error:
-        raise click.UsageError(f"--member: {error}; example: --member {setting.example}") from None
+        members: tuple[Member, ...] = SETTING_BY_NAME["member"].parse(texts)
+    except ConfigError as error:
+        raise click.UsageError(str(error)) from None
     return members
 
 

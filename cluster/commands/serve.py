@@ -1,23 +1,40 @@
-"""`raftkv serve`: runs one node. Its options are generated from the table in `raftkv/config/settings.py`."""
+"""`raftkv serve`: runs one node. Its options are generated from `raftkv/config/settings.py`."""
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable
+import textwrap
+from collections.abc import Iterable
 from functools import partial
+from itertools import groupby
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
 from raftkv.config.deprecated import DEPRECATED
 from raftkv.config.load import Config, load
-from raftkv.config.settings import SETTINGS, Setting
+from raftkv.config.setting import Setting
+from raftkv.config.settings import SETTINGS
 from raftkv.config.variables import unknown_variable_warnings
 from raftkv.errors import ConfigError
 
-_Command = TypeVar("_Command", bound=Callable[..., Any])
+# The settings that `--help` describes. It only names the others.
+COMMON = (
+    "name",
+    "data_dir",
+    "member",
+    "secret_file",
+    "api",
+    "raft",
+    "join",
+    "auth",
+    "tls_cert",
+    "tls_key",
+    "snapshots",
+    "memory_bytes_max",
+)
 
 EXAMPLE = """\b
 Example, the first of three nodes:
@@ -28,40 +45,66 @@ Example, the first of three nodes:
     --member n3=10.0.0.3:8401,http://10.0.0.3:8400"""
 
 
-def setting_options(command: _Command) -> _Command:
-    """Adds one option per setting. Values stay strings for the settings' own parsers, so that an invalid
-    flag, variable or TOML line gets the same error."""
-    for setting in reversed((*SETTINGS, *DEPRECATED)):
-        command = click.option(
-            setting.flag,
-            setting.name,
-            help=_help_of(setting),
-            hidden=setting in DEPRECATED,
-            **_form_of(setting),
-        )(command)
-    return command
+class SettingOption(click.Option):
+    """A setting's flag. Its value stays a string for the setting's own parser, so that an invalid flag,
+    variable or TOML line gets the same error."""
+
+    def __init__(self, setting: Setting) -> None:
+        default = (
+            "required" if setting.required else setting.default_text and f"default: {setting.default_text}"
+        )
+        bounds = setting.kind.expected if "maximum" in setting.kind.schema else ""
+        notes = "; ".join(filter(None, (bounds, default, setting.environment)))
+        form: dict[str, Any] = {"multiple": setting.repeated, "metavar": setting.kind.metavar}
+        if setting.switch:
+            form = {"is_flag": True, "flag_value": "true", "default": None}
+        super().__init__(
+            [setting.flag], help=f"{setting.help} [{notes}]", hidden=setting in DEPRECATED, **form
+        )
+        self.group = setting.group
 
 
-def _form_of(setting: Setting) -> dict[str, Any]:
-    if setting.switch:
-        return {"is_flag": True, "flag_value": "true", "default": None}
-    if setting.repeated:
-        return {"multiple": True, "metavar": setting.allowed.split(",")[0].upper()}
-    return {"metavar": "VALUE"}
+class ServeCommand(click.Command):
+    """Lists the common settings first, and the others by group."""
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        def describe(title: str, options: Iterable[click.Parameter]) -> None:
+            if rows := [row for option in options if (row := option.get_help_record(ctx))]:
+                with formatter.section(title):
+                    formatter.write_dl(rows)
+
+        options = self.get_params(ctx)
+        settings = [each for each in options if isinstance(each, SettingOption) and not each.hidden]
+        describe("Options", (each for each in options if not isinstance(each, SettingOption)))
+        if ctx.meta.get("help_all"):
+            for title, group in groupby(settings, key=lambda each: each.group):
+                describe(title, group)
+            return
+        describe("Common settings", (each for name in COMMON for each in settings if each.name == name))
+        others = (each for each in settings if each.name not in COMMON)
+        for title, group in groupby(others, key=lambda each: each.group):
+            flags = " ".join(each.opts[0] for each in group)
+            with formatter.section(f"{title} (see --help-all)"):
+                for line in textwrap.wrap(flags, formatter.width - 2, break_on_hyphens=False):
+                    formatter.write_text(line)
 
 
-def _help_of(setting: Setting) -> str:
-    default = "required" if setting.required else f"default: {setting.default_text}"
-    return f"{setting.help} [{setting.allowed}; {default}; {setting.environment}]"
+def _show_all_help(ctx: click.Context, option: click.Parameter, given: bool) -> None:
+    if given and not ctx.resilient_parsing:
+        ctx.meta["help_all"] = True
+        click.echo(ctx.get_help())
+        ctx.exit()
 
 
-@click.command(epilog=EXAMPLE)
+@click.command(
+    cls=ServeCommand, epilog=EXAMPLE, params=[SettingOption(each) for each in (*SETTINGS, *DEPRECATED)]
+)
 @click.option(
     "--config",
     "config_file",
     type=click.Path(path_type=Path),
     metavar="FILE",
-    help="TOML file with settings by the same names (data_dir = …). [RAFTKV_CONFIG]",
+    help="Read settings from this TOML file, where --data-dir is data_dir. [RAFTKV_CONFIG]",
 )
 @click.option(
     "--check",
@@ -69,13 +112,19 @@ def _help_of(setting: Setting) -> str:
     help="Check the settings and certificates, then exit. With several members, also try this node's ports "
     "and store, and everyone's addresses, so run it on the node's machine.",
 )
-@setting_options
+@click.option(
+    "--help-all",
+    is_flag=True,
+    is_eager=True,
+    expose_value=False,
+    callback=_show_all_help,
+    help="Describe every setting and exit.",
+)
 def serve(config_file: Path | None, check: bool, **flags: object) -> None:
     """Run one node in the foreground.
 
-    A setting can be a flag, an environment variable or a line of the TOML file. A flag wins over the
-    environment, and that over the file. On SIGTERM the node hands leadership over, answers open requests, and
-    exits within 10 s.
+    Each setting can be a flag, an environment variable or a key in the TOML file, in that order of
+    precedence. On SIGTERM the node transfers leadership, finishes open requests, and exits within 10 s.
     """
     try:
         config = load(flags, os.environ, config_file=config_file)

@@ -27,6 +27,7 @@ import click
 from cluster.local import LocalCluster
 from cluster.local.data_directory import NODES_MAX, claimed, refuse_taken_ports, shape_of
 from raftkv.config.settings import SETTING_BY_NAME
+from raftkv.errors import ConfigError
 
 WATCH_SECONDS = 0.5
 RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; the last one repeats
@@ -133,9 +134,8 @@ def up(
     if snapshots is not None:
         try:
             SETTING_BY_NAME["snapshots"].parse(snapshots)
-        except ValueError as error:
-            allowed = SETTING_BY_NAME["snapshots"].allowed
-            raise click.UsageError(f"--snapshots {snapshots}: {error}; allowed: {allowed}") from None
+        except ConfigError as error:
+            raise click.UsageError(str(error)) from None
         serve_arguments = ("--snapshots", snapshots, *serve_arguments)
     if backup_key_file is not None:
         serve_arguments = ("--backup-key-file", str(backup_key_file), *serve_arguments)

@@ -25,7 +25,8 @@ from typing import Any
 
 from cluster.diagnosis.survey import NODE_SECONDS, Node, survey
 from raftkv.client import Client, ClientError
-from raftkv.config.settings import ENVIRONMENT_PREFIX, SETTING_BY_NAME
+from raftkv.config.setting import ENVIRONMENT_PREFIX
+from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.system.text_files import read_text
 
 LOG_BYTES_MAX = 4 << 20  # from the end of each log

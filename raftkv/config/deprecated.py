@@ -8,26 +8,18 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any, Final
 
-from raftkv.config.settings import Setting, integer, parse_switch
+from raftkv.config.kinds import SWITCH, integer
+from raftkv.config.setting import Setting
 
 # The help of each setting says what to do instead. None has a default, so that its use can be detected.
 DEPRECATED: Final = (
     Setting(
         "rejoin",
-        parse_switch,
-        "true or false",
-        "true",
+        SWITCH,
         "Remove it: a member that is added again now always rejoins, and keeps its data directory.",
-        switch=True,
     ),
-    Setting("snapshots_kept", integer(1, 10_000), "1 to 10000", "10", "Use --backup-window instead."),
-    Setting(
-        "snapshots_age_seconds_max",
-        integer(0, 3_153_600_000),
-        "0 to 3153600000",
-        "604800",
-        "Use --backup-window instead.",
-    ),
+    Setting("snapshots_kept", integer(1, 10_000), "Use --backup-window instead."),
+    Setting("snapshots_age_seconds_max", integer(0, 3_153_600_000), "Use --backup-window instead."),
 )
 _KEPT_DEFAULT: Final = 10
 

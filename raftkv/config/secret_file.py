@@ -5,11 +5,13 @@ A file that is not text holds a single secret, because random bytes may contain 
 
 from __future__ import annotations
 
-from raftkv.config.settings import SECRET_BYTES_MAX, SECRET_BYTES_MIN, SECRETS_MAX
 from raftkv.errors import ConfigError
 from raftkv.system.text_files import NotText, content_lines, decode_text
 
-_EXAMPLE = "example: the output of `openssl rand -hex 32`"
+SECRET_BYTES_MIN = 16
+SECRET_BYTES_MAX = 4096
+SECRETS_MAX = 8  # An unauthenticated peer's first message is checked against each.
+HOW_TO_GENERATE = "Generate one with `openssl rand -hex 32`"
 
 
 def parse_secrets(raw: bytes, source: str) -> tuple[bytes, ...]:
@@ -18,18 +20,19 @@ def parse_secrets(raw: bytes, source: str) -> tuple[bytes, ...]:
     if not lines:
         raise ConfigError(
             f"{source}: there is no secret, only blank lines or comments that begin with #. Add the same "
-            f"secret on every member; {_EXAMPLE}"
+            f"secret on every member. {HOW_TO_GENERATE}"
         )
     for number, secret in lines:
         if not SECRET_BYTES_MIN <= len(secret) <= SECRET_BYTES_MAX:
             which = "the secret" if len(lines) == 1 else f"the secret in line {number}"
             raise ConfigError(
-                f"{source}: {which} has {len(secret)} bytes; "
-                f"allowed: {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX}; {_EXAMPLE}"
+                f"{source}: {which} has {len(secret)} bytes, "
+                f"but must have {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX}. {HOW_TO_GENERATE}"
             )
     if len(lines) > SECRETS_MAX:
         raise ConfigError(
-            f"{source}: {len(lines)} secrets; allowed: {SECRETS_MAX}. Remove the old ones at the end"
+            f"{source}: there are {len(lines)} secrets, but the maximum is {SECRETS_MAX}. Remove the old "
+            "ones at the end"
         )
     return tuple(secret for _, secret in lines)
 

@@ -8,13 +8,14 @@ from collections.abc import Iterable
 from typing import Final
 
 from raftkv.config.deprecated import DEPRECATED
-from raftkv.config.settings import ENVIRONMENT_PREFIX, SETTINGS
+from raftkv.config.setting import ENVIRONMENT_PREFIX
+from raftkv.config.settings import SECRETS, SETTINGS
 
 # Names without the prefix, which would make all of them look alike.
 _KNOWN: Final = frozenset(
     {
         *(setting.name.upper() for setting in (*SETTINGS, *DEPRECATED)),
-        *("CONFIG", "SECRET", "BOOTSTRAP_TOKEN", "BACKUP_KEY"),
+        *(name.upper() for name in ("config", *SECRETS)),
         *("ENDPOINTS", "CONTEXT", "TOKEN", "TOKEN_FILE", "CA_FILE", "CERT_FILE", "KEY_FILE"),  # for clients
         *("LOCK", "LOCK_TOKEN", "RUNNING"),  # set by `raftkv lock` and by the chart
         *(

@@ -11,16 +11,13 @@ import sys
 from collections.abc import Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Final
 from urllib.parse import urlsplit
 
 from raftkv.config.load import Config, load
-from raftkv.config.settings import ENVIRONMENT_PREFIX, SETTING_BY_NAME
+from raftkv.config.setting import ENVIRONMENT_PREFIX
+from raftkv.config.settings import SECRETS, SETTING_BY_NAME
 from raftkv.errors import ConfigError, Fatal
 from raftkv.peers import identity
-
-# `raftkv serve` has no flags for these, because other users can read its command line.
-SECRETS: Final = ("secret", "bootstrap_token", "backup_key")
 
 
 def load_settings(
@@ -75,7 +72,7 @@ def _as_flag(name: str, value: object) -> object:
         value = os.fspath(value)
     if SETTING_BY_NAME[name].repeated and isinstance(value, str):
         return [value]
-    if SETTING_BY_NAME[name].parse is Path and isinstance(value, str) and value:
+    if SETTING_BY_NAME[name].kind.parse is Path and isinstance(value, str) and value:
         return os.path.abspath(value)  # the application may change its directory later
     return value
 

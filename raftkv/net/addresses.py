@@ -13,12 +13,12 @@ Address = tuple[str, int]
 # A host name has at most 253 bytes. Members exchange all addresses in one short message.
 ADDRESS_BYTES_MAX = 300
 
-_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
+NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,62}")
 
 
 def parse_name(text: str) -> str:
-    if not _NAME.fullmatch(text):
-        raise ValueError("not a node's name")
+    if not NAME.fullmatch(text):
+        raise ValueError(f"{text!r} is not a valid node name")
     return text
 
 
@@ -27,7 +27,7 @@ def parse_address(text: str) -> Address:
     _check_text(text)
     host, colon, port = text.rpartition(":")
     if not colon or not port.isascii() or not port.isdigit() or not 1 <= int(port) <= 65535:
-        raise ValueError("no port from 1 to 65535 after the last colon")
+        raise ValueError("the port must be from 1 to 65535")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
     elif ":" in host:

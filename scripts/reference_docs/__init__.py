@@ -10,6 +10,7 @@ import copy
 import json
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import groupby
 from pathlib import Path
 from typing import Any
 
@@ -39,20 +40,21 @@ def write() -> None:
 
 
 def configuration_page() -> str:
-    """Returns the page with its last section, the table of settings, regenerated."""
-    columns = ("flag", "default", "allowed", "what")
+    """Returns the page with its last section, the tables of settings, regenerated."""
     page = (DOCS / "configuration.md").read_text()
-    before, _, _ = page.partition(f"| {' | '.join(columns)} |\n")
-    rows = (
-        (
-            f"`{setting.flag}`",
-            "**required**" if setting.required else setting.default_text,
-            setting.allowed,
-            setting.help,
+    parts = [page[: page.index("-->") + len("-->")]]
+    for group, settings in groupby(SETTINGS, key=lambda setting: setting.group):
+        rows = (
+            (
+                f"`{setting.flag}`",
+                "**required**" if setting.required else setting.default_text,
+                setting.kind.expected,
+                setting.help,
+            )
+            for setting in settings
         )
-        for setting in SETTINGS
-    )
-    return before + _table(columns, rows) + "\n"
+        parts += [f"### {group}", _table(("flag", "default", "value", "description"), rows)]
+    return "\n\n".join(parts) + "\n"
 
 
 # --- the command line ------------------------------------------------------------------------------------

@@ -24,7 +24,9 @@ from cryptography import x509
 from kubernetes_validate import utils as kubernetes_schemas
 
 from cluster.cli import cli
-from raftkv.config.settings import MEMBERS_MAX, SETTING_BY_NAME, SETTINGS, Setting
+from raftkv.config.kinds import MEMBERS_MAX
+from raftkv.config.setting import Setting
+from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
 from tests.chart.rendering import CHART, NAME, container, objects, one, pod_of, render, secret_bytes
 
 ROOT = CHART.parents[1]

@@ -136,7 +136,7 @@ def test_a_setting_that_a_node_would_refuse_changes_no_pod(space: Namespace) -> 
     """The schema knows each setting alone, not what they make together."""
     space.install({**VALUES, "replicas": 1})
     space.wait_ready()
-    with pytest.raises(AssertionError, match="--election-timeout-ms-max 1000 is not above"):
+    with pytest.raises(AssertionError, match=r"--election-timeout-ms-max \(1000\) must be greater"):
         space.upgrade({**VALUES, "replicas": 1, "config": {"election_timeout_ms_min": 5000}})
     assert space.probe(0, "readiness") == 200
     assert "signal_received" not in space.log(0)

@@ -123,8 +123,8 @@ def test_the_variables_of_the_process_are_ignored(tmp_path: Path, monkeypatch: p
     [
         ({"datadir": "x"}, "no setting datadir; did you mean data_dir"),
         ({"data_dir": None}, "--data-dir is not set"),
-        ({"heartbeat_ms": "often"}, "--heartbeat-ms: 'often'"),
-        ({"api": "nonsense"}, "--api: 'nonsense'"),
+        ({"heartbeat_ms": "often"}, "--heartbeat-ms must be .* not 'often'"),
+        ({"api": "nonsense"}, "--api must be .* not 'nonsense'"),
         ({"secret": b"bytes"}, "secret must be a str"),
         ({"name": "n1", "member": "n1=127.0.0.1:1,http://127.0.0.1:2"}, "--secret-file is not set"),
     ],

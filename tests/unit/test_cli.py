@@ -615,7 +615,7 @@ def test_settings_can_be_checked_without_a_node(monkeypatch: pytest.MonkeyPatch)
     assert run(*words).exit_code == 0
     refused = run(*words, "--election-timeout-ms-min", "5000")
     assert refused.exit_code == 2
-    assert "--election-timeout-ms-max 1000 is not above" in refused.stderr
+    assert "(1000) must be greater than" in refused.stderr
     refused = run(*words, "--tls-cert", "/nowhere.pem", "--tls-key", "/nowhere.key")
     assert (refused.exit_code, refused.stdout) == (2, "")
     assert "--tls-cert /nowhere.pem: cannot be read" in refused.stderr

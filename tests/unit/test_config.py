@@ -6,10 +6,14 @@ import re
 from pathlib import Path
 
 import pytest
+from click.testing import CliRunner
 
+from cluster.commands.serve import COMMON, serve
+from raftkv.config.kinds import size
 from raftkv.config.limits import MEMORY_SHARES, Limits
 from raftkv.config.load import Config, cores, load, workers_for
-from raftkv.config.settings import SETTINGS, Setting, parse_members, size_bytes
+from raftkv.config.setting import Setting
+from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
 from raftkv.errors import ConfigError
 from raftkv.model import Member
 from raftkv.net.addresses import parse_address
@@ -21,6 +25,7 @@ MEMBERS = (
     "n2=127.0.0.1:8411,http://127.0.0.1:8410",
     "n3=127.0.0.1:8421,http://127.0.0.1:8420",
 )
+parse_members = SETTING_BY_NAME["member"].parse
 FLAGS = {"name": "n1", "data_dir": "/data", "member": MEMBERS}
 
 
@@ -56,14 +61,14 @@ def test_limits_on_memory_follow_from_one_number_unless_they_are_set() -> None:
         assert chosen < default, name
     large = configured({"memory_bytes_max": "64GiB"})
     assert large.limits.buffered_body_bytes_max == free.limits.buffered_body_bytes_max
-    with pytest.raises(ConfigError, match="--memory-bytes-max 1048576 is too little"):
+    with pytest.raises(ConfigError, match="--memory-bytes-max must be 0 or at least 256MiB, not 1MiB"):
         configured({"memory_bytes_max": "1MiB"})
 
 
 def test_workers_take_their_part_of_the_memory() -> None:
     alone, helped = (configured({"memory_bytes_max": "1GiB", "workers": each}) for each in ("0", "8"))
     assert helped.limits.quota_bytes < alone.limits.quota_bytes
-    with pytest.raises(ConfigError, match=r"--workers 17 are too many .* allowed: up to 16"):
+    with pytest.raises(ConfigError, match=r"--workers must be at most 16 with .* 1GiB, not 17"):
         configured({"memory_bytes_max": "1GiB", "workers": "17"})
 
 
@@ -137,10 +142,11 @@ def test_a_cgroup_memory_limit_reduces_the_default_workers(monkeypatch: pytest.M
 DURATIONS = [each for each in SETTINGS if re.search("seconds|_ms|interval|window", each.name)]
 
 
-@pytest.mark.parametrize("setting", DURATIONS, ids=lambda setting: setting.name)
-def test_every_duration_takes_a_unit_and_plain_numbers_keep_theirs(setting: Setting) -> None:
-    plain = "60000" if "_ms" in setting.name else "60"
-    assert {setting.parse(text) for text in ("60s", "1m", "60000ms", "0.5m30s", plain)} == {int(plain)}
+def test_every_duration_takes_a_unit_and_plain_numbers_keep_theirs() -> None:
+    for setting in DURATIONS:
+        plain = "60000" if "_ms" in setting.name else "60"
+        parsed = {setting.parse(text) for text in ("60s", "1m", "60000ms", "0.5m30s", plain)}
+        assert parsed == {int(plain)}, setting.name
 
 
 def test_durations_work_in_flags_variables_and_toml(tmp_path: Path) -> None:
@@ -206,43 +212,50 @@ def test_toml_alone_configures_a_node(tmp_path: Path) -> None:
     assert config.warnings == ()
 
 
-def test_every_setting_has_its_own_field_and_a_valid_example() -> None:
-    fields = set(Config.__dataclass_fields__) | set(Limits.__dataclass_fields__)
+def test_examples_and_documented_defaults_are_valid() -> None:
     for setting in SETTINGS:
-        assert {"member": "members"}.get(setting.name, setting.name) in fields, setting.name
         setting.parse([setting.example] if setting.repeated else setting.example)
+        if setting.default_text and not setting.default_help:
+            assert setting.parse(setting.default_text) == setting.default, setting.name
 
 
-@pytest.mark.parametrize("setting", [each for each in SETTINGS if each.parse is not Path])
-def test_a_bad_value_names_setting_value_and_what_is_allowed(setting: Setting) -> None:
-    bad: object = ["/;"] if setting.repeated else "/;"
-    with pytest.raises(ConfigError) as refused:
-        configured({setting.name: bad})
-    message = str(refused.value)
-    assert setting.flag in message
-    assert "/;" in message
-    assert setting.allowed in message
-    example = message.partition("example: ")[2]
-    assert example == (setting.flag if setting.switch else f"{setting.flag} {setting.example}")
+def test_a_bad_value_names_the_setting_the_value_and_what_is_expected() -> None:
+    for setting in SETTINGS:
+        bad = "" if setting.kind.parse is Path else "/;"
+        with pytest.raises(ConfigError) as refused:
+            configured({setting.name: [bad] if setting.repeated else bad})
+        message = str(refused.value)
+        assert message.startswith(f"{setting.flag} must be {setting.kind.expected}, not {bad!r}")
+        example = message.partition("Example: ")[2]
+        assert example == (setting.flag if setting.switch else f"{setting.flag} {setting.example}")
 
 
-@pytest.mark.parametrize("setting", [each for each in SETTINGS if type(each.default) in (int, float)])
-def test_zero_is_allowed_only_where_the_setting_says_so(setting: Setting) -> None:
-    """Where it means "never" or "no limit". Somebody might mean that by --backup-window 0, too: it would
-    delete all older backups."""
-    if setting.allowed.startswith("0"):
-        assert setting.parse("0") == 0
-    else:
-        with pytest.raises(ValueError, match="not a "):
-            setting.parse("0")
+def test_zero_is_allowed_only_where_the_setting_says_so() -> None:
+    """Zero often means "never" or "no limit", but --backup-window 0 would delete all older backups."""
+    for setting in (each for each in SETTINGS if type(each.default) in (int, float)):
+        if re.search(r"^0 or|from 0 ", setting.kind.expected):
+            assert setting.parse("0") == 0
+        else:
+            with pytest.raises(ConfigError, match="not '0'"):
+                setting.parse("0")
+
+
+def test_help_describes_the_common_settings_and_names_the_others() -> None:
+    short, full = (
+        " ".join(CliRunner().invoke(serve, [flag]).stdout.split()) for flag in ("--help", "--help-all")
+    )
+    for setting in SETTINGS:
+        assert setting.flag in short.split()
+        assert (f"{setting.environment}]" in short) == (setting.name in COMMON)
+        assert f"{setting.environment}]" in full
 
 
 def test_a_bad_value_names_where_it_was_set(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="RAFTKV_HEARTBEAT_MS: 'soon'"):
+    with pytest.raises(ConfigError, match=r"RAFTKV_HEARTBEAT_MS must be .* not 'soon'"):
         configured(RAFTKV_HEARTBEAT_MS="soon")
     file = tmp_path / "raftkv.toml"
     file.write_text("heartbeat_ms = true\n")
-    with pytest.raises(ConfigError, match=r"heartbeat_ms in .*raftkv\.toml: True"):
+    with pytest.raises(ConfigError, match=r"heartbeat_ms in .*raftkv\.toml must be .* not True"):
         load(FLAGS, {"RAFTKV_SECRET": SECRET}, config_file=file)
 
 
@@ -301,7 +314,7 @@ def test_a_secret_file_has_a_secret_in_each_line_of_text(tmp_path: Path) -> None
     assert secrets(random_bytes) == (random_bytes,)
     with pytest.raises(ConfigError, match="the secret in line 2 has 5 bytes"):
         secrets(new + b"\nshort")
-    with pytest.raises(ConfigError, match="9 secrets; allowed: 8"):
+    with pytest.raises(ConfigError, match="9 secrets, but the maximum is 8"):
         secrets(b"\n".join([old] * 9))
 
 
@@ -374,7 +387,7 @@ def test_members_are_sorted_and_unique() -> None:
         "n9=127.0.0.1:8401,http://127.0.0.1:10",
         "n9=127.0.0.1:9,http://127.0.0.1:8400",
     ):
-        with pytest.raises(ValueError, match="twice"):
+        with pytest.raises(ConfigError, match="twice"):
             parse_members((*MEMBERS, twice))
 
 
@@ -401,7 +414,7 @@ def test_members_are_sorted_and_unique() -> None:
     ],
 )
 def test_a_malformed_member_is_refused(text: str) -> None:
-    with pytest.raises(ValueError, match=r"."):
+    with pytest.raises(ConfigError, match="--member must be"):
         parse_members([text])
 
 
@@ -435,17 +448,17 @@ def test_limits_are_settings_like_any_other() -> None:
 
 
 def test_limits_must_fit_together() -> None:
-    with pytest.raises(ConfigError, match="--batch-line-bytes-max 1048576 can't hold"):
+    with pytest.raises(ConfigError, match=r"--batch-line-bytes-max must be at least .* not 1048576"):
         configured({"batch_line_bytes_max": "1MiB"})
-    with pytest.raises(ConfigError, match="--timeout-seconds 20 is above"):
+    with pytest.raises(ConfigError, match=r"--timeout-seconds \(20\) must not exceed"):
         configured({"timeout_seconds": "20", "timeout_seconds_max": "10"})
 
 
 def test_sizes_take_binary_units() -> None:
-    parse = size_bytes(1, 1 << 30)
+    parse = Setting("bytes", size(1, 1 << 30), "").parse
     assert [parse(text) for text in ("1", "1B", "2KiB", "3 MiB", "1GiB")] == [1, 1, 2048, 3 << 20, 1 << 30]
     for text in ("0", "2GiB", "1MB", "1.5MiB", "-1", "", "9" * 30):
-        with pytest.raises(ValueError, match="not a size"):
+        with pytest.raises(ConfigError, match="must be a size from 1 to 1GiB"):
             parse(text)
 
 
@@ -455,11 +468,11 @@ def test_sizes_take_binary_units() -> None:
 @pytest.mark.parametrize(
     ("given", "said"),
     [
-        ({"tls_cert": "n1.pem"}, "--tls-cert and --tls-key go together"),
-        ({"tls_key": "n1.key"}, "--tls-cert and --tls-key go together"),
+        ({"tls_cert": "n1.pem"}, "--tls-cert and --tls-key must be set together"),
+        ({"tls_key": "n1.key"}, "--tls-cert and --tls-key must be set together"),
         ({"tls_client_ca": "ca.pem"}, "--tls-client-ca needs --tls-cert"),
-        ({"peer_tls_cert": "n1.pem", "peer_tls_key": "n1.key"}, "all three, or none"),
-        ({"peer_tls_ca": "ca.pem"}, "all three, or none"),
+        ({"peer_tls_cert": "n1.pem", "peer_tls_key": "n1.key"}, "and --peer-tls-ca must be set together"),
+        ({"peer_tls_ca": "ca.pem"}, "and --peer-tls-ca must be set together"),
     ],
 )
 def test_half_of_tls_is_refused(given: dict[str, str], said: str) -> None:
@@ -495,7 +508,7 @@ def test_a_bootstrap_token_comes_from_a_file_or_the_environment(tmp_path: Path) 
 
 
 def test_a_bootstrap_token_that_is_none_is_refused_without_being_shown(tmp_path: Path) -> None:
-    with pytest.raises(ConfigError, match="are not a token; allowed: rkv_ID_SECRET") as refused:
+    with pytest.raises(ConfigError, match="are not a token of the form rkv_ID_SECRET") as refused:
         configured(RAFTKV_BOOTSTRAP_TOKEN="hunter2" * 9)
     assert "hunter2" not in str(refused.value)
     with pytest.raises(ConfigError, match=r"--bootstrap-token-file .*: cannot be read"):
@@ -541,10 +554,10 @@ def test_a_backup_key_that_is_none_is_refused_without_being_shown(tmp_path: Path
         configured(RAFTKV_BACKUP_KEY="1a" * 32 + "\n" + "2" * 63)
     assert "222" not in str(refused.value)
     (tmp_path / "empty").touch(0o600)
-    with pytest.raises(ConfigError, match="`raftkv backup new-key` makes a key"):
+    with pytest.raises(ConfigError, match="Create a key with `raftkv backup new-key`"):
         configured({"backup_key_file": str(tmp_path / "empty")})
     file = tmp_path / "raftkv.toml"
     file.write_text(f'backup_key = "{"1a" * 32}"\n')
-    with pytest.raises(ConfigError, match="name that in backup_key_file") as refused:
+    with pytest.raises(ConfigError, match="set backup_key_file to its path") as refused:
         load(FLAGS, {"RAFTKV_SECRET": SECRET}, config_file=file)
     assert "1a1a" not in str(refused.value)

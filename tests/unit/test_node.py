@@ -97,7 +97,7 @@ async def test_a_lost_member_is_added_again_though_the_first_try_ended_after_its
     gone = problem(404, "no_such_member")
     async with FakeNode(Reply(), Reply(), Drop(), gone, Reply()) as n2:
         members = (AWAY[0], Member("n2", "127.0.0.1:1", n2.url))
-        config = Config("n1", tmp_path, members, SECRET)
+        config = Config(name="n1", data_dir=tmp_path, members=members, secrets=SECRET)
         await asyncio.to_thread(replace_lost_member, config)
         assert (tmp_path / REPLACING).exists()  # so the next start knows that it goes on with this
         await asyncio.to_thread(replace_lost_member, config)
@@ -108,7 +108,12 @@ async def test_a_lost_member_is_added_again_though_the_first_try_ended_after_its
 async def test_a_member_that_was_removed_is_not_added_by_itself(tmp_path: Path) -> None:
     """The node that said "your disk is lost" was removed too, and did not know it."""
     async with FakeNode(problem(404, "no_such_member")) as n2:
-        config = Config("n1", tmp_path, (AWAY[0], Member("n2", "127.0.0.1:1", n2.url)), SECRET)
+        config = Config(
+            name="n1",
+            data_dir=tmp_path,
+            members=(AWAY[0], Member("n2", "127.0.0.1:1", n2.url)),
+            secrets=SECRET,
+        )
         await asyncio.to_thread(replace_lost_member, config)
         assert not (tmp_path / REPLACING).exists()
         assert [(each.method, each.target) for each in n2.requests] == [

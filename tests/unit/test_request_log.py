@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 from raftkv.api.telemetry.request_log import LINES_A_SECOND, Ended, RequestLog
 from raftkv.api.telemetry.trace import TraceContext, trace_context
 from raftkv.config.load import load
-from raftkv.config.settings import parse_collector
+from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.server.log_setup import configure_log
 from raftkv.server.wiring import spans_of
@@ -186,5 +186,5 @@ def test_a_node_that_can_t_send_spans_says_what_to_install(monkeypatch: pytest.M
 
 @pytest.mark.parametrize("text", ["127.0.0.1:4318", "grpc://h:4317", "http://", "http://h/?a=b"])
 def test_a_collector_is_named_by_its_url(text: str) -> None:
-    with pytest.raises(ValueError, match="not an http"):
-        parse_collector(text)
+    with pytest.raises(ConfigError, match="--otlp-endpoint must be http"):
+        SETTING_BY_NAME["otlp_endpoint"].parse(text)

@@ -1,0 +1,229 @@
+"""The kinds of values that settings take: how each is parsed, described, and checked by the Helm chart."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from pathlib import Path
+from typing import Any, Final
+from urllib.parse import urlsplit
+
+from raftkv.config.durations import Unit, format_duration, parse_duration
+from raftkv.model import Member
+from raftkv.net import addresses
+
+MEMBERS_MAX: Final = 9  # More than five voters only add latency. Nine leaves room for learners.
+
+_SIZE: Final = re.compile(r"(\d{1,18})\s*(B|KiB|MiB|GiB)?")
+_SIZE_UNITS: Final = {"GiB": 1 << 30, "MiB": 1 << 20, "KiB": 1 << 10}
+_DURATION_PATTERN: Final = r"^([0-9]+(\.[0-9]+)? *(ms|s|m|h|d)? *)+$"
+
+
+@dataclass(frozen=True, slots=True)
+class Kind:
+    """`parse` raises ValueError, with a message only if that adds something to `expected`."""
+
+    metavar: str  # stands for the value in --help; empty for a flag that takes none
+    expected: str  # completes the sentence "--flag must be ..."
+    example: str
+    parse: Callable[[str], Any]
+    format: Callable[[Any], str] = str
+    schema: Mapping[str, Any] = field(default_factory=lambda: {"type": "string", "minLength": 1})
+    collect: Callable[[Sequence[Any]], Any] | None = None  # combines the values of a repeatable setting
+
+
+def _require(condition: object, reason: str = "") -> None:
+    if not condition:
+        raise ValueError(reason)
+
+
+def repeated(kind: Kind, collect: Callable[[Sequence[Any]], Any] = tuple) -> Kind:
+    return replace(kind, schema={"type": "array", "items": kind.schema}, collect=collect)
+
+
+def matching(metavar: str, expected: str, example: str, pattern: str | re.Pattern[str]) -> Kind:
+    def parse(text: str) -> str:
+        _require(re.fullmatch(pattern, text))
+        return text
+
+    return Kind(metavar, expected, example, parse)
+
+
+def choice(*words: str) -> Kind:
+    expected = f"{', '.join(words[:-1])} or {words[-1]}"
+    return replace(matching("|".join(words), expected, words[0], "|".join(words)), schema={"enum": words})
+
+
+# --- numbers ---------------------------------------------------------------------------------------------
+
+
+def _bounds(number: str, least: float, most: float, pattern: str) -> dict[str, Any]:
+    return {"type": [number, "string"], "minimum": least, "maximum": most, "pattern": pattern}
+
+
+def integer(least: int, most: int) -> Kind:
+    def parse(text: str) -> int:
+        _require(re.fullmatch(r"\d{1,18}", text) and least <= int(text) <= most)
+        return int(text)
+
+    schema = _bounds("integer", least, most, "^[0-9]+$")
+    return Kind("N", f"an integer from {least} to {most}", str(least), parse, schema=schema)
+
+
+def size(least: int, most: int) -> Kind:
+    """A size in bytes, such as 1048576, 1024KiB or 1MiB."""
+
+    def parse(text: str) -> int:
+        match = _SIZE.fullmatch(text)
+        value = int(match[1]) * _SIZE_UNITS.get(match[2], 1) if match else -1
+        _require(least <= value <= most)
+        return value
+
+    expected = f"a size from {format_size(least)} to {format_size(most)}"
+    schema = _bounds("integer", least, most, "^[0-9]+ *(B|KiB|MiB|GiB)?$")
+    return Kind("SIZE", expected, format_size(least), parse, format_size, schema)
+
+
+def format_size(value: int) -> str:
+    exact = (f"{value // unit}{name}" for name, unit in _SIZE_UNITS.items() if value and value % unit == 0)
+    return next(exact, str(value))
+
+
+def duration(least: float, most: float, unit: Unit = "s", *, or_zero: bool = False) -> Kind:
+    """A duration in `unit`, which is also the unit of a plain number. `or_zero` also accepts 0."""
+
+    def parse(text: str) -> float:
+        try:
+            value = parse_duration(text, unit)
+        except ValueError:
+            raise ValueError("the units are ms, s, m, h and d") from None
+        _require(least <= value <= most or (or_zero and value == 0))
+        return value
+
+    def format(value: float) -> str:
+        return format_duration(value, unit)
+
+    expected = f"{'0 or ' if or_zero else ''}a duration from {format(least)} to {format(most)}"
+    schema = _bounds("number", 0, most, _DURATION_PATTERN)
+    return Kind("DURATION", expected, format(least), parse, format, schema)
+
+
+def whole_duration(least: int, most: int, unit: Unit = "s") -> Kind:
+    """A duration that is a whole number of `unit`."""
+    kind = duration(least, most, unit)
+
+    def parse(text: str) -> int:
+        value = kind.parse(text)
+        _require(value.is_integer(), f"not a whole number of {'milliseconds' if unit == 'ms' else 'seconds'}")
+        return int(value)
+
+    return replace(kind, parse=parse, schema=_bounds("integer", least, most, _DURATION_PATTERN))
+
+
+# --- addresses and URLs ----------------------------------------------------------------------------------
+
+
+def _parse_member(text: str) -> Member:
+    name, equals, rest = text.partition("=")
+    peer, comma, url = rest.partition(",")
+    _require(equals and comma)
+    return Member(
+        name=addresses.parse_name(name.strip()),
+        peer=addresses.parse_peer(peer.strip()),
+        client_url=addresses.parse_client_url(url.strip()),
+    )
+
+
+def _collect_members(members: Sequence[Member]) -> tuple[Member, ...]:
+    _require(len(members) <= MEMBERS_MAX, f"a cluster has at most {MEMBERS_MAX} members, not {len(members)}")
+    for attribute in ("name", "peer", "client_url"):
+        values = [getattr(member, attribute) for member in members]
+        for value in values:
+            _require(values.count(value) == 1, f"{value} is listed twice")
+    return tuple(sorted(members, key=lambda member: member.name))
+
+
+def _parse_issuer(text: str) -> tuple[str, str]:
+    """Returns the issuer, and the location of its keys or ""."""
+    issuer, _, keys = text.partition("=")
+    _require(issuer.startswith("https://") and (not keys or keys.startswith(("https://", "/"))))
+    return issuer, keys
+
+
+def _parse_store(text: str) -> str:
+    parts = urlsplit(text)
+    if parts.scheme == "file":
+        _require(not parts.netloc and parts.path.startswith("/"), "the path must be absolute")
+    else:
+        _require(parts.scheme in ("rados", "s3"))
+        _require(parts.netloc, f"the {'pool' if parts.scheme == 'rados' else 'bucket'} is missing")
+    return text
+
+
+def _parse_url(text: str) -> str:
+    parts = urlsplit(text)
+    _require(parts.scheme in ("http", "https") and parts.hostname and not parts.query and not parts.fragment)
+    return text
+
+
+def _parse_switch(text: str) -> bool:
+    _require(text in ("true", "false"))
+    return text == "true"
+
+
+SWITCH: Final = Kind(
+    "", "true or false", "true", _parse_switch, lambda on: str(on).lower(), {"type": "boolean"}
+)
+FILE: Final = Kind("FILE", "a file", "/etc/raftkv/FILE", Path)
+PEM_FILE: Final = Kind("FILE", "a PEM file", "/etc/raftkv/FILE.pem", Path)
+DIRECTORY: Final = Kind("DIR", "a directory", "/var/lib/raftkv", Path)
+NAME: Final = matching(
+    "NAME", "1 to 63 letters, digits or _.- that start with a letter or digit", "n1", addresses.NAME
+)
+AUDIENCE: Final = matching(
+    "NAME",
+    "1 to 255 letters, digits or _.:/- that start with a letter or digit",
+    "raftkv",
+    r"[A-Za-z0-9][A-Za-z0-9_.:/-]{0,254}",
+)
+ADDRESS: Final = Kind(
+    "HOST:PORT",
+    "HOST:PORT, :PORT (all IPv4 addresses) or [::]:PORT (all addresses)",
+    "0.0.0.0:8400",
+    addresses.parse_address,
+    lambda address: "{}:{}".format(*address),
+)
+HOSTS: Final = repeated(matching("HOST", "a host name", "kv.example.com", r"[A-Za-z0-9][A-Za-z0-9.-]{0,252}"))
+ORIGINS: Final = repeated(
+    matching(
+        "ORIGIN",
+        "http(s)://HOST[:PORT] in lower case",
+        "https://app.example.com",
+        r"https?://([a-z0-9.-]+|\[[0-9a-f:]+\])(:[0-9]{1,5})?",
+    )
+)
+MEMBERS: Final = repeated(
+    Kind(
+        "MEMBER",
+        "NAME=RAFT_HOST:PORT,http://API_HOST:PORT",
+        "n1=10.0.0.1:8401,http://10.0.0.1:8400",
+        _parse_member,
+    ),
+    _collect_members,
+)
+ISSUERS: Final = repeated(
+    Kind(
+        "URL[=KEYS]",
+        "an https:// URL, or URL=KEYS where KEYS is an https:// URL or an absolute path",
+        "https://kubernetes.default.svc.cluster.local",
+        _parse_issuer,
+    )
+)
+STORE: Final = Kind(
+    "URL",
+    "file:///ABSOLUTE/PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE",
+    "rados://raftkv/prod",
+    _parse_store,
+)
+URL: Final = Kind("URL", "http(s)://HOST[:PORT][/PATH]", "http://127.0.0.1:4318", _parse_url)
