@@ -110,7 +110,7 @@ class RequestStream(Stream):
         self.link.send(header_frames(self.number, block, ends=ends))
 
     async def _stream(self, request: Request, made: Streamed) -> None:
-        """Sends a body of unknown length. With `then`, that protocol sends the rest of the body."""
+        """Streams a body. With `then`, that protocol sends the rest of the body."""
         self.holds = made.holds
         try:
             async with chunks_of(self.server.pipeline, request, made) as chunks:
@@ -139,6 +139,7 @@ class RequestStream(Stream):
 
     def _over(self) -> None:
         self._forget()
+        self.resume_body()  # An unread body would otherwise shrink the connection's window for good.
         super()._over()
 
     def lose(self) -> None:
