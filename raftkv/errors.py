@@ -147,6 +147,16 @@ class NotReady(Unavailable):
     code = "not_ready"
 
 
+class ReservationEnded(NotReady):
+    """An upload can no longer use its object. A retry gets another one."""
+
+    def __init__(self, message: str = "") -> None:
+        super().__init__(
+            message
+            or "the upload's reservation has expired, or values in the store were turned off; try again"
+        )
+
+
 class NotAudited(Unavailable):
     """The request must be in the audit log, which can't be written."""
 

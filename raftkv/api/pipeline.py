@@ -30,7 +30,17 @@ from typing import Any, Final, cast
 from raftkv.api import writes
 from raftkv.api.admission import Admission
 from raftkv.api.forwarding.forwarder import Forwarder
-from raftkv.api.request import Lookup, Plan, Request, Streamed, Write, key_of, refuse_conditions
+from raftkv.api.request import (
+    Lookup,
+    Plan,
+    Request,
+    Restarting,
+    Steps,
+    Streamed,
+    Write,
+    key_of,
+    refuse_conditions,
+)
 from raftkv.api.router import Router
 from raftkv.api.scheduler import Scheduler
 from raftkv.api.telemetry.causes import Causes
@@ -218,18 +228,23 @@ class Pipeline:
         shared = request.method in ("PUT", "DELETE")
         self.spawn(self._finish_with(request, self.forwarder.relay(request, shared=shared)))
 
-    async def _finish_with(self, request: Request, work: Coroutine[Any, Any, Response | Streamed]) -> None:
+    async def _finish_with(
+        self, request: Request, work: Coroutine[Any, Any, Response | Streamed | Steps]
+    ) -> None:
         try:
-            response = cast(Response, await work)
+            response = cast(Response | Steps, await work)
         except ConnectionError:
             return  # the client is gone
         except Exception as error:  # noqa: BLE001  # the edge, as in `start`
             response = self.refusal(request, error)
         self._finish(request, response)
 
-    def _finish(self, request: Request, response: Response) -> None:
+    def _finish(self, request: Request, response: Response | Steps) -> None:
         """Never raises, since the engine may be the caller, and an exception there would stop the node."""
         try:
+            if not isinstance(response, Response):
+                cast(Restarting, request.connection).restart_in_task(request)
+                return
             if request.touched is not None:
                 request.record(response.status)
             if response.status == 429 and "Raftkv-Forwarded-By" not in request.headers:
@@ -323,9 +338,10 @@ class Pipeline:
         if plan.operation is not None:
             request.permit(plan.operation)
         await self.service.read_barrier(plan.freshness, timeout_s=request.timeout_s)
-        return await self._look_up_in_turn(request, plan)
+        response = await self._look_up_in_turn(request, plan)
+        return response if isinstance(response, Response) else await response()
 
-    async def _look_up_in_turn(self, request: Request, plan: Lookup) -> Response:
+    async def _look_up_in_turn(self, request: Request, plan: Lookup) -> Response | Steps:
         if self.service.has_long_value(plan.key):
             await request.turn()
         return self._encode_record(request, plan, self.service.machine.lookup(plan.key))
@@ -339,7 +355,7 @@ class Pipeline:
         admission.admit(request.caller, route, key, request.query)
         request.touched = admission.touched(route, key, request.query)
 
-    def _encode_record(self, request: Request, plan: Lookup, record: Record | None) -> Response:
+    def _encode_record(self, request: Request, plan: Lookup, record: Record | None) -> Response | Steps:
         self.admission.recheck_token(request.caller)  # the token may have been revoked during the wait
         request.revision = self.service.machine.revision
         return plan.encode(request, plan.key, record)

@@ -63,8 +63,13 @@ class Streamed:
     holds: int = 0
     size_bytes: int | None = None
 
+    @property
+    def has_content_length(self) -> bool:
+        return "Content-Length: " in self.head.fields
+
 
 Handler = Callable[["Request"], Awaitable[Response | Streamed]]
+Steps = Callable[[], Awaitable[Response | Streamed]]  # Work that needs a task.
 
 
 class Write(msgspec.Struct, gc=False):
@@ -80,13 +85,12 @@ class Lookup(msgspec.Struct, gc=False):
     authorize, unless the route covers it."""
 
     key: bytes
-    encode: Callable[[Request, bytes, Record | None], Response]
+    encode: Callable[[Request, bytes, Record | None], Response | Steps]
     freshness: Freshness
     operation: Get | None = None
 
 
-# A request with several steps decodes to a coroutine function.
-Plan = Write | Lookup | Callable[[], Awaitable[Response | Streamed]]
+Plan = Write | Lookup | Steps
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +176,14 @@ class RequestConnection(Carrier, Protocol):
     def identified(self, request: Request) -> None: ...
     def is_next(self, request: Request) -> bool:
         """Whether no other response has to be written before this call's."""
+        ...
+
+
+class Restarting(Protocol):
+    """A connection that starts reads without a task, although their response may have to be streamed."""
+
+    def restart_in_task(self, request: Request) -> None:
+        """Discards the request, which is next in line, and serves it again from the beginning."""
         ...
 
 

@@ -49,7 +49,7 @@ async def write(
     command = permitted(request, command)
     alternatives = conditions.revisions if conditions is not None else ()
     if "Idempotency-Key" in request.headers:
-        extra = repr(alternatives).encode() if alternatives else b""
+        extra = b"" if conditions is None else conditions.fingerprint
         add_key = partial(under_key, request, command, extra, asked and fenced(request, asked), attempt)
         command = await asyncio.to_thread(add_key) if size_bytes > HASHED_BYTES_MAX else add_key()
     if alternatives:

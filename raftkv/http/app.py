@@ -100,6 +100,7 @@ class ApiServer:
         self.places = Budget(limits.connections_max)
         self.ops_places = Budget(OPS_CONNECTIONS_MAX)
         self.memory = Budget(limits.buffered_body_bytes_max)
+        self.transfer_memory = Budget(limits.buffered_body_bytes_max // 2)
         self.presence = PauseDetector(away_s, self._returned)
         self.response_heads = ResponseHeads(service)
         self.asked: str | None = None  # the client of the last fast-path request, for the scheduler

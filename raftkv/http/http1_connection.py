@@ -470,6 +470,27 @@ class Connection(ClientSocket):
         if self.state is READY or (self.state is TASK and not self._held):
             self._transport.resume_reading()
 
+    def restart_in_task(self, request: Request) -> None:
+        """Turns a read of a large value, and the reads pipelined behind it, back into unparsed bytes. Only a
+        task can stream the value, and in a worker only the node can."""
+        self._loop.call_soon(self._restart, request)  # The caller may be parsing or flushing.
+
+    def _restart(self, request: Request) -> None:
+        if not self.is_next(request):
+            return  # The connection is closed.
+        _, *others = requests = list(self.unanswered)
+        self.unanswered.clear()
+        self.server.requests_in_flight -= len(requests)
+        if self.state is CLOSING:  # The last request is malformed, and the connection ends before it.
+            others.pop()
+            self._client_ended = True
+        # A request with a chunked body always gets a task.
+        first = _serialized(request) + b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
+        self._held = b"".join((first, *(_serialized(each) + b"\r\n" for each in others), self._held))
+        if self.state in (READY, CLOSING):
+            self._enter(WAITING)
+        self._go_on()
+
     def _skip(self) -> None:
         """Continues with the next request once the unread body has been discarded."""
         body = self._body
@@ -600,8 +621,9 @@ class Connection(ClientSocket):
             request.stream = request.head.refusal = self._task = None
 
     async def _stream(self, request: Request, made: Streamed, *, chunked: bool) -> None:
-        """Sends a body of unknown length. With `then`, that protocol takes the connection over afterwards."""
-        if made.then is not None or not chunked or self._ends():
+        """Streams a body. With `then`, that protocol takes the connection over afterwards."""
+        chunked = chunked and not made.has_content_length
+        if made.then is not None or not (chunked or made.has_content_length) or self._ends():
             request.ending = CLOSES
         self._kept = made.holds
         try:
@@ -663,6 +685,13 @@ class Connection(ClientSocket):
     def resume_body(self) -> None:
         if self.state is TASK and not self._held:
             self._transport.resume_reading()
+
+
+def _serialized(request: Request) -> bytes:
+    """Returns the request line and the headers that matter, without the empty line."""
+    headers = {"Host": request.head.host, **request.headers}
+    lines = "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode("latin-1", "replace")
+    return b"%b %b HTTP/1.1\r\n%b" % (request.method.encode(), request.target, lines)
 
 
 def _framed(chunk: bytes) -> tuple[bytes, ...]:

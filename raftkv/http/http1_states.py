@@ -35,13 +35,13 @@ TASK, SKIPPING, CLOSING, CLOSED = State.TASK, State.SKIPPING, State.CLOSING, Sta
 LENT = State.LENT
 
 MAY_FOLLOW: dict[State, frozenset[State]] = {
-    READY: frozenset({TAKING, THROTTLED, LENT, CLOSING, CLOSED}),
+    READY: frozenset({TAKING, WAITING, THROTTLED, LENT, CLOSING, CLOSED}),
     TAKING: frozenset({READY, WAITING, THROTTLED, TASK, LENT, CLOSING, CLOSED}),
     WAITING: frozenset({TAKING, THROTTLED, CLOSED}),
     THROTTLED: frozenset({WAITING, CLOSED}),
     TASK: frozenset({WAITING, SKIPPING, CLOSED}),
     SKIPPING: frozenset({WAITING, CLOSED}),
-    CLOSING: frozenset({CLOSED}),
+    CLOSING: frozenset({WAITING, CLOSED}),
     LENT: frozenset({READY, CLOSED}),
     CLOSED: frozenset(),
 }

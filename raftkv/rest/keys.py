@@ -7,18 +7,32 @@ from functools import lru_cache, partial
 from typing import Any, Final
 
 from raftkv.api.reads import has_changed, not_changed, read_barrier
-from raftkv.api.request import Lookup, Plan, Planned, Query, Request, Write, key_of, no_body, refuse_encoding
+from raftkv.api.request import (
+    Lookup,
+    Plan,
+    Planned,
+    Query,
+    Request,
+    Steps,
+    Streamed,
+    Write,
+    key_of,
+    no_body,
+    refuse_encoding,
+)
 from raftkv.api.routes import POSTED, WRITES
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest
 from raftkv.kv import record
-from raftkv.kv.operations import Command, KeyWrites
+from raftkv.kv.operations import Command, KeyWrites, Put
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.parameter import VALUE
 from raftkv.kv.operations.put import Written
-from raftkv.model import Result
+from raftkv.model import Item, Reference, Result
+from raftkv.rest import large_values
 from raftkv.service.kv_service import LONG_BYTES
 from raftkv.service.past import record_at
+from raftkv.wire.byte_ranges import content_range
 from raftkv.wire.parsing import (
     NO_READ_CONDITIONS,
     WriteConditions,
@@ -63,7 +77,7 @@ def _decode_read(request: Request) -> Plan:
     return Lookup(key, _encode_lookup, freshness)
 
 
-def _encode_lookup(request: Request, key: bytes, found: record.Record | None) -> Response:
+def _encode_lookup(request: Request, key: bytes, found: record.Record | None) -> Response | Steps:
     if request.parsed.freshness.consistency == "stale":
         request.extra += f"Raftkv-Consistency: stale\r\nRaftkv-Applied-Revision: {request.revision}\r\n"
     else:
@@ -71,24 +85,24 @@ def _encode_lookup(request: Request, key: bytes, found: record.Record | None) ->
     return _encode_item(request, key, found)
 
 
-async def _read_in_steps(request: Request, key: bytes) -> Response:
+async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
     """Serves a long poll, or a read of an earlier revision."""
     await read_barrier(request, is_long=request.service.has_long_value(key))
     changed = await has_changed(request, key, key + b"\0")
     revision = request.query.get("revision")
     if changed and revision is not None:
-        return _encode_item(
-            request, key, await record_at(lambda: request.service.machine, revision, key), revision
-        )
-    found, request.revision = request.service.machine.lookup(key), request.service.machine.revision
+        found = await record_at(lambda: request.service.machine, revision, key)
+    else:
+        found, request.revision = request.service.machine.lookup(key), request.service.machine.revision
     if not changed:
         return not_changed(0 if found is None else record.mod_revision(found))
-    return _encode_item(request, key, found)
+    response = _encode_item(request, key, found, revision)
+    return response if isinstance(response, Response) else await response()
 
 
 def _encode_item(
     request: Request, key: bytes, found: record.Record | None, revision: int | None = None
-) -> Response:
+) -> Response | Steps:
     """`found` is the key's record at `revision`, or now. Raises KeyNotFound or ConditionFailed."""
     if found is None:
         raise KeyNotFound(f"no key {quoted(key)} at revision {revision or request.service.machine.revision}")
@@ -100,12 +114,27 @@ def _encode_item(
     if conditions is not None and conditions.is_not_modified(item.mod_revision):
         return not_changed(item.mod_revision)
     if not as_json:
-        return item_response(item)
+        return _encode_raw(request, item)
     body = envelope(item)
     left_ms = request.service.lease_left_ms(item.lease) if item.lease and revision is None else None
     if left_ms is not None:
         body["expires_in_ms"] = left_ms
     return json_response(200, body, ("ETag", f'"{item.mod_revision}"'))
+
+
+def _encode_raw(request: Request, item: Item) -> Response | Steps:
+    """Returns the value's bytes, or the requested range of them. Raises RangeNotSatisfiable."""
+    response, offsets = item_response(item), range(item.size)
+    wanted = request.head.read_conditions and request.head.read_conditions.byte_range
+    if wanted and request.method == "GET" and (part := wanted.resolve(item.size, item.mod_revision)):
+        headers = (*response.headers, content_range(part, item.size))
+        response, offsets = (
+            Response(206, item.value[part.start : part.stop], response.content_type, headers),
+            part,
+        )
+    if item.reference is None:
+        return response
+    return partial(large_values.download, request, response, item.reference, offsets)
 
 
 # --- writes: PUT, DELETE, and POST with `op`. Each operation declares its own parameters. -----------------
@@ -131,6 +160,13 @@ async def _receive_write(request: Request) -> bytes:
 
 
 def _decode_write(request: Request) -> Plan:
+    command, conditions = _command(request)
+    if conditions.revisions:
+        return partial(_write_over_one_of, request, command, conditions)
+    return Write(command, _encode_result, len(request.value))
+
+
+def _command(request: Request) -> tuple[Command, WriteConditions]:
     head, query, value, limits = request.head, request.parsed, request.value, request.pipeline.limits
     kind, given, takes_value = _operation(request.endpoint.method, query)
     key = key_of(request)
@@ -146,10 +182,7 @@ def _decode_write(request: Request) -> Plan:
         given = {**given, "value": value, "content_type": content_type}
     elif value:
         raise BadRequest(f"{kind.name} takes no body")
-    command = kind.of(key, conditions.condition, given, limits)
-    if conditions.revisions:
-        return partial(_write_over_one_of, request, command, conditions)
-    return Write(command, _encode_result, len(value))
+    return kind.of(key, conditions.condition, given, limits), conditions
 
 
 @lru_cache(maxsize=256)
@@ -192,5 +225,28 @@ def _encode_result(request: Request, result: Result) -> Response:
     return Response(status, encode_json(result_body(result, prev=prev)), headers=tags)
 
 
+class _PutOfAnySize(Planned):
+    """Streams a large value to the store, and otherwise writes like any other operation."""
+
+    async def __call__(self, request: Request) -> Response | Streamed:
+        if large_values.accepts_uploads(request):
+            put, conditions = _command(request)
+            assert isinstance(put, Put)
+            refuse_encoding(request)
+            if request.routing != "forward":
+                request.check_writable(keyed="Idempotency-Key" in request.headers)
+            if await request.body.exceeds(request.limits.value_bytes_max):
+                return _encode_upload(request, *await large_values.upload(request, put, conditions))
+        return await super().__call__(request)
+
+
+def _encode_upload(request: Request, result: Result, stored: Reference) -> Response:
+    assert isinstance(result, Written)
+    body = result_body(result, prev=request.query.get("prev", False)) or {}
+    body |= {"size": stored.length, "sha256": stored.digest.hex()}
+    return json_response(201 if result.created else 200, body, ("ETag", f'"{result.revision}"'))
+
+
 get_key: Final = Planned(_receive_read, _decode_read)
+put_key: Final = _PutOfAnySize(_receive_write, _decode_write)
 write_key: Final = Planned(_receive_write, _decode_write)

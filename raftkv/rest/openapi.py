@@ -27,7 +27,9 @@ COMMON_HEADERS = {
 }
 # Headers that only some responses have; see `headers_of`.
 RESPONSE_HEADERS = {
+    "Accept-Ranges": "bytes, on a large value.",
     "Allow": "The methods that the route takes.",
+    "Content-Range": "The bytes that the body has, and the size of the whole value.",
     "Content-Security-Policy": "What a browser may do with it: with a value, nothing.",
     "ETag": "The key's mod_revision in quotes; of a part of a snapshot, its sha256.",
     "Location": "The leader's URL, or the operation's status.",
@@ -35,6 +37,7 @@ RESPONSE_HEADERS = {
     "Raftkv-Consistency": "linearizable or stale: what the read was.",
     "Raftkv-Next-Cursor": "Of a list by lines: for the next page.",
     "Raftkv-Replayed": "true: the outcome kept under this idempotency key.",
+    "Repr-Digest": "The SHA-256 of a whole large value, as in RFC 9530.",
     "Retry-After": "Seconds.",
     "WWW-Authenticate": "Bearer: a token, or another one, is needed.",
     "X-Content-Type-Options": "nosniff: browsers must not guess the type.",
@@ -45,8 +48,10 @@ HEADER_HELP = {
     "Idempotency-Key": "1 to 128 printable bytes. A repeated request gets the first answer.",
     "If-Match": 'Only if the key\'s revision is this ETag, such as "57", or * for any.',
     "If-None-Match": "On a write, *: only if the key doesn't exist. On a read: 304 if the ETag matches.",
+    "If-Range": "An ETag. If the key has another revision, Range is ignored.",
     "Last-Event-ID": "Like `after`. Browsers send it when they reconnect.",
     "Raftkv-Route": "What a follower does with a write: forward, redirect or local.",
+    "Range": "One range of the raw value, such as bytes=0-99, bytes=100- or bytes=-100.",
     "Request-Id": "1 to 128 printable characters. The answer and the logs have it too.",
 }
 NAME_HELP = {
@@ -264,6 +269,8 @@ def headers_of(route: Route, status: int) -> tuple[str, ...]:
         found.append("Raftkv-Replayed")
     if route.name == "list_keys":
         found.append("Raftkv-Next-Cursor")
+    if route.name == "get_key" and status != 304:
+        found += ["Accept-Ranges", "Repr-Digest", *(["Content-Range"] if status == 206 else [])]
     if route.name in ("get_key", *_CONSOLE):
         found += ["Content-Security-Policy", "X-Content-Type-Options"]
     return tuple(found)
@@ -313,7 +320,10 @@ def _headers_of_problems(codes: list[str]) -> tuple[str, ...]:
     found += ["WWW-Authenticate"] if "unauthenticated" in codes else []
     found += ["Allow"] if "method_not_allowed" in codes else []
     found += ["ETag"] if "precondition_failed" in codes else []
-    of_a_read = not {"key_not_found", "lease_not_found", "compacted"}.isdisjoint(codes)
+    found += ["Content-Range"] if "range_not_satisfiable" in codes else []
+    of_a_read = not {"key_not_found", "lease_not_found", "compacted", "range_not_satisfiable"}.isdisjoint(
+        codes
+    )
     found += ["Raftkv-Consistency", "Raftkv-Applied-Revision"] if of_a_read else []
     return tuple(found)
 

@@ -147,7 +147,14 @@ SCHEMAS: dict[str, Json] = {
     "PastChange": record({**REVISION, "time": TIME, "type": CHANGE_TYPE}, CHANGE),
     **{kind.result_type.__name__: _of_result(kind.result_type) for kind in POSTED.values()},
     # These come later to override the derived schemas: `touch` responds like a put, without internal fields.
-    "Written": record(REVISION, PREVIOUS),
+    "Written": record(
+        REVISION,
+        {
+            **PREVIOUS,
+            "size": {**WHOLE, "description": "The length of a large value, in bytes."},
+            "sha256": {**TEXT, "description": "The digest of a large value, in hexadecimal."},
+        },
+    ),
     "Deleted": record({**REVISION, "deleted": WHOLE}, PREVIOUS),
     "Snapshot": record(SNAPSHOT, {"damage": {**TEXT, "description": "Why it can't be read."}}),
     "Token": record(
@@ -658,6 +665,7 @@ PROBLEM_DETAILS: dict[str, str] = {
     "57",
     "quota_exceeded": "keys and values have 104857588 bytes; with this write they would have more than the "
     "quota of 104857600 (--quota-bytes): delete keys, which always passes, or raise it",
+    "range_not_satisfiable": "the range is outside of the value, which has 5 bytes",
     "rate_limited": "this token may do 100 operations a second on a node; try again in 0.010 s",
     "role_not_found": "there is no such role",
     "token_exists": "this identity has a token already: revoke that first",

@@ -25,7 +25,7 @@ def handlers(own: node.NodeHandlers, watching: Watching, hasher: Hasher) -> dict
     """Returns the handlers by route name."""
     found: dict[str, Handler] = {
         "get_key": keys.get_key,
-        "put_key": keys.write_key,
+        "put_key": keys.put_key,
         "delete_key": keys.write_key,
         "change_key": keys.write_key,
         "list_keys": ranges.list_keys,

@@ -100,6 +100,7 @@ class BodyServer(Protocol):
 
     limits: Limits
     memory: Budget  # for incomplete requests and unread responses
+    transfer_memory: Budget  # the share of `memory` that large values may use
 
 
 def no_room(server: BodyServer) -> Overloaded:
@@ -303,20 +304,36 @@ class Body:
         """Returns the whole body. Raises `too_large(...)`, RequestTimeout, BadRequest or Overloaded."""
         if self._read is None:
             self.check_length(limit, too_large)
-            parts: list[bytes] = []
-            size = 0
-            async for piece in self.pieces():
-                size += len(piece)
-                if size > limit:
-                    raise too_large(None)
-                self._kept = size
-                parts.append(piece)
-            self._read = parts[0] if len(parts) == 1 else b"".join(parts)
+            if await self.exceeds(limit):
+                raise too_large(None)
+        assert self._read is not None
         return self._read
 
-    async def pieces(self) -> AsyncIterator[bytes]:
-        """Yields the body as it arrives. Raises RequestTimeout if it arrives too slowly, BadRequest if it is
-        malformed, and ConnectionResetError if the client has disconnected."""
+    async def exceeds(self, limit: int) -> bool:
+        """Returns whether the body is longer than `limit`, and buffers about that much to find out. If it is,
+        `pieces` still yields all of it."""
+        if self._read is not None:
+            return len(self._read) > limit
+        if self.length is not None and self.length > limit:
+            return True
+        parts: list[bytes] = []
+        size = 0
+        async for piece in self.pieces():
+            size += len(piece)
+            parts.append(piece)
+            if size > limit:
+                self._ahead[:0] = parts
+                self._ahead_bytes += size
+                self._taken -= size
+                self._kept = 0
+                return True
+            self._kept = size
+        self._read = parts[0] if len(parts) == 1 else b"".join(parts)
+        return False
+
+    async def pieces(self, *, stall_s: float = inf) -> AsyncIterator[bytes]:
+        """Yields the body as it arrives. Raises RequestTimeout if it arrives too slowly or pauses for
+        `stall_s`, BadRequest if it is malformed, and ConnectionResetError if the client has disconnected."""
         loop, limits = asyncio.get_running_loop(), self._carrier.server.limits
         deadline = loop.time() + limits.header_seconds_max
         self.ask()
@@ -331,16 +348,15 @@ class Body:
             else:
                 self._waiter = loop.create_future()
                 self.waits_since = monotonic()
+                least, flag = limits.body_bytes_per_second_min, limits.flag("body_bytes_per_second_min")
+                left_s = deadline + self._taken / least - loop.time()
                 try:
-                    async with asyncio.timeout_at(deadline + self._taken / limits.body_bytes_per_second_min):
+                    async with asyncio.timeout(min(left_s, stall_s)):
                         await self._waiter
                 except TimeoutError:
-                    least, flag = limits.body_bytes_per_second_min, limits.flag("body_bytes_per_second_min")
-                    self.fail(
-                        RequestTimeout(
-                            f"body: {self._taken} bytes came, at less than {least} a second ({flag})"
-                        )
-                    )
+                    slow, stalled = f"at less than {least} a second ({flag})", f"then none for {stall_s:g} s"
+                    how = slow if left_s < stall_s else stalled
+                    self.fail(RequestTimeout(f"body: {self._taken} bytes came, {how}"))
 
     def _take(self) -> bytes:
         piece = self._ahead[0] if len(self._ahead) == 1 else b"".join(self._ahead)

@@ -22,6 +22,7 @@ from raftkv.errors import BadRequest, BodyTooLarge, KeyTooLarge, LimitExceeded, 
 from raftkv.kv.operations.operation import Condition
 from raftkv.kv.operations.parameter import INTEGER_MAX, Parameter
 from raftkv.model import DEFAULT_CONTENT_TYPE
+from raftkv.wire.byte_ranges import ByteRange, parse_range
 from raftkv.wire.problems import ConditionFailed
 from raftkv.wire.responses import NDJSON
 
@@ -300,19 +301,22 @@ HEADERS = {
         "Idempotency-Key",
         "If-Match",
         "If-None-Match",
+        "If-Range",
         "Last-Event-ID",
         "Origin",
         "Raftkv-Forwarded-By",
         "Raftkv-Route",
+        "Range",
         "Request-Id",
         "Sec-Fetch-Site",
         "Traceparent",
         "Tracestate",
     )
 }
-# Traceparent is not a list, but joining repeats makes it merely invalid, so the request is not rejected.
-LIST_HEADERS = {"Accept", "Accept-Encoding", "Traceparent", "Tracestate"}
+# These headers are ignored if they are invalid. Joining repeats makes them invalid, and is no error.
 TRACE_HEADERS = {"Traceparent", "Tracestate"}
+RANGE_HEADERS = {"Range", "If-Range"}
+LIST_HEADERS = {"Accept", "Accept-Encoding", *TRACE_HEADERS, *RANGE_HEADERS}
 
 
 def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
@@ -322,12 +326,12 @@ def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
         name = HEADERS.get(raw_name.lower())
         if name is None:
             continue
-        if not raw_value.isascii():
+        if not raw_value.isascii() and name not in RANGE_HEADERS:
             if name in TRACE_HEADERS:
                 continue
             value = "its value" if name == "Authorization" else quoted(raw_value)
             raise BadRequest(f"header {name}: {value} is not ASCII; allowed is printable ASCII")
-        value = raw_value.decode("ascii").strip()
+        value = raw_value.decode("ascii", "replace").strip()
         if name not in found:
             found[name] = value
         elif name in LIST_HEADERS:
@@ -428,6 +432,11 @@ class WriteConditions:
     condition: Condition | None
     revisions: tuple[int, ...] = ()
 
+    @property
+    def fingerprint(self) -> bytes:
+        """The part of the conditions that is not in the command, for the idempotency key."""
+        return repr(self.revisions).encode() if self.revisions else b""
+
 
 NO_CONDITIONS = WriteConditions(None)
 
@@ -503,6 +512,7 @@ class ReadConditions:
     match: tuple[int, ...] | None = None
     none_match: tuple[str, ...] = ()
     none_match_any: bool = False
+    byte_range: ByteRange | None = None
 
     def is_not_modified(self, mod_revision: int) -> bool:
         """Returns whether a read of a key at this revision gets a 304 (weak comparison). Raises
@@ -521,12 +531,14 @@ NO_READ_CONDITIONS = ReadConditions()
 def read_conditions(headers: Mapping[str, str]) -> ReadConditions:
     """Parses the conditions of a read. In If-None-Match, a tag that is not a revision never matches."""
     if_match, if_none_match = headers.get("If-Match"), headers.get("If-None-Match")
-    if if_match is None and if_none_match is None:
+    byte_range = parse_range(headers) if "Range" in headers else None
+    if if_match is None and if_none_match is None and byte_range is None:
         return NO_READ_CONDITIONS
     match = None if if_match in (None, "*") else _revisions_of(if_match)
     if if_none_match is None or if_none_match == "*":
-        return ReadConditions(match, (), if_none_match is not None)
-    return ReadConditions(match, tuple(tag for _, tag in entity_tags("If-None-Match", if_none_match)))
+        return ReadConditions(match, (), if_none_match is not None, byte_range)
+    none_match = tuple(tag for _, tag in entity_tags("If-None-Match", if_none_match))
+    return ReadConditions(match, none_match, byte_range=byte_range)
 
 
 def decode_base64(text: str, what: str) -> bytes:

@@ -48,6 +48,7 @@ from raftkv.errors import (
     QuotaExceeded,
     RaftkvError,
     RateLimited,
+    ReservationEnded,
     ResultUnavailable,
     SnapshotDamaged,
     SnapshotMissing,
@@ -72,6 +73,7 @@ from raftkv.kv.operations.leases import LeaseRefused
 from raftkv.kv.operations.operation import PreconditionFailed
 from raftkv.kv.operations.tokens import RoleRefused, TokenRefused
 from raftkv.kv.operations.transaction import TooMuchToRead
+from raftkv.kv.operations.values import ReservationLost
 from raftkv.kv.tokens import ROLES_MAX, TOKENS_MAX
 from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Result
 
@@ -149,6 +151,16 @@ class ConditionFailed(RaftkvError):
         self.current = current
 
 
+class RangeNotSatisfiable(RaftkvError):
+    """`size` is the length of the whole value."""
+
+    code = "range_not_satisfiable"
+
+    def __init__(self, message: str, *, size: int) -> None:
+        super().__init__(message)
+        self.size = size
+
+
 class ValueIsNotANumber(RaftkvError):
     code = "not_a_number"
 
@@ -212,6 +224,7 @@ TABLE: dict[type[RaftkvError], Status] = {
     KeyTooLarge: Status(414, "The key is too large"),
     RequestLineTooLarge: Status(414, "The request line is too large"),
     UnsupportedMediaType: Status(415, "The media type is not supported"),
+    RangeNotSatisfiable: Status(416, "The range is outside of the value"),
     WrongHost: Status(421, "The node is not called so"),
     IdempotencyKeyMismatch: Status(422, "The idempotency key was used for a different request"),
     IdempotencyKeyExpired: Status(422, "The outcome under this idempotency key is forgotten"),
@@ -254,11 +267,11 @@ def refusal(result: Result) -> RaftkvError | None:
     """Returns the error for a result, or None if the command succeeded.
 
     These errors are settled, except for a mismatch, which concerns another request with the same idempotency
-    key.
+    key, and for an ended reservation, which is not stored as an outcome.
     """
     error = _refusal(result)
     if error is not None:
-        error.settled = not isinstance(error, IdempotencyKeyMismatch)
+        error.settled = not isinstance(error, IdempotencyKeyMismatch | ReservationEnded)
     return error
 
 
@@ -289,6 +302,8 @@ def _refusal(result: Result) -> RaftkvError | None:
                 f"nothing was done: the transaction would answer with more than {limit:,} bytes of values; "
                 "allowed is to read less in one transaction"
             )
+        case ReservationLost():
+            return ReservationEnded()
         case IdempotencyMismatch():
             return idempotency_mismatch()
         case IdempotencyExpired(lowest=lowest):
@@ -403,6 +418,8 @@ def problem_headers(error: RaftkvError) -> tuple[tuple[str, str], ...]:
         headers.append(("Allow", ", ".join(error.allow)))
     if isinstance(error, ConditionFailed) and error.current:
         headers.append(("ETag", f'"{error.current}"'))
+    if isinstance(error, RangeNotSatisfiable):
+        headers.append(("Content-Range", f"bytes */{error.size}"))
     return tuple(headers)
 
 

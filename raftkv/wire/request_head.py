@@ -130,6 +130,11 @@ class Head:
         made.headers = {**self.headers, "Idempotency-Key": key}
         return made
 
+    def without_token(self) -> Head:
+        made = copy(self)
+        made.headers = {name: value for name, value in self.headers.items() if name != "Authorization"}
+        return made
+
 
 def or_none(parse: Callable[[], T]) -> T | None:
     try:

@@ -143,6 +143,13 @@ def written_response(status: int, revision: int) -> Response:
     return Response(status, body, fields=fields)
 
 
+def head_only(response: Response, length: int, *headers: tuple[str, str]) -> Response:
+    """Returns the head of a response whose body has `length` bytes and is streamed, or omitted for HEAD."""
+    fields = f"Content-Type: {response.content_type}\r\nContent-Length: {length}\r\nX-Accel-Buffering: no\r\n"
+    fields += "".join(f"{name}: {value}\r\n" for name, value in (*response.headers, *headers))
+    return Response(response.status, fields=fields)
+
+
 def fields_of(response: Response, *, chunked: bool | None = None) -> str:
     """Returns the response's own header lines. `chunked` is None for a body of known length, True for a
     chunked body, and False for one that ends with the connection. Values must not contain line breaks."""

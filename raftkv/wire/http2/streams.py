@@ -25,7 +25,7 @@ from raftkv.access.certificates import Certificate
 from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
 from raftkv.errors import RaftkvError
-from raftkv.wire.body import PATIENCE_S, no_room
+from raftkv.wire.body import PATIENCE_S, BodyServer, no_room
 from raftkv.wire.http2.frames import (
     CANCEL,
     DATA,
@@ -381,11 +381,9 @@ class Stream:
             raise StreamEnded("the stream was reset, or the client is gone")
 
 
-class UnaryServer(Protocol):
+class UnaryServer(BodyServer, Protocol):
     """What a unary stream needs of its server."""
 
-    limits: Limits
-    memory: Budget
     requests_in_flight: int
 
 

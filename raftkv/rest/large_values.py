@@ -1,0 +1,232 @@
+"""Streams values above `--value-bytes-max` between a client and the store (`--values-in-store`).
+
+Any node serves a transfer itself, so the bytes never pass between members. An upload has these steps:
+
+1. The pipeline has authorized the key. Whatever else can be rejected without the body is rejected now.
+2. The node reserves an object through the log, and writes the body into it.
+3. It commits a reference to the object, with the client's condition and idempotency key.
+
+Only the last step changes the key, so after any earlier failure the outcome is `not_applied`.
+
+A download sends its head once the store has delivered the first bytes. If the store fails later, the response
+is cut off before its Content-Length, or its HTTP/2 stream is reset.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
+from contextlib import aclosing, contextmanager
+from functools import partial
+from time import monotonic
+from typing import Final
+
+from raftkv.api import writes
+from raftkv.api.request import Request, RequestConnection, Streamed
+from raftkv.budget import Part
+from raftkv.errors import NoLeader, NotLeader, NotReady, Overloaded, ValueTooLarge
+from raftkv.kv import record
+from raftkv.kv.operations import Idempotency, Put
+from raftkv.kv.operations.leases import LeaseRefused
+from raftkv.kv.operations.operation import PreconditionFailed
+from raftkv.kv.operations.values import PutReference
+from raftkv.model import Applied, IdempotencyMismatch, Reference, Result
+from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.reservations import Reservation, across_elections, reserve
+from raftkv.values.objects import PART_BYTES
+from raftkv.values.store import ValueStore
+from raftkv.values.transfer import DOWNLOAD_BYTES, UPLOAD_BYTES, Parts, read_range, write_object
+from raftkv.wire.parsing import WriteConditions, over_limit, value_too_large
+from raftkv.wire.problems import refusal
+from raftkv.wire.responses import Response, head_only
+
+FIRST_RESERVED_BYTES: Final = 4 * PART_BYTES  # For a body of unknown length. It doubles as needed.
+
+
+# --- uploads -----------------------------------------------------------------------------------------------
+
+
+def accepts_uploads(request: Request) -> bool:
+    """Whether the cluster keeps values in the store, or is about to. `upload` finds out for certain."""
+    values = request.service.values
+    return values is not None and (values.enabled or request.service.machine.objects.mode == "on")
+
+
+async def upload(request: Request, put: Put, conditions: WriteConditions) -> tuple[Result, Reference]:
+    """Stores the request's body, and applies `put` with that value. Raises like `writes.write`."""
+    request.body.check_length(request.limits.large_value_bytes_max, partial(_too_large, request))
+    if request.routing != "forward":
+        return await _upload(request, put, conditions)
+    if not request.may_forward:  # This node has no use for the token, and relaying would buffer the body.
+        request.head = request.head.without_token()
+    try:
+        return await _upload(request, put, conditions)
+    except NotLeader as error:
+        raise NoLeader("this node cannot reach the leader; nothing was written, try another node") from error
+
+
+async def _upload(request: Request, put: Put, conditions: WriteConditions) -> tuple[Result, Reference]:
+    service, length = request.service, request.body.length
+    request.check_writable(keyed="Idempotency-Key" in request.headers)
+    await service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
+    writes.permitted(request, put)
+    earlier = _EarlierAttempt(request, put)
+    with _transferring(request, min(UPLOAD_BYTES, length or UPLOAD_BYTES)):
+        if earlier.has_outcome():
+            parts = Parts(_pieces(request, earlier, None))
+            async for _ in parts:  # Only the digest tells whether this is the same request.
+                pass
+            reference = Reference(0, 0, parts.length, parts.digest)
+            return earlier.replay(PutReference.of_put(put, reference), conditions), reference
+        values = _store(request)
+        _check_preconditions(request, put)
+        await values.transfers.submit(values.check_identity)
+        async with reserve(service, length or FIRST_RESERVED_BYTES, timeout_s=request.timeout_s) as reserved:
+            parts = Parts(_pieces(request, earlier, reserved))
+            await write_object(values.transfers, reserved.object, parts)
+            reference = Reference(reserved.object, 0, parts.length, parts.digest)
+            command = PutReference.of_put(put, reference)
+            if earlier.has_outcome():
+                return earlier.replay(command, conditions), reference
+            commit = partial(writes.write, request, command, conditions, command.size_bytes)
+            return await across_elections(commit, request.timeout_s), reference
+
+
+def _store(request: Request) -> ValueStore:
+    """Raises unless the cluster keeps values in the store."""
+    values, objects = request.service.values, request.service.machine.objects
+    assert values is not None
+    if objects.mode != "on" and objects.is_configured:
+        raise value_too_large(request.limits, request.body.length)
+    if objects.mode != "on" or not values.ready:
+        raise NotReady("values are not in the store yet: all members must be upgraded and reach the store")
+    return values
+
+
+def _check_preconditions(request: Request, put: Put) -> None:
+    """Saves the client an upload that is bound to fail. The commit checks again."""
+    machine = request.service.machine
+    found = machine.lookup(put.key)
+    if put.condition is not None and not put.condition.holds(found):
+        error = refusal(PreconditionFailed(0 if found is None else record.mod_revision(found)))
+    elif any(machine.leases.get(lease) is None for lease in put.leases()):
+        error = refusal(LeaseRefused("missing"))
+    else:
+        return
+    assert error is not None
+    error.settled = False  # The state machine has not stored this outcome.
+    raise error
+
+
+async def _pieces(
+    request: Request, earlier: _EarlierAttempt, reservation: Reservation | None
+) -> AsyncIterator[bytes]:
+    """Yields the body, each piece once the reservation covers it."""
+    limits, size = request.limits, 0
+    async for piece in request.body.pieces(stall_s=limits.write_stall_seconds_max):
+        size += len(piece)
+        if size > limits.large_value_bytes_max:
+            raise _too_large(request, None)
+        earlier.has_outcome()
+        if reservation is not None:
+            await reservation.cover(size)
+        yield piece
+
+
+def _too_large(request: Request, size: int | None) -> ValueTooLarge:
+    return over_limit(ValueTooLarge, "body: the value has", size, request.limits, "large_value_bytes_max")
+
+
+class _EarlierAttempt:
+    """Keeps the outcome of an earlier request with the same idempotency key. The state machine forgets it
+    after two minutes, and a retried upload may take longer."""
+
+    def __init__(self, request: Request, put: Put) -> None:
+        self._request = request
+        self._key = (
+            writes.under_key(request, put).idempotency if "Idempotency-Key" in request.headers else None
+        )
+        self._outcome: Applied | None = None
+
+    def has_outcome(self) -> bool:
+        """Call this throughout the upload, since the earlier request may still be in flight."""
+        if self._key is not None and self._outcome is None:
+            machine = self._request.service.machine
+            fingerprint = machine.fingerprint(self._key.key)
+            if fingerprint is not None:
+                self._key = Idempotency(self._key.key, fingerprint)
+                self._outcome = machine.outcome(self._key)
+        return self._outcome is not None
+
+    def replay(self, command: PutReference, conditions: WriteConditions) -> Result:
+        assert self._outcome is not None
+        request = self._request
+        keyed = writes.under_key(request, writes.permitted(request, command), conditions.fingerprint)
+        is_same = keyed.idempotency == self._key
+        return writes.result_of(request, self._outcome if is_same else Applied(0, IdempotencyMismatch()))
+
+
+# --- downloads ---------------------------------------------------------------------------------------------
+
+
+async def download(
+    request: Request, response: Response, reference: Reference, offsets: range
+) -> Response | Streamed:
+    """Returns `response` with a range of a large value as its body. Raises StoreUnavailable, ValueLost or
+    Overloaded."""
+    digest = f"sha-256=:{base64.b64encode(reference.digest).decode()}:"
+    head = head_only(response, len(offsets), ("Accept-Ranges", "bytes"), ("Repr-Digest", digest))
+    if request.method == "HEAD":
+        return head
+    chunks = _chunks(request, reference, offsets)
+    await anext(chunks)
+    return Streamed(head, chunks)
+
+
+async def _chunks(request: Request, reference: Reference, offsets: range) -> AsyncGenerator[bytes, None]:
+    """Yields an empty chunk once the store has responded, and then the body."""
+    values = request.service.values
+    if values is None:
+        raise NotReady("the value is in the store, but this node was started without --snapshots")
+    with _transferring(request, min(DOWNLOAD_BYTES, len(offsets))):
+        async with aclosing(read_range(values.transfers, reference, offsets)) as chunks:
+            chunk = await anext(chunks)
+            yield b""
+            while chunk:
+                request.admission.recheck_token(request.caller)
+                yield chunk
+                chunk = await anext(chunks, b"")
+
+
+# --- memory ------------------------------------------------------------------------------------------------
+
+
+@contextmanager
+def _transferring(request: Request, size: int) -> Iterator[None]:
+    """Charges a transfer's buffers to the memory budget. Transfers get at most half of it, so that they
+    cannot starve small requests. One transfer is always admitted. Raises Overloaded."""
+    connection = request.connection
+    share, memory = connection.server.transfer_memory, connection.server.memory
+    transfer, began = _Transfer(connection), monotonic()
+    parts = [Part(budget, connection.who, transfer) for budget in (share, memory)]
+    try:
+        if not all(part.resize(min(size, share.most)) for part in parts):
+            raise Overloaded(
+                f"transfers of large values use {share.taken} bytes, and may use half of "
+                f"{request.limits.flag('buffered_body_bytes_max')}; try again shortly, or another node"
+            )
+        yield
+    finally:
+        for part in parts:
+            part.release()
+        request.waited(monotonic() - began)  # The latency metrics leave out the time of transfers.
+
+
+class _Transfer:
+    """A holder of memory. Repeating a transfer is expensive, so it never counts as idle: it is evicted only
+    for a caller that holds less."""
+
+    is_idle = False
+
+    def __init__(self, connection: RequestConnection) -> None:
+        self.evict = connection.evict

@@ -1,0 +1,89 @@
+"""Reserves an object for an upload through the log, on any node.
+
+The garbage collector deletes an unused object up to its reserved size, without a listing. So an uploader must
+write neither past that size nor after the reservation has expired.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, suppress
+from functools import partial
+from typing import Final, TypeVar
+
+from raftkv.errors import NoLeader, NotLeader, Overloaded, RaftkvError, ReservationEnded
+from raftkv.kv.operations import Command
+from raftkv.kv.operations.values import AbandonObject, ExtendReservation, ObjectReserved, ReserveObject
+from raftkv.service.kv_service import OWN_WRITE_S, KVService
+from raftkv.service.writes import NODE_OWNER
+
+T = TypeVar("T")
+
+# An upload that makes progress renews its reservation after a third of this time. The parts of an upload
+# whose node has died become garbage after this time.
+RESERVATION_S: Final = 600
+RETRY_S: Final = 0.05
+
+
+class Reservation:
+    def __init__(self, service: KVService, timeout_s: float) -> None:
+        self.object = 0
+        self.size = 0
+        self._service = service
+        self._timeout_s = timeout_s
+        self._renew_at = 0.0
+
+    async def cover(self, size: int) -> None:
+        """Returns once the first `size` bytes may be written. Raises NotReady or NoLeader."""
+        now = asyncio.get_running_loop().time()
+        if size <= self.size and now < self._renew_at:
+            return
+        size, ttl_ms = self.size if size <= self.size else max(size, 2 * self.size), RESERVATION_S * 1000
+        command = ExtendReservation(self.object, size, ttl_ms) if self.object else ReserveObject(size, ttl_ms)
+        self.object = await across_elections(partial(self._write, command), self._timeout_s)
+        self.size, self._renew_at = size, now + RESERVATION_S / 3
+
+    async def _write(self, command: Command) -> int:
+        try:
+            applied = await self._service.write(
+                command, timeout_s=self._timeout_s, owner=NODE_OWNER, forward=True
+            )
+        except RaftkvError as error:
+            if error.outcome == "unknown":  # That concerns the reservation, not the client's write.
+                raise NoLeader("the cluster has not confirmed the upload; nothing was written") from error
+            raise
+        if not isinstance(applied.result, ObjectReserved):
+            raise ReservationEnded
+        return applied.result.object
+
+
+@asynccontextmanager
+async def reserve(service: KVService, size: int, *, timeout_s: float) -> AsyncIterator[Reservation]:
+    """Reserves an object, and abandons it at the end unless a key refers to it by then."""
+    reservation = Reservation(service, timeout_s)
+    await reservation.cover(size)
+    try:
+        yield reservation
+    finally:
+        found = service.machine.objects.get(reservation.object)
+        if found is None or not found.first_index:
+            abandon = AbandonObject(reservation.object, reservation.size)
+            with suppress(RaftkvError):  # The reservation then expires by itself.
+                service.write_soon(
+                    (abandon,), lambda _: None, timeout_s=OWN_WRITE_S, owner=NODE_OWNER, forward=True
+                )
+
+
+async def across_elections(attempt: Callable[[], Awaitable[T]], timeout_s: float) -> T:
+    """Retries a write that was not applied for lack of a leader or of capacity. Otherwise a short election
+    would cost a client its whole upload."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + timeout_s
+    while True:
+        try:
+            return await attempt()
+        except (NoLeader, NotLeader, Overloaded):
+            if loop.time() + RETRY_S >= deadline:
+                raise
+        await asyncio.sleep(RETRY_S)

@@ -1,0 +1,113 @@
+"""Streams a large value into and out of its object, with bounded memory.
+
+The event loop only copies bytes. Threads hash, checksum, encrypt and transfer them, while the loop receives
+or sends the next piece. A slow store or a slow client stops the other side through backpressure.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+from collections import deque
+from collections.abc import AsyncGenerator, AsyncIterable, AsyncIterator, Callable, Iterable
+from itertools import pairwise
+from typing import Any, Final
+
+from raftkv.model import Reference
+from raftkv.values.objects import PART_BYTES, Objects
+from raftkv.values.store import Pool
+
+WRITES_IN_FLIGHT: Final = 2
+READ_BYTES: Final = 1 << 20  # Less than a part, because a slow client keeps its reads in memory.
+READS_IN_FLIGHT: Final = 3
+
+# The most that one transfer buffers. The copies that threads make are bounded by the size of the pool.
+UPLOAD_BYTES: Final = (WRITES_IN_FLIGHT + 1) * PART_BYTES
+DOWNLOAD_BYTES: Final = (READS_IN_FLIGHT + 1) * READ_BYTES
+
+
+class Parts:
+    """Regroups a stream into the parts of an object, and computes its SHA-256 in a thread. `length` and
+    `digest` are final once the iteration has ended."""
+
+    def __init__(self, pieces: AsyncIterator[bytes]) -> None:
+        self.length = 0
+        self._pieces = pieces
+        self._hash = hashlib.sha256()
+
+    @property
+    def digest(self) -> bytes:
+        return self._hash.digest()
+
+    async def __aiter__(self) -> AsyncIterator[bytearray]:
+        loop = asyncio.get_running_loop()
+        hashing: asyncio.Future[None] | None = None
+        async for part in self._regrouped():
+            if hashing is not None:
+                await hashing
+            hashing = loop.run_in_executor(None, self._hash.update, part)
+            self.length += len(part)
+            yield part
+        if hashing is not None:
+            await hashing
+
+    async def _regrouped(self) -> AsyncIterator[bytearray]:
+        part = bytearray()
+        async for piece in self._pieces:
+            rest = memoryview(piece)
+            while len(part) + len(rest) >= PART_BYTES:
+                room = PART_BYTES - len(part)
+                part += rest[:room]
+                yield part
+                part, rest = bytearray(), rest[room:]
+            part += rest
+        if part:
+            yield part
+
+
+async def write_object(pool: Pool, number: int, parts: AsyncIterable[bytearray]) -> None:
+    """Returns once all parts are durable. Raises StoreUnavailable, or the error of `parts`. It removes
+    nothing after a failure: the garbage collector does that when the reservation has ended."""
+    writes: deque[asyncio.Future[None]] = deque()
+    try:
+        index = 0
+        async for part in parts:
+            if len(writes) == WRITES_IN_FLIGHT:
+                await writes.popleft()
+            writes.append(pool.submit(_write_job(number, index, part)))
+            index += 1
+        while writes:
+            await writes.popleft()
+    finally:
+        _discard(writes)
+
+
+async def read_range(pool: Pool, reference: Reference, offsets: range) -> AsyncGenerator[bytes, None]:
+    """Yields a range of a value, verified against its checksums and bypassing the cache. Raises
+    StoreUnavailable or ValueLost."""
+    start, end = reference.offset + offsets.start, reference.offset + offsets.stop
+    borders = (start, *range(start - start % READ_BYTES + READ_BYTES, end, READ_BYTES), end)
+    reads: deque[asyncio.Future[bytes]] = deque()
+    try:
+        for low, high in pairwise(borders):
+            reads.append(pool.submit(_read_job(reference.object, low, high - low)))
+            if len(reads) == READS_IN_FLIGHT:
+                yield await reads.popleft()
+        while reads:
+            yield await reads.popleft()
+    finally:
+        _discard(reads)
+
+
+def _write_job(number: int, index: int, part: bytearray) -> Callable[[Objects], None]:
+    return lambda objects: objects.write_part(number, index, part)
+
+
+def _read_job(number: int, offset: int, length: int) -> Callable[[Objects], bytes]:
+    return lambda objects: objects.read(number, offset, length)
+
+
+def _discard(jobs: Iterable[asyncio.Future[Any]]) -> None:
+    for job in jobs:
+        if not job.cancel() and not job.cancelled():
+            job.exception()  # Otherwise asyncio logs it as never retrieved.
