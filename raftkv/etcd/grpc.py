@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 from raftkv.access.caller import ANYONE
 from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Endpoint, Request, Streamed
-from raftkv.errors import BadRequest, NotLeader, Overloaded, RaftkvError
+from raftkv.errors import BadRequest, NoLeader, NotLeader, Overloaded, RaftkvError
 from raftkv.etcd import leases, locks
 from raftkv.etcd.errors import Code, Status, status_of
 from raftkv.etcd.gateway import status_of_response
@@ -124,6 +124,8 @@ class EtcdGrpc:
     def _on_request(self, endpoint: Endpoint, stream: Stream, body: bytes) -> None:
         self.metrics.started[endpoint.label] += 1
         try:
+            if "hasleader" in stream.received.headers and self._pipeline.service.leadership.leader is None:
+                raise NoLeader("the call requires a leader, and this node knows none")
             message, compressed = grpc.only_message(body)
             request = self._request(endpoint, stream, message, stream.began)
         except RaftkvError as error:
@@ -255,12 +257,15 @@ class EtcdGrpc:
     async def _keep_alive(self, stream: Stream) -> Status:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
         pipeline, which authenticates the caller and measures the call."""
-        stream.begin(200, _CONTENT)
+        begun = False
         async for batch in _message_batches(stream):
             while batch:
                 request, response = await self._exchange(stream, batch.pop(0))
                 if response.status != 200:
                     return status_of_response(request, response)
+                if not begun:  # as in etcd, the headers come with the first response
+                    stream.begin(200, _CONTENT)
+                    begun = True
                 await stream.write(grpc.framed(response.body))
                 if batch and not request.sent_on:
                     await stream.write(await _renew_all(request, batch))
