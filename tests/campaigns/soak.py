@@ -7,6 +7,9 @@
     nemesis      scripts/nemesis.py: real processes under load, killed, paused, partitioned; members that
                  come, go and are replaced
     robustness   tests/campaigns/etcd_robustness: etcd's own traffic and validator, while nodes are killed
+    kubernetes   tests/campaigns/etcd_suites: the tests of Kubernetes' storage layer; `npm` and `python` are
+                 those of two etcd clients
+    etcd         the tests in tests/etcd that are marked `soak`: etcd 3.7 as a peer, etcdctl, Kubernetes
     cluster      the tests that are marked `soak`: real nodes, under more kinds of trouble than `scripts/test`
                  tries
     siege        scripts/siege.py: clients with few rights do their worst beside others
@@ -51,7 +54,7 @@ SIMULATIONS = (
 NEMESIS_MINUTES_MAX = 5.0
 FUZZ_INPUTS_A_MINUTE = 60_000  # on a busy machine
 FUZZ_INPUTS_MAX = 1_000_000
-ROUND_OVERRUN_S = 900  # a round that takes this much longer than the campaign had left is a hang
+ROUND_OVERRUN_S = 1800  # a round that takes this much longer than the campaign had left is a hang
 INTERRUPTED_S = 30  # to clean up after an interrupt
 
 
@@ -112,6 +115,10 @@ def robustness(rng: random.Random, number: int, _minutes_left: float) -> list[st
     return [sys.executable, "-m", "tests.campaigns.etcd_robustness", "--traffic", traffic, "--seed", seed]
 
 
+def suite(name: str) -> Callable[[random.Random, int, float], list[str]]:
+    return lambda *_: [sys.executable, "-m", "tests.campaigns.etcd_suites", name]
+
+
 def siege(_rng: random.Random, _number: int, minutes_left: float) -> list[str]:
     return [sys.executable, "scripts/siege.py", "--minutes", f"{max(1.0, minutes_left):.1f}"]
 
@@ -144,7 +151,9 @@ def campaigns() -> list[Campaign]:
         Campaign("load", 0.05, load),
         Campaign("nemesis", 0.15, nemesis),
         Campaign("robustness", 0.05, robustness),
-        Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster", "tests/etcd")),
+        *(Campaign(name, 0.005, suite(name)) for name in ("kubernetes", "npm", "python")),
+        Campaign("etcd", 0.01, pytest("-m", "soak", "tests/etcd")),
+        Campaign("cluster", 0.05, pytest("-m", "soak", "tests/cluster")),
         Campaign("siege", 0.05, siege),
         Campaign("failover", 0.10, failover),
         Campaign("fuzz", 0.10, fuzz),

@@ -1,37 +1,32 @@
-"""Runs the tests of python-etcd3, a client of etcd that others wrote, against three nodes.
+"""The suite of python-etcd3, on three nodes.
 
-    .venv/bin/python -m tests.campaigns.etcd_suite
-
-They expect etcd's port, 2379, members of certain names, and `etcdctl` (Debian's package etcd-client). Two of
-them are left out: one saves a snapshot in etcd's own file format, and one fails with etcd as well. Takes some
-4 minutes, and exits with pytest's code.
+It expects etcd's port, members of certain names, and `etcdctl` (Debian's package etcd-client).
 """
 
 from __future__ import annotations
 
-import argparse
 import os
 import secrets
 import subprocess
 import sys
+import tempfile
 import time
 import urllib.error
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
-ROOT = Path(__file__).resolve().parents[2]
+ROOT = Path(__file__).resolve().parents[3]
 RELEASE = "0.12.0"
-# Of the time of that release: newer ones have changed under it.
+# The suite does not work with newer versions of these.
 NEEDS = ("protobuf<3.21", "tenacity<7", "hypothesis<5.40", "grpcio", "mock", "six", "pytest", "setuptools<81")
-LEFT_OUT = "not test_snapshot and not test_user_pwd_auth"
+LEFT_OUT = "not test_user_pwd_auth"  # it fails with etcd as well
 NAMES = {"pifpaf0": (2379, 2380), "pifpaf1": (22379, 22380), "pifpaf2": (32379, 32380)}
 READY_S = 120.0
 
 
-def install(directory: Path) -> Path:
-    """The suite with its needs, in a virtual environment of its own. Returns where the tests are."""
+def install(directory: Path) -> None:
     suite = directory / f"etcd3-{RELEASE}"
     if not suite.exists():
         subprocess.run([sys.executable, "-m", "venv", directory / "venv"], check=True)
@@ -40,7 +35,6 @@ def install(directory: Path) -> Path:
         source = ("download", "--no-deps", "--no-build-isolation", "--no-binary", ":all:")
         subprocess.run([*pip, *source, "-d", str(directory), f"etcd3=={RELEASE}"], check=True)
         subprocess.run(["tar", "xzf", directory / f"{suite.name}.tar.gz", "-C", directory], check=True)
-    return suite
 
 
 @contextmanager
@@ -53,8 +47,9 @@ def nodes(directory: Path) -> Iterator[None]:
     try:
         for name, (api, raft) in NAMES.items():
             where = (f"--data-dir={directory / name}", f"--api=127.0.0.1:{api}", f"--raft=127.0.0.1:{raft}")
-            words = [sys.executable, "-m", "raftkv", "serve", "--name", name, *where, *members]
-            started.append(subprocess.Popen(words, cwd=ROOT, env=environment))
+            command = [sys.executable, "-m", "raftkv", "serve", "--name", name, *where, *members]
+            command.append("--log-level=error")
+            started.append(subprocess.Popen(command, cwd=ROOT, env=environment))
         wait_ready()
         yield
     finally:
@@ -77,19 +72,10 @@ def wait_ready() -> None:
                 time.sleep(0.2)
 
 
-def main() -> int:
-    parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
-    parser.add_argument("--directory", type=Path, default=ROOT / "build/etcd-suite")
-    directory = parser.parse_args().directory.resolve()
-    directory.mkdir(parents=True, exist_ok=True)
-    suite = install(directory)
-    data = directory / f"data-{secrets.token_hex(4)}"
+def run(directory: Path, arguments: Sequence[str]) -> int:
+    suite = directory / f"etcd3-{RELEASE}"
     environment = {**os.environ, "ETCDCTL_API": "3", "TEST_ETCD_VERSION": "v3.4.0", "PYTHONPATH": str(suite)}
-    with nodes(data):
-        words = [str(directory / "venv/bin/python"), "-m", "pytest", "-q", "-W", "ignore", "-k", LEFT_OUT]
-        words += ["-c", os.devnull, "--rootdir", "."]  # this project's settings are not the suite's
-        return subprocess.run([*words, "tests"], cwd=suite, env=environment, check=False).returncode
-
-
-if __name__ == "__main__":
-    sys.exit(main())
+    command = [str(directory / "venv/bin/python"), "-m", "pytest", "-q", "-W", "ignore", "-k", LEFT_OUT]
+    command += ["-c", os.devnull, "--rootdir", ".", *arguments, "tests"]  # without this project's settings
+    with tempfile.TemporaryDirectory(prefix="raftkv-suite-") as data, nodes(Path(data)):
+        return subprocess.run(command, cwd=suite, env=environment, check=False).returncode
