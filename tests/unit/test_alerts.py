@@ -293,6 +293,11 @@ CASES = [
         good=on_all("raftkv_alarm", steady(0), alarm="quota_near"),
     ),
     Case(
+        "RaftkvHistoryCut",
+        bad=on_all("raftkv_alarm", steady(1), alarm="history_cut"),
+        good=on_all("raftkv_alarm", steady(0), alarm="history_cut"),
+    ),
+    Case(
         "RaftkvHighErrorRate",
         bad={**requests(("200", "0+90x400"), ("503", "0+10x400")), **LEADS},
         good={**requests(("200", "0+99x400"), ("404", "0+50x400"), ("503", "0+1x400")), **LEADS},
@@ -354,6 +359,11 @@ CASES = [
         "RaftkvCertificateReloadFailing",
         bad=on_all("raftkv_tls_reload_failing", steady(1), port="api"),
         good=on_all("raftkv_tls_reload_failing", steady(0), port="api"),
+    ),
+    Case(
+        "RaftkvIssuerFailing",
+        bad=on_all("raftkv_alarm", steady(1), alarm="issuer_failing"),
+        good=on_all("raftkv_alarm", steady(0), alarm="issuer_failing"),
     ),
     Case(
         "RaftkvAuditFailing",

@@ -254,6 +254,17 @@ groups:
           description: Most of --quota-bytes is used. Writes that would exceed it get 507.
           runbook: docs/operations.md#alert-raftkvquotanear
 
+      - alert: RaftkvHistoryCut
+        expr: >-
+          raftkv_alarm{alarm="history_cut"} == 1
+        for: 1m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.job }} dropped history before a client compacted it"
+          description: The history reached its limit, so etcd clients' lists and watches may fail as compacted.
+          runbook: docs/operations.md#alert-raftkvhistorycut
+
       # --- clients ---------------------------------------------------------------------------------------
       - alert: RaftkvHighErrorRate
         expr: >-
@@ -357,6 +368,17 @@ groups:
           summary: "{{ $labels.instance }} can't read its new certificates or keys"
           description: The files on disk are wrong and the old ones still serve; a restart would find the wrong ones.
           runbook: docs/operations.md#alert-raftkvcertificatereloadfailing
+
+      - alert: RaftkvIssuerFailing
+        expr: >-
+          raftkv_alarm{alarm="issuer_failing"} == 1
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} can't fetch an identity provider's keys"
+          description: It uses the keys that it has, and rejects tokens that are signed with newer ones.
+          runbook: docs/operations.md#alert-raftkvissuerfailing
 
       - alert: RaftkvAuditFailing
         expr: >-
