@@ -123,6 +123,11 @@ def test_the_document_has_every_node() -> None:
     assert told["ready"] == 1
 
 
+def test_a_member_that_has_not_started_is_not_queried() -> None:
+    peers = [{"name": "added", "client_url": ""}, {"name": "n2", "client_url": "http://h2:8400"}]
+    assert unasked([Node("http://h1:8400", "n1", {"peers": peers})]) == {"n2": "http://h2:8400"}
+
+
 def test_nodes_are_found_through_each_other_and_stand_once() -> None:
     by_another_name = Node("http://localhost:1", "n1", node(1).status)
     assert unasked([by_another_name]) == {"n2": "http://h2:8400", "n3": "http://h3:8400"}
