@@ -32,7 +32,7 @@ import msgspec
 
 from raftkv.access.caller import NEVER, Caller, granted, permitted_ranges
 from raftkv.access.certificates import NOTE, Notes
-from raftkv.access.secret import SIGNED, TOKEN, hashed, is_secret_of, split, token_of
+from raftkv.access.secret import SIGNED, TOKEN, completed, hashed, is_secret_of, split, token_of
 from raftkv.budget import Budget
 from raftkv.errors import NotReady, Overloaded, Unauthenticated
 from raftkv.kv.tokens import CERTIFICATE, Grant, IdentityToken, Token, TokenTable, User
@@ -102,6 +102,10 @@ class Hasher:
     async def sign_in(self, user: User, password: str, caller: str) -> str | None:
         """Returns the user's token, or None if the password is wrong. Raises Overloaded."""
         return await self._attempt(lambda: token_of(user, password), caller)
+
+    async def complete(self, user: User, password: str, caller: str) -> User | None:
+        """See `secret.completed`. Raises Overloaded."""
+        return await self._attempt(lambda: completed(user, password), caller)
 
     async def _attempt(self, job: Callable[[], T], caller: str) -> T:
         """Runs a check. If it fails, the caller is throttled before the next one."""

@@ -11,6 +11,9 @@ one. Nodes generate all others, and nobody can guess 256 random bits, however fa
 A user's secret is the slow scrypt of the password, in hexadecimal digits, and the cluster keeps only a fast
 hash of that, as SCRAM does (RFC 5802). So signing in needs no write, and the token is valid on every node
 until the password changes. A backup reveals no token, and each guess of a password costs a slow hash.
+
+The cluster also keeps the password's bcrypt hash, so that users can move to and from etcd in snapshot files.
+A user from etcd has only that hash, and gets a secret at the first sign-in.
 """
 
 from __future__ import annotations
@@ -33,6 +36,10 @@ COST: Final = (1 << 14, 8, 1)  # 16 MiB and about 40 ms, once on each node
 COST_OF_RANDOM: Final = (2, 1, 1)  # a few microseconds
 SALT_BYTES: Final = 16
 MEMORY_BYTES_MAX: Final = 128 << 20  # for one verification, whatever cost the token's record has
+BCRYPT_COST: Final = 10  # etcd's default
+BCRYPT_COST_MAX: Final = 16  # takes seconds, during which no other password is checked
+_BCRYPT: Final = re.compile(rb"\$2[abxy]\$(\d\d)\$[./A-Za-z0-9]{21}[.Oeu][./A-Za-z0-9]{31}")
+_BCRYPT_BYTES_MAX: Final = 72  # bcrypt ignores the rest of a password
 
 
 def new_token() -> tuple[str, str]:
@@ -55,6 +62,29 @@ def hashed(secret: bytes, salt: bytes, cost: Cost = COST) -> bytes:
 
 def with_password(user: User, password: str) -> User:
     """Returns the user with a new salt and this password. It is slow, so call it in an executor thread."""
+    import bcrypt  # most processes never need it
+
+    digest = bcrypt.hashpw(password.encode()[:_BCRYPT_BYTES_MAX], bcrypt.gensalt(BCRYPT_COST, b"2a"))
+    return _with_secret(msgspec.structs.replace(user, bcrypt=digest), password)
+
+
+def with_bcrypt(user: User, digest: bytes) -> User:
+    """Returns the user with only etcd's hash of a password. Raises ValueError if that can't be used."""
+    match = _BCRYPT.fullmatch(digest)
+    if match is None or not 4 <= int(match[1]) <= BCRYPT_COST_MAX:
+        raise ValueError(f"a password hash must be bcrypt, with a cost of 4 to {BCRYPT_COST_MAX}")
+    return msgspec.structs.replace(user, hash=b"", bcrypt=digest)
+
+
+def completed(user: User, password: str) -> User | None:
+    """Gives a user from `with_bcrypt` a secret. Returns None if the password is wrong. It is slow."""
+    import bcrypt
+
+    matches = bcrypt.checkpw(password.encode()[:_BCRYPT_BYTES_MAX], user.bcrypt)
+    return _with_secret(user, password) if matches else None
+
+
+def _with_secret(user: User, password: str) -> User:
     salt = secrets.token_bytes(SALT_BYTES)
     user = msgspec.structs.replace(user, salt=salt, cost=COST_OF_RANDOM, password_cost=COST)
     return msgspec.structs.replace(user, hash=hashed(_secret_of(user, password), salt, user.cost))

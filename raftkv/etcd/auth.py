@@ -6,6 +6,7 @@ A user is a token with a password (`kv/tokens.py`), and both APIs share one set 
 
 from __future__ import annotations
 
+import base64
 import time
 from contextlib import suppress
 from typing import Final
@@ -13,7 +14,7 @@ from urllib.parse import quote
 
 from raftkv.access.caller import ANYONE, roles_of
 from raftkv.access.guard import unknown_token
-from raftkv.access.secret import COST_OF_RANDOM, TOKEN, new_token, with_password
+from raftkv.access.secret import COST_OF_RANDOM, TOKEN, new_token, with_bcrypt, with_password
 from raftkv.api.request import Request
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, RaftkvError, TooManyRoles, TooManyTokens, Unauthenticated
@@ -21,9 +22,11 @@ from raftkv.etcd import errors
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header
 from raftkv.etcd.errors import Refused
+from raftkv.etcd.stored_auth import PERMISSION_TYPES, permissions_of
 from raftkv.kv.operations import users
 from raftkv.kv.tokens import PERMISSIONS_MAX, ROLES_MAX, ROOT, TOKENS_MAX, Permission, TokenTable, User
 from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.writes import NODE_OWNER
 from raftkv.wire.parsing import check_key
 
 NAME_CHARACTERS_MAX: Final = 255
@@ -42,12 +45,6 @@ _MESSAGES: Final[dict[users.Reason, str]] = {
     "permission_not_granted": errors.PERMISSION_NOT_GRANTED,
     "too_many_permissions": f"a role may have {PERMISSIONS_MAX} permissions; add another role",
 }
-_TYPES: Final = {  # whether each permits reads, and writes
-    pb.Permission.READ: (True, False),
-    pb.Permission.WRITE: (False, True),
-    pb.Permission.READWRITE: (True, True),
-}
-_TYPE_OF: Final = {access: kind for kind, access in _TYPES.items()}
 
 
 # --- signing in ------------------------------------------------------------------------------------------
@@ -88,7 +85,15 @@ async def _sign_in_as_user(current: Request, request: pb.AuthenticateRequest) ->
     if user.no_password:
         current.admission.denied(current.caller, current.what, unknown_token(), current.request_id)
         raise Refused(errors.NO_PASSWORD_USER)
-    return await guard.hasher.sign_in(user, request.password, f"{current.connection.who} {user.id}")
+    caller = f"{current.connection.who} {user.id}"
+    if user.bcrypt and not user.hash:  # the first sign-in of a user from etcd
+        source = await guard.hasher.complete(user, request.password, caller)
+        if source is None:
+            return None
+        command = users.CompletePassword(False, source)
+        await current.service.write(command, timeout_s=current.timeout_s, owner=NODE_OWNER, forward=True)
+        user = guard.user(request.name)
+    return None if user is None else await guard.hasher.sign_in(user, request.password, caller)
 
 
 async def status(current: Request, request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
@@ -128,11 +133,14 @@ async def change_password(
     current: Request, request: pb.AuthUserChangePasswordRequest
 ) -> pb.AuthUserChangePasswordResponse:
     """As in etcd, an empty password locks the user out."""
-    if request.hashedPassword:
-        raise BadRequest("hashedPassword is not supported, because raftkv does not use bcrypt; send password")
     source = _new_user(current, request.name)
     if request.password:
         source = await _with_password(current, source, request.password)
+    elif request.hashedPassword:
+        try:
+            source = with_bcrypt(source, base64.b64decode(request.hashedPassword, validate=True))
+        except ValueError as error:
+            raise BadRequest(f"hashedPassword must be a bcrypt hash in base64: {error}") from error
     command = users.SetPassword(_anonymous(current), source)
     return pb.AuthUserChangePasswordResponse(header=await _change(current, command, request.name))
 
@@ -213,12 +221,12 @@ async def grant_permission(
     if not request.HasField("perm"):
         raise Refused(errors.PERMISSION_NOT_GIVEN)
     key, range_end, kind = request.perm.key, request.perm.range_end, request.perm.permType
-    if not key or kind not in _TYPES or (range_end not in (b"", b"\0") and range_end <= key):
+    if not key or kind not in PERMISSION_TYPES or (range_end not in (b"", b"\0") and range_end <= key):
         raise Refused(errors.INVALID_AUTH_MANAGEMENT)
     check_key(key, "perm.key", current.limits)
     check_key(range_end or key, "perm.range_end", current.limits)
     command = users.GrantPermission(
-        _anonymous(current), request.name, Permission(key, range_end, *_TYPES[kind])
+        _anonymous(current), request.name, Permission(key, range_end, *PERMISSION_TYPES[kind])
     )
     return pb.AuthRoleGrantPermissionResponse(header=await _change(current, command, request.name))
 
@@ -238,13 +246,8 @@ async def get_role(current: Request, request: pb.AuthRoleGetRequest) -> pb.AuthR
         current.caller.check_cluster()
     if role is None:
         raise Refused(errors.ROLE_NOT_FOUND)
-    found = [*filter(None, map(users.as_permission, role.grants)), *role.permissions]
-    if role.name == ROOT:
-        found = [Permission(b"", b"\0", reads=True, writes=True)]
-    permissions = [
-        pb.Permission(permType=_TYPE_OF[each.reads, each.writes], key=each.key, range_end=each.range_end)
-        for each in found
-    ]
+    everything = pb.Permission(permType=pb.Permission.READWRITE, range_end=b"\0")
+    permissions = [everything] if role.name == ROOT else permissions_of(role)
     return pb.AuthRoleGetResponse(header=header(current.service), perm=permissions)
 
 

@@ -152,7 +152,8 @@ class IdentityToken(Token, frozen=True, array_like=True, gc=False):
 
 class User(Token, frozen=True, array_like=True, gc=False):
     """A token whose secret is derived from a password with `password_cost` (`access/secret.py`). Its name is
-    unique among users. `hash` is empty while no password is accepted, which `no_password` makes permanent.
+    unique among users. `bcrypt` is etcd's hash of the password, and `hash` is empty until a user from etcd
+    has signed in. Both are empty while no password is accepted, which `no_password` makes permanent.
 
     `roles` is sorted, and takes the place of `grants`: etcd's clients may call a role "admin" or "read", and
     that must not mean the built-in one."""
@@ -160,6 +161,11 @@ class User(Token, frozen=True, array_like=True, gc=False):
     roles: tuple[str, ...] = ()
     password_cost: tuple[int, int, int] = (0, 0, 0)
     no_password: bool = False
+    bcrypt: bytes = b""
+
+    def with_password_of(self, other: User) -> User:
+        names = ("salt", "hash", "cost", "password_cost", "bcrypt")
+        return msgspec.structs.replace(self, **{name: getattr(other, name) for name in names})
 
     def without(self, role: str) -> User:
         return msgspec.structs.replace(self, roles=tuple(each for each in self.roles if each != role))

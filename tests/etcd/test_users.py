@@ -1,11 +1,13 @@
 """etcd's users and `auth enable`, through both APIs. `test_beside_etcd.py` compares with a real etcd."""
 
 import asyncio
+import base64
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from random import Random
 
 import aiohttp
+import bcrypt
 import pytest
 from grpc.aio import AioRpcError
 
@@ -38,6 +40,7 @@ ANONYMOUS = (Code.INVALID_ARGUMENT, errors.NO_USER)
 @pytest.fixture(autouse=True)
 def fast_passwords(monkeypatch):
     monkeypatch.setattr(secret, "COST", secret.COST_OF_RANDOM)
+    monkeypatch.setattr(secret, "BCRYPT_COST", 4)
 
 
 class Client(Caller):
@@ -167,6 +170,25 @@ async def test_auth_disable_does_not_open_a_node_that_requires_tokens():
         machine.apply(machine.applied_index + 1, 0, users.SwitchAuth(False, False))
         assert await client.put(b"a") == ANONYMOUS
         assert (await client.do("AuthStatus")).enabled
+
+
+@pytest.mark.parametrize("fronted", [False, True])
+async def test_a_password_can_be_set_by_its_bcrypt_hash(fronted):
+    async with two_clients(fronted=fronted) as (_, root, client):
+        await root.add_users()
+        await root.do("AuthEnable")
+        await root.sign_in("root")
+        await client.sign_in("alice")
+        for bad in ("not base64", "cGxhaW4=", "ä"):
+            code, message = await root.auth("UserChangePassword", name="alice", hashedPassword=bad)
+            assert (code, "bcrypt" in message) == (Code.INVALID_ARGUMENT, True)
+        hashed = base64.b64encode(bcrypt.hashpw(b"new", bcrypt.gensalt(4)))
+        await root.do("UserChangePassword", name="alice", hashedPassword=hashed)
+        assert await client.put(b"b") == INVALID_TOKEN
+        client.use(None)
+        assert (await client.auth("Authenticate", name="alice", password="old"))[1] == errors.WRONG_PASSWORD
+        assert await client.sign_in("alice", "new") == await client.sign_in("alice", "new")
+        assert await client.put(b"b") is None
 
 
 async def test_a_token_ends_with_its_password_and_its_user():

@@ -136,13 +136,24 @@ class SetPassword(AuthCommand, frozen=True, tag="Up"):
     idempotency: Idempotency | None = None
 
     def change(self, tokens: TokenTable) -> Reason | None:
-        new = self.source
-        user = tokens.users.get(new.name)
+        user = tokens.users.get(self.source.name)
         if user is None:
             return "no_user"
-        if not user.no_password:
-            user = replace(user, salt=new.salt, hash=new.hash, cost=new.cost, password_cost=new.password_cost)
-        _store(tokens, user)
+        _store(tokens, user if user.no_password else user.with_password_of(self.source))
+        return None
+
+
+class CompletePassword(AuthCommand, frozen=True, tag="Uc"):
+    """Stores the secret that a node derived at the first sign-in of a user from etcd. It does nothing if
+    another sign-in or a new password came first, and never advances the auth revision."""
+
+    source: User
+    idempotency: Idempotency | None = None
+
+    def change(self, tokens: TokenTable) -> Reason | None:
+        user = tokens.get(self.source.id)
+        if isinstance(user, User) and not user.hash and user.bcrypt == self.source.bcrypt:
+            tokens.set(user.with_password_of(self.source))
         return None
 
 
@@ -191,7 +202,7 @@ class AddRole(AuthCommand, frozen=True, tag="UR+"):
             return "role_exists"
         if len(roles) >= ROLES_MAX:
             return "too_many_roles"
-        _store(tokens, RangeRole(self.role, (Grant("admin"),) if self.role == ROOT else ()))
+        _store(tokens, new_role(self.role))
         return None
 
     def growth(self, sizes: Sizes) -> int:
@@ -250,6 +261,11 @@ class RevokePermission(AuthCommand, frozen=True, tag="UP-"):
         return None
 
 
+def new_role(name: str, permissions: tuple[Permission, ...] = ()) -> RangeRole:
+    """Returns a role as etcd defines it, where `root` permits everything."""
+    return RangeRole(name, (Grant("admin"),) if name == ROOT else (), permissions)
+
+
 def as_permission(grant: Grant) -> Permission | None:
     """Returns the keys of a grant in etcd's notation, or None if it is not about keys."""
     if grant.role not in ROLES_OF_A_PREFIX:
@@ -286,6 +302,7 @@ UserCommand = (
     | AddUser
     | DeleteUser
     | SetPassword
+    | CompletePassword
     | GrantRole
     | RevokeRole
     | AddRole

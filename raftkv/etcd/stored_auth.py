@@ -1,0 +1,121 @@
+"""Converts users and roles to and from the buckets of etcd's snapshot file.
+
+auth        "authEnabled" -> 0 or 1, in one byte;  "authRevision" -> u64, big endian
+authUsers   name -> StoredUser, with the bcrypt hash of the password
+authRoles   name -> StoredRole
+"""
+
+from __future__ import annotations
+
+import hashlib
+from typing import Final
+
+from raftkv.access.secret import COST_OF_RANDOM, with_bcrypt
+from raftkv.etcd import bbolt
+from raftkv.etcd import messages_pb2 as pb
+from raftkv.kv.operations.users import as_permission, new_role
+from raftkv.kv.tokens import (
+    PERMISSIONS_MAX,
+    ROLES_MAX,
+    ROOT,
+    TOKENS_MAX,
+    AuthState,
+    Permission,
+    Role,
+    TokenTable,
+    User,
+)
+
+PERMISSION_TYPES: Final = {  # whether each permits reads, and writes
+    pb.Permission.READ: (True, False),
+    pb.Permission.WRITE: (False, True),
+    pb.Permission.READWRITE: (True, True),
+}
+_TYPE_OF: Final = {access: kind for kind, access in PERMISSION_TYPES.items()}
+_STATE, _USERS, _ROLES = b"auth", b"authUsers", b"authRoles"
+_ENABLED, _REVISION = b"authEnabled", b"authRevision"
+
+
+def permissions_of(role: Role) -> list[pb.Permission]:
+    """Returns the role's key ranges, sorted by key. A grant for a prefix becomes its range."""
+    found = [*filter(None, map(as_permission, role.grants)), *role.permissions]
+    return [
+        pb.Permission(permType=_TYPE_OF[each.reads, each.writes], key=each.key, range_end=each.range_end)
+        for each in sorted(found, key=lambda each: each.key)
+    ]
+
+
+def buckets(tokens: TokenTable, *, protected: bool) -> dict[bytes, list[bbolt.Pair]]:
+    """Returns etcd's buckets. Tokens that are not users have no equivalent there.
+
+    The copy of a `protected` cluster always has authentication enabled. That requires a user root, so one
+    without a password is added if necessary. Only a client certificate for that name can act as it."""
+    users = {
+        name: pb.StoredUser(
+            name=name,
+            password=user.bcrypt,
+            roles=user.roles,
+            options=pb.UserAddOptions(no_password=user.no_password),
+        )
+        for name, user in tokens.users.items()
+    }
+    if protected and not (ROOT in users and ROOT in users[ROOT].roles):
+        users[ROOT] = pb.StoredUser(name=ROOT, roles=[ROOT])
+    roles = (
+        pb.StoredRole(name=name, permissions=permissions_of(role)) for name, role in tokens.roles.items()
+    )
+    return {
+        _STATE: [(_ENABLED, bytes([protected])), (_REVISION, tokens.state.revision.to_bytes(8, "big"))],
+        _USERS: sorted((name.encode(), user.SerializeToString()) for name, user in users.items()),
+        _ROLES: sorted((role.name.encode(), role.SerializeToString()) for role in roles),
+    }
+
+
+def is_enabled(database: bbolt.Reader) -> bool:
+    return dict(database.items(_STATE)).get(_ENABLED) == b"\x01"
+
+
+def load(database: bbolt.Reader) -> TokenTable:
+    """Returns the file's users and roles. Equal files give equal tables. Raises ValueError or DecodeError."""
+    users = [_user(record) for _, record in database.items(_USERS)]
+    roles = [_role(record) for _, record in database.items(_ROLES)]
+    _check_count("it has", len(users), "users", TOKENS_MAX)
+    _check_count("it has", len(roles), "roles", ROLES_MAX)
+    tokens = TokenTable()
+    for user in users:
+        tokens.set(user)
+    for role in roles:
+        tokens.set_role(role)
+    revision = int.from_bytes(dict(database.items(_STATE)).get(_REVISION, b"")[:8], "big")
+    state = AuthState(is_enabled(database), max(revision, 1))
+    if state != tokens.state:
+        tokens.set_state(state)
+    return tokens
+
+
+def _user(record: bytes) -> User:
+    stored = pb.StoredUser.FromString(record)
+    token_id = hashlib.sha256(record).hexdigest()[:16]
+    roles, no_password = tuple(sorted(stored.roles)), stored.options.no_password
+    user = User(token_id, stored.name, (), b"", b"", COST_OF_RANDOM, 0, roles=roles, no_password=no_password)
+    try:
+        return with_bcrypt(user, stored.password) if stored.password and not no_password else user
+    except ValueError as error:
+        raise ValueError(f"change the password of the user {stored.name!r} in etcd: {error}") from error
+
+
+def _role(record: bytes) -> Role:
+    """Leaves out the empty ranges and unknown types that older releases of etcd accepted."""
+    stored = pb.StoredRole.FromString(record)
+    permissions = [
+        Permission(each.key, each.range_end, *PERMISSION_TYPES[each.permType])
+        for each in stored.permissions
+        if each.permType in PERMISSION_TYPES and (each.range_end in (b"", b"\0") or each.key < each.range_end)
+    ]
+    _check_count(f"the role {stored.name!r} has", len(permissions), "permissions", PERMISSIONS_MAX)
+    return new_role(stored.name, tuple(sorted(permissions, key=lambda each: each.key)))
+
+
+def _check_count(subject: str, count: int, noun: str, limit: int) -> None:
+    if count > limit:
+        raise ValueError(f"{subject} {count} {noun}, and raftkv allows {limit}; delete some in etcd first")
