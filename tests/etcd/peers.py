@@ -3,12 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-import fcntl
 import json
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
-from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -18,27 +16,12 @@ import grpc.aio
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from cluster.local import find_base_port
-from loadtest.bench.load import LoadFailed, build
+from cluster.local import PORTS_A_NODE, find_base_port
 from raftkv.etcd.messages_pb2 import WatchRequest
 from raftkv.etcd.methods import AUTH, methods
 
 ETCD = shutil.which("etcd")
 AUTH_METHODS = {each.name: each for each in methods() if each.service == AUTH}
-BUILT = Path(__file__).parents[2] / ".venv" / "programs"
-
-
-@cache
-def newest_etcd() -> str | None:
-    """Returns etcd 3.7 if Go can build it, which takes minutes once, and otherwise the installed etcd."""
-    BUILT.mkdir(parents=True, exist_ok=True)
-    with (BUILT / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)  # several pytest processes may get here at once
-        try:
-            build("etcd-server", BUILT)
-        except LoadFailed:
-            return ETCD
-    return str(BUILT / "etcd-server")
 
 
 class Caller:
@@ -53,6 +36,10 @@ class Caller:
     def use(self, token: str | None) -> None:
         """Sends this token with gRPC calls from now on."""
         self._metadata = () if token is None else (("token", token),)
+
+    def require_leader(self) -> None:
+        """Acts like the Go client's `WithRequireLeader` from now on."""
+        self._metadata += (("hasleader", "true"),)
 
     async def auth(self, method: str, **fields: Any) -> Any:
         """Calls a method of the Auth service, as `ask` does."""
@@ -118,26 +105,42 @@ class Caller:
 
 
 @asynccontextmanager
-async def real_etcd(folder: Path, program: str | None = ETCD) -> AsyncIterator[int]:
-    """Runs etcd on loopback, and gives its port."""
+async def real_etcd(folder: Path, program: str | None = ETCD, *options: str) -> AsyncIterator[int]:
+    """Runs one etcd on loopback, with its data in `folder / "etcd"`, and yields its port."""
     assert program is not None
-    port = find_base_port(1)
-    url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{port + 1}"
-    with (folder / "etcd.log").open("wb") as log:
-        process = await asyncio.create_subprocess_exec(
-            *(program, "--name", "peer", "--data-dir", str(folder / "etcd")),
-            *("--listen-client-urls", url, "--advertise-client-urls", url),
-            *("--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url),
-            *("--initial-cluster", f"peer={peer_url}", "--unsafe-no-fsync", "--bcrypt-cost=4"),
-            stdout=log,
-            stderr=log,
-        )
+    async with etcd_cluster(folder, program, ["etcd"], *options) as members:
+        yield next(iter(members))
+
+
+@asynccontextmanager
+async def etcd_cluster(
+    folder: Path, program: str, names: list[str], *options: str
+) -> AsyncIterator[dict[int, asyncio.subprocess.Process]]:
+    """Runs an etcd cluster on loopback, and yields its processes by client port."""
+    base = find_base_port(len(names))
+    ports = {name: base + number * PORTS_A_NODE for number, name in enumerate(names)}
+    peers = ",".join(f"{name}=http://127.0.0.1:{port + 1}" for name, port in ports.items())
+    members = {}
     try:
-        await _answers(port, process)
-        yield port
+        for name, port in ports.items():
+            url, peer_url = f"http://127.0.0.1:{port}", f"http://127.0.0.1:{port + 1}"
+            with (folder / f"{name}.log").open("wb") as log:
+                members[port] = await asyncio.create_subprocess_exec(
+                    *(program, "--name", name, "--data-dir", str(folder / name)),
+                    *("--listen-client-urls", url, "--advertise-client-urls", url),
+                    *("--listen-peer-urls", peer_url, "--initial-advertise-peer-urls", peer_url),
+                    *("--initial-cluster", peers, "--unsafe-no-fsync", "--bcrypt-cost=4", *options),
+                    stdout=log,
+                    stderr=log,
+                )
+        for port, process in members.items():
+            await _answers(port, process)
+        yield members
     finally:
-        process.kill()
-        await process.wait()
+        for process in members.values():
+            if process.returncode is None:
+                process.kill()
+            await process.wait()
 
 
 async def _answers(port: int, process: asyncio.subprocess.Process) -> None:

@@ -28,7 +28,8 @@ from raftkv.etcd.errors import NO_USER
 from raftkv.etcd.methods import WATCH, methods
 from raftkv.etcd.watching import ALL_WATCHES
 from tests.contract.conftest import start_node
-from tests.etcd.peers import ETCD, Caller, newest_etcd, real_etcd
+from tests.etcd.peers import ETCD, Caller, real_etcd
+from tests.etcd.programs import newest
 
 pytestmark = pytest.mark.skipif(ETCD is None, reason="needs the package etcd-server")
 
@@ -54,7 +55,7 @@ ENDS_SESSIONS = (
 @pytest.fixture(params=["installed", pytest.param("newest", marks=pytest.mark.soak)])
 async def both(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[tuple[Caller, Caller]]:
     """Ours, and etcd's."""
-    program = ETCD if request.param == "installed" else await asyncio.to_thread(newest_etcd)
+    program = ETCD if request.param == "installed" else await asyncio.to_thread(newest, "etcd")
     node = await start_node(Limits(), other=etcd_api())
     node.consensus.keep_history(level=5)
     node.consensus.leadership = replace(node.consensus.leadership, level=5)
@@ -87,10 +88,8 @@ async def test_users_and_permissions_behave_as_in_etcd(
     both: tuple[Caller, Caller], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Random callers manage users and roles, switch authentication on and off, and use keys."""
-    version = await both[1].ask("/etcdserverpb.Maintenance/Status", etcd.StatusRequest(), etcd.StatusResponse)
-    if tuple(map(int, version.version.split(".")[:2])) < (3, 7):
-        pytest.skip("older releases of etcd check fewer permissions")
     monkeypatch.setattr(secret, "COST", secret.COST_OF_RANDOM)
+    monkeypatch.setattr(secret, "BCRYPT_COST", 4)
     random = Random(0)
     keys, access = Requests(random), AccessRequests(random)
     passwords: dict[str, str] = {}
