@@ -36,7 +36,7 @@ from raftkv.etcd.messages_pb2 import (
     StatusResponse,
 )
 from raftkv.service.kv_service import KVService
-from raftkv.service.past import scan_at
+from raftkv.service.past import table_at
 from raftkv.service.reads import LINEARIZABLE
 
 # The etcd release that raftkv reports. Clients use it to decide which features to request.
@@ -100,17 +100,13 @@ async def hash_keys(request: Request, asked: HashKVRequest) -> HashKVResponse:
 
 async def _hash(service: KVService, revision: int) -> tuple[int, int]:
     """Returns the revision and the hash of all items at it. A `revision` of 0 means the current one."""
-    machine = service.machine
+    items = service.machine.items
+    if 0 < revision < service.machine.revision:
+        items = await table_at(lambda: service.machine, revision, b"", None, ALL)
+    else:
+        revision = service.machine.revision
     found = 0
-    if 0 < revision < machine.revision:
-        keys, records = await scan_at(lambda: service.machine, revision, b"", None, ALL)
-        for number, (key, value) in enumerate(zip(keys, records, strict=True)):
-            found = crc32(value, crc32(key, found))
-            if number % HASHED_AT_ONCE == 0:
-                await asyncio.sleep(0)
-        return revision, found
-    revision = machine.revision
-    with closing(machine.view(b"", None)) as view:
+    with closing(items.view()) as view:
         while not view.is_over:
             for key, value in zip(*view.read(HASHED_AT_ONCE), strict=True):
                 found = crc32(value, crc32(key, found))

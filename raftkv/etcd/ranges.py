@@ -18,8 +18,9 @@ from raftkv.kv.operations.get import GotRange, Order
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
 from raftkv.kv.record import Key
+from raftkv.service import scans
 from raftkv.service.reads import Freshness
-from raftkv.service.scans import Selection, scan
+from raftkv.service.scans import Selection
 from raftkv.wire.problems import NotImplementedHere
 
 ALL: Final = ALL_KEYS
@@ -64,15 +65,16 @@ def get_range(request: RangeRequest) -> GetRange:
     )
 
 
-async def select(current: Request, request: RangeRequest) -> Selection:
-    """Reads the range from this node's state. Raises Compacted, and Refused for a future revision."""
+async def select(current: Request, request: RangeRequest) -> tuple[Selection, int]:
+    """Reads the range from this node's state, and counts its keys. Raises Compacted, and Refused for a future
+    revision."""
     service, revision = current.service, request.revision
     if revision > service.machine.revision:
         raise Refused(FUTURE_REVISION)
     if revision > 0 and revision < compacted(service.machine):
         raise Compacted(revision, oldest_revision=compacted(service.machine))
-    query = get_range(request)
-    return await scan(lambda: service.machine, query, revision if revision > 0 else None, current.next_turn)
+    at = revision if revision > 0 else None
+    return await scans.select(lambda: service.machine, get_range(request), at, current.next_turn)
 
 
 async def read_range(current: Request, request: RangeRequest) -> bytes | LargeMessage:
@@ -126,7 +128,7 @@ async def _read(
     current.admission.recheck_token(current.caller)
     # Clients watch from the header's revision on, so it must not move while the keys are read.
     began = header(service)
-    selection = await select(current, request)
+    selection, count = await select(current, request)
     keys, records = selection.keys, selection.records
     more = 0 < request.limit < len(keys)
     if more:
@@ -139,7 +141,7 @@ async def _read(
     for part in selection.parts(PART_BYTES, keys_only=request.keys_only):
         parts.append(partial(encode, part))
         await current.next_turn()
-    return RangeResponse(header=began, more=more, count=selection.count), parts, selection.memory_bytes
+    return RangeResponse(header=began, more=more, count=count), parts, selection.memory_bytes
 
 
 def range_response(header: ResponseHeader, request: RangeRequest, found: GotRange) -> RangeResponse:

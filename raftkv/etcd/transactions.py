@@ -94,15 +94,13 @@ async def _read_past(request: Request, reads: Sequence[RangeRequest]) -> Past:
     past: Past = {}
     size_bytes, most = 0, request.service.writes.etcd_response_bytes_max
     for each in reads:
-        selection = await select(request, each)
-        size_bytes += sum(map(len, selection.keys)) + (
-            0 if each.keys_only else sum(map(len, selection.records))
-        )
+        selection, count = await select(request, each)
+        size_bytes += sum(selection.sizes(keys_only=each.keys_only))
         if size_bytes > most:
             raise response_too_large(most)
         items = partial(tuple[Item, ...], selection.items(keys_only=each.keys_only))
         found = await asyncio.to_thread(items) if len(selection.keys) > KEYS_PER_STEP else items()
-        past[each.SerializeToString()] = GotRange(found, selection.count)
+        past[each.SerializeToString()] = GotRange(found, count)
     return past
 
 

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator
 from raftkv.errors import Compacted
 from raftkv.kv import record
 from raftkv.kv.history import Segment
-from raftkv.kv.image import Page, Section
 from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key, Record
 from raftkv.kv.table import Table
@@ -22,7 +21,7 @@ SCANNED_AT_ONCE = 1_000
 
 
 class Past:
-    """The state at a `revision` in the history. Read it like a `Machine` once `steps` is exhausted.
+    """The state at a `revision` in the history. It is in `items` once `steps` is exhausted.
 
     `rows` is the number of rows wanted, and `row_of` maps a key to its row. If several keys share a row, only
     the first is kept.
@@ -32,14 +31,12 @@ class Past:
         "_changes",
         "_end",
         "_found",
-        "_items",
         "_machine",
         "_noted",
         "_row_of",
         "_rows",
         "_start",
-        "keys",
-        "records",
+        "items",
         "revision",
     )
 
@@ -53,16 +50,14 @@ class Past:
         row_of: Callable[[Key], Key] = lambda key: key,
     ) -> None:
         self.revision = revision
-        self.keys: list[Key] = []  # the result, in order
-        self.records: list[Record] = []
+        self.items = Table()
+        self.items.extra_bytes = machine.items.extra_bytes
         self._machine = machine
         self._start = start
         self._end = end  # lowered once enough rows have been found
         self._rows = rows
         self._row_of = row_of
         self._found: dict[Key, tuple[Key, Record]] = {}  # by row
-        self._items = Table()
-        self._items.extra_bytes = machine.items.extra_bytes
         self._changes: deque[Segment] = deque()  # after `revision`; the history may drop them meanwhile
         self._noted = revision
 
@@ -74,15 +69,8 @@ class Past:
         pairs = sorted(self._found.values())
         for at in range(0, len(pairs), SCANNED_AT_ONCE):
             keys, records = zip(*pairs[at : at + SCANNED_AT_ONCE], strict=True)
-            self.keys += keys
-            self.records += records
-            self._items.extend(keys, records)
+            self.items.extend(keys, records)
             yield
-
-    def scan_page(self, start: Key, end: Key | None, limit: int, bytes_max: int | None = None) -> Page:
-        """See `Machine.scan_page`."""
-        keys, records, _ = self._items.read(start, end, limit, bytes_max)
-        return Page(Section.ITEMS, keys, records)
 
     def _find_what_is_there(self) -> Iterator[None]:
         following: Key | None = self._start

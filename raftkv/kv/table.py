@@ -376,6 +376,13 @@ class TableView:
             overlay._drop_blocks_below(self._next)
         return keys, values
 
+    def skip_to(self, key: bytes | None) -> None:
+        """Leaves out the keys below `key`, or all that remain if it is None."""
+        if key is None:
+            self.close()
+        elif self._next is not None:
+            self._next = max(self._next, key)
+
     def close(self) -> None:
         """Idempotent."""
         self._next = None
@@ -395,8 +402,10 @@ def _count_below(bound: bytes, block: Block) -> int:
     return sum(map(bound.__gt__, block))
 
 
-def _within(block: Block, start: bytes, upper: bytes | None) -> Iterator[bytes]:
-    return (key for key in block if key >= start and (upper is None or key < upper))
+def _within(block: Block, start: bytes, upper: bytes | None) -> list[bytes]:
+    if upper is None:
+        return [key for key in block if key >= start]
+    return [key for key in block if start <= key < upper]
 
 
 def _lower(one: bytes | None, other: bytes | None) -> bytes | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from collections.abc import AsyncIterator, Iterable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from typing import Any
 
 import msgspec
@@ -14,10 +14,12 @@ from raftkv.api.request import Request, Streamed, bounded, no_body
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
 from raftkv.errors import BadRequest
+from raftkv.kv import record
 from raftkv.kv.operations import DeletePrefix, DeleteRange
 from raftkv.kv.operations.delete import Deleted, RangeDeleted
-from raftkv.model import Item, key_fields
-from raftkv.service.ranges import Folded, Range, RangePage, bounds_of
+from raftkv.model import key_fields
+from raftkv.rest.pages import Range
+from raftkv.service.scans import FOLDED, Selection, scan
 from raftkv.wire.parsing import wants_ndjson
 from raftkv.wire.responses import NDJSON, Response, encode_json, envelope, json_response, key_lists
 
@@ -39,66 +41,61 @@ async def list_keys(request: Request) -> Response | Streamed:
     )
     await no_body(request)
     await read_barrier(request)
-    if not await has_changed(request, *bounds_of(wanted)):
+    if not await has_changed(request, *wanted.bounds()):
         return not_changed(query["after"])
-    cursor, revision = query.get("cursor"), query.get("revision")
-    if revision is None:
-        page = request.service.page(wanted, limit=limit, cursor=cursor)
-    else:
-        page = await request.service.page_at(revision, wanted, limit=limit, cursor=cursor)
+    service = request.service
+    page = await scan(
+        lambda: service.machine,
+        *wanted.bounds(query.get("cursor")),
+        pause=request.next_turn,
+        revision=query.get("revision"),
+        limit=limit,
+        bytes_max=service.list_bytes_max,
+        fold=wanted.fold if wanted.delimiter else None,
+    )
     request.revision = page.revision  # clients start watching from this revision
+    cursor = None if page.following is None else wanted.cursor(page.following)
     keys_only = query.get("keys_only", False)
     if wants_ndjson(request.headers):
-        headers = () if page.cursor is None else (("Raftkv-Next-Cursor", page.cursor),)
-        head, parts = Response(200, content_type=NDJSON, headers=headers), _lines(page, keys_only)
+        headers = () if cursor is None else (("Raftkv-Next-Cursor", cursor),)
+        head, parts = Response(200, content_type=NDJSON, headers=headers), _lines(page, cursor, keys_only)
     else:
-        head, parts = Response(200), _object(page, keys_only, folds=bool(wanted.delimiter))
-    if page.size >= STREAMED_BYTES_MIN:
-        return Streamed(head, _in_turns(request, parts), holds=page.size)
+        head, parts = Response(200), _object(page, cursor, keys_only, folds=bool(wanted.delimiter))
+    size_bytes = sum(page.sizes())
+    if size_bytes >= STREAMED_BYTES_MIN:
+        return Streamed(head, _in_turns(request, parts), holds=size_bytes)
     return msgspec.structs.replace(head, body=b"".join(parts))
 
 
-def _object(page: RangePage, keys_only: bool, *, folds: bool) -> Iterator[bytes]:
+def _object(page: Selection, cursor: str | None, keys_only: bool, *, folds: bool) -> Iterator[bytes]:
     yield b'{"revision":%d,"items":[' % page.revision
     prefixes: list[bytes] = []
     between = b""
-    for rows in _parts(page.rows):
-        items = [envelope(row, keys_only=keys_only) for row in rows if isinstance(row, Item)]
-        prefixes += [row.prefix for row in rows if isinstance(row, Folded)]
+    for part in page.parts(PART_BYTES, keys_only=False):
+        rows = list(zip(page.keys[part], page.records[part], strict=True))
+        items = [_item(key, found, keys_only) for key, found in rows if found != FOLDED]
+        prefixes += [key for key, found in rows if found == FOLDED]
         if items:
             yield between + encode_json(items)[1:-1]
             between = b","
     folded: dict[str, Any] = key_lists(prefixes, "prefixes") if folds else {}
-    yield b"]," + encode_json({**folded, "next_cursor": page.cursor})[1:]
+    yield b"]," + encode_json({**folded, "next_cursor": cursor})[1:]
 
 
-def _lines(page: RangePage, keys_only: bool) -> Iterator[bytes]:
+def _lines(page: Selection, cursor: str | None, keys_only: bool) -> Iterator[bytes]:
     """Yields a line per item or folded prefix in key order, then `next_cursor` if there are more."""
-    for rows in _parts(page.rows):
-        lines = [
-            encode_json(
-                key_fields(row.prefix, "prefix")
-                if isinstance(row, Folded)
-                else envelope(row, keys_only=keys_only)
-            )
-            for row in rows
-        ]
-        yield b"".join(line + b"\n" for line in lines)
-    if page.cursor is not None:
-        yield encode_json({"next_cursor": page.cursor}) + b"\n"
+    for part in page.parts(PART_BYTES, keys_only=False):
+        rows = (
+            key_fields(key, "prefix") if found == FOLDED else _item(key, found, keys_only)
+            for key, found in zip(page.keys[part], page.records[part], strict=True)
+        )
+        yield b"".join(encode_json(row) + b"\n" for row in rows)
+    if cursor is not None:
+        yield encode_json({"next_cursor": cursor}) + b"\n"
 
 
-def _parts(rows: Iterable[Item | Folded]) -> Iterator[list[Item | Folded]]:
-    """Splits the rows into parts. A part ends with the value that brings it to `PART_BYTES`."""
-    part: list[Item | Folded] = []
-    size = 0
-    for row in rows:
-        part.append(row)
-        size += len(row.value) if isinstance(row, Item) else 0
-        if size >= PART_BYTES:
-            yield part
-            part, size = [], 0
-    yield part
+def _item(key: bytes, found: bytes, keys_only: bool) -> object:
+    return envelope(record.item(key, found), keys_only=keys_only)
 
 
 async def _in_turns(request: Request, parts: Iterator[bytes]) -> AsyncIterator[bytes]:

@@ -11,7 +11,6 @@ read the state machine directly once `reads.py` has found it fresh enough.
     reads.py          waits until this node's data is fresh enough for a read
     writes.py         admits a write, proposes or forwards it, and reports its outcome
     idempotency.py    tracks the idempotency keys of writes in flight
-    ranges.py         pages of keys, and their cursors
     scans.py          a range of any size at one revision, read in steps
     exports.py        limits the number of concurrent exports
     past.py           reads at an earlier revision

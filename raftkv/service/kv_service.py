@@ -20,8 +20,6 @@ from raftkv.service.consensus import Consensus
 from raftkv.service.exports import Exports
 from raftkv.service.idempotency import IdempotencyKeys
 from raftkv.service.leases import Leases
-from raftkv.service.past import page_at
-from raftkv.service.ranges import Range, RangePage, read_page
 from raftkv.service.reads import LINEARIZABLE, Reads
 from raftkv.service.scans import read_transaction
 from raftkv.service.watches import Watches
@@ -145,17 +143,6 @@ class KVService:
             return Applied(machine.applied_index, command.apply(machine, machine.revision))
         async with self._long_read:  # one at a time, since each holds its whole result in memory
             return await read_transaction(self.machine, command)
-
-    def page(self, wanted: Range, *, limit: int, cursor: str | None) -> RangePage:
-        """Like `read_page`, on the current state. Later pages may show a later revision."""
-        return read_page(self.machine, wanted, limit=limit, cursor=cursor, bytes_max=self.list_bytes_max)
-
-    async def page_at(self, revision: int, wanted: Range, *, limit: int, cursor: str | None) -> RangePage:
-        """Like `page`, at `revision`. Raises the same errors as `past.page_at`."""
-        bytes_max = self.list_bytes_max
-        return await page_at(
-            lambda: self.machine, revision, wanted, limit=limit, cursor=cursor, bytes_max=bytes_max
-        )
 
     def make_history_last(self) -> None:
         """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""

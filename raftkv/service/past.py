@@ -14,7 +14,7 @@ from raftkv.kv.history import Change
 from raftkv.kv.machine import Machine
 from raftkv.kv.past import Past
 from raftkv.kv.record import Key, Record
-from raftkv.service.ranges import Range, RangePage, bounds_of, folded_into, read_page
+from raftkv.kv.table import Table
 
 STEPS_AT_ONCE = 16  # segments of 1,024 changes each; about a millisecond
 
@@ -67,33 +67,26 @@ def check_after(machine: Machine, revision: int, *, linearizable: bool) -> int:
 async def record_at(machine: Callable[[], Machine], revision: int, key: Key) -> Record | None:
     """Returns the key's record at `revision`. `machine()` returns the node's current state machine. Raises
     the same errors as `check_revision`, and NotReady if a snapshot is installed meanwhile."""
-    past = await _walked(machine, Past(machine(), revision, key, key + b"\0", 1))
-    return next(iter(past.scan_page(key, None, 1).records), None)
+    return (await table_at(machine, revision, key, key + b"\0", 1)).get(key)
 
 
-async def page_at(
+async def table_at(
     machine: Callable[[], Machine],
     revision: int,
-    wanted: Range,
-    *,
-    limit: int,
-    cursor: str | None,
-    bytes_max: int,
-) -> RangePage:
-    """Like `read_page`, at `revision`. Raises the same errors as `record_at`."""
-    start, end = bounds_of(wanted, cursor)
-    rows = limit + 1  # one more row shows that there is another page
-    past = Past(machine(), revision, start, end, rows, lambda key: folded_into(wanted, key) or key)
-    await _walked(machine, past)
-    return read_page(past, wanted, limit=limit, cursor=cursor, bytes_max=bytes_max)
-
-
-async def scan_at(
-    machine: Callable[[], Machine], revision: int, start: Key, end: Key | None, limit: int
-) -> tuple[list[Key], list[Record]]:
-    """Returns a range's first `limit` keys and records at `revision`. Raises like `record_at`."""
-    past = await _walked(machine, Past(machine(), revision, start, end, limit))
-    return past.keys[:limit], past.records[:limit]
+    start: Key,
+    end: Key | None,
+    rows: int,
+    fold: Callable[[Key], Key | None] | None = None,
+) -> Table:
+    """Returns the first `rows` rows of a range at `revision`. Of the keys that `fold` maps to the same
+    prefix, it has only the first. Raises like `record_at`."""
+    began = machine()
+    check_revision(began, revision)
+    past = Past(began, revision, start, end, rows, lambda key: (fold and fold(key)) or key)
+    for _ in past.steps():
+        await asyncio.sleep(0)
+    _check_same(machine, began)
+    return past.items
 
 
 async def count_at(machine: Callable[[], Machine], revision: int, start: Key, end: Key | None) -> int:
@@ -118,15 +111,6 @@ async def count_at(machine: Callable[[], Machine], revision: int, start: Key, en
     items = began.items
     more = sum(was - (items.get(key) is not None) for key, was in was_there.items())
     return items.count_within(start, end) + more
-
-
-async def _walked(machine: Callable[[], Machine], past: Past) -> Past:
-    began = machine()
-    check_revision(began, past.revision)
-    for _ in past.steps():
-        await asyncio.sleep(0)
-    _check_same(machine, began)
-    return past
 
 
 def _check_same(machine: Callable[[], Machine], began: Machine) -> None:

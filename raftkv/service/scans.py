@@ -1,7 +1,8 @@
 """Reads a range of any size at one revision, in steps that keep the event loop responsive.
 
-A `Selection` shares its keys and records with the store. It costs two pointers a key, so a protocol can
-encode even a very large one piece by piece without holding a copy of the data.
+`scan` serves the lists of both APIs, now and at an earlier revision. Its `Selection` shares keys and records
+with the store. That costs two pointers a key, so a protocol can encode even a very large one part by part
+without holding a copy of the data.
 """
 
 from __future__ import annotations
@@ -10,7 +11,7 @@ import asyncio
 from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import ExitStack, closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import accumulate
 from operator import add
 from typing import Final
@@ -18,35 +19,45 @@ from typing import Final
 from raftkv.kv import record
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations import Command, Fenced, Get, GetRange, RangeTransaction, Transaction
-from raftkv.kv.operations.operation import Operation
+from raftkv.kv.operations.operation import ALL_KEYS, Operation
 from raftkv.kv.record import Key, Record
-from raftkv.kv.table import TableView
 from raftkv.model import Applied, Item
 from raftkv.service.feeds import Range
-from raftkv.service.past import count_at, scan_at
+from raftkv.service.past import count_at, table_at
 
 KEYS_PER_STEP: Final = 1_001  # a page of 1,000 keys, and the key that shows whether more follow
 POINTER_BYTES: Final = 8
+FOLDED: Final = b""  # the record of a row that stands for all keys with a prefix
 
 Pause = Callable[[], Awaitable[None]]
+Fold = Callable[[Key], Key | None]  # returns the prefix that a key is folded into, if any
 
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """The keys that a read selected, with their records, as they were at `revision`.
-
-    `count` is the number of keys in the whole range, whatever the limit and the filters.
-    """
+    """Keys and their records, as they were at `revision`. If a limit ended the scan before the end of its
+    range, `following` is the key to continue from."""
 
     revision: int
     keys: list[Key]
     records: list[Record]
-    count: int
+    following: Key | None = None
+    has_references: bool = False  # whether any of its values may be in the store
 
     @property
     def memory_bytes(self) -> int:
         """The memory that the selection takes in addition to the store's."""
         return 2 * POINTER_BYTES * len(self.keys)
+
+    def sizes(self, part: slice = slice(None), *, keys_only: bool = False) -> Iterator[int]:
+        """Returns the size of each key and its record. A cold value counts as if it were in memory."""
+        sizes: Iterator[int] = map(len, self.keys[part])
+        if keys_only:
+            return sizes
+        records = self.records[part]
+        if self.has_references:
+            sizes = map(add, sizes, (record.cold_bytes(each) if each else 0 for each in records))
+        return map(add, sizes, map(len, records))
 
     def items(self, *, keys_only: bool) -> Iterator[Item]:
         records = map(record.without_value, self.records) if keys_only else self.records
@@ -55,53 +66,80 @@ class Selection:
     def parts(self, bytes_max: int, *, keys_only: bool) -> Iterator[slice]:
         """Cuts the selection into runs of at most `KEYS_PER_STEP` keys. A run ends with the key that brings
         it to `bytes_max`."""
-        at = 0
-        while at < len(self.keys):
-            step = slice(at, at + KEYS_PER_STEP)
-            sizes = map(len, self.keys[step])
-            totals = list(accumulate(sizes if keys_only else map(add, sizes, map(len, self.records[step]))))
-            count = min(bisect_left(totals, bytes_max) + 1, len(totals))
-            yield slice(at, at + count)
-            at += count
+        for first in range(0, len(self.keys), KEYS_PER_STEP):
+            sizes = self.sizes(slice(first, first + KEYS_PER_STEP), keys_only=keys_only)
+            offsets = list(accumulate(sizes, initial=0))
+            at, count = 0, len(offsets) - 1
+            while at < count:
+                end = min(bisect_left(offsets, offsets[at] + bytes_max, at + 1), count)
+                yield slice(first + at, first + end)
+                at = end
 
 
 async def scan(
-    machine: Callable[[], Machine], query: GetRange, revision: int | None, pause: Pause
+    machine: Callable[[], Machine],
+    start: Key,
+    end: Key | None,
+    *,
+    pause: Pause,
+    revision: int | None = None,
+    limit: int = ALL_KEYS,
+    bytes_max: int | None = None,
+    fold: Fold | None = None,
 ) -> Selection:
-    """Selects what `query` asks for at `revision`, or at the current revision if that is None.
+    """Reads `start <= key < end` in key order, at `revision` or else at the current revision.
+
+    It stops after `limit` rows, or after the row that reaches `bytes_max`. Keys that `fold` maps to the same
+    prefix become one row, which takes one seek however many keys it covers.
 
     `machine()` returns the node's current state machine, and `pause` is awaited between two steps. Writes
-    that are applied meanwhile do not show in the result. `query.bytes_max` is ignored.
+    that are applied meanwhile do not show in the result.
 
-    Raises Compacted, BadRequest for a future revision, and NotReady.
+    With a `revision`, raises Compacted, BadRequest if it is in the future, and NotReady.
     """
-    current, start, end = machine(), query.start, query.end
-    limit = query.limit if query.takes_first_keys or not query.limit else 1 << 62
-    if revision is None or revision == current.revision:
-        revision, count = current.revision, current.items.count_within(start, end)
-        if min(count, limit) <= KEYS_PER_STEP:
-            keys, records, _ = current.items.read(start, end, limit)
-        else:
-            with closing(current.view(start, end)) as view:
-                keys, records = await read_view(view, limit, pause)
+    if revision is None:
+        revision, table = machine().revision, machine().items
+    else:  # One more row shows whether the range goes on.
+        table = await table_at(machine, revision, start, end, limit + 1, fold)
+    found = Selection(revision, [], [], has_references=table.extra_bytes is not None)
+    keys, records, step = found.keys, found.records, KEYS_PER_STEP if fold is None else 1
+    with closing(table.view(start, end)) as view:
+        while len(keys) < limit and (bytes_max is None or bytes_max > 0):
+            if keys:
+                await pause()
+            more_keys, more_records = view.read(min(step, limit - len(keys)), bytes_max)
+            if not more_keys:
+                return found
+            following: Key | None = more_keys[-1] + b"\0"
+            if fold is not None and (prefix := fold(more_keys[0])) is not None:
+                more_keys, more_records, following = [prefix], [FOLDED], prefix_end(prefix)
+                view.skip_to(following)
+            keys.extend(more_keys)
+            records.extend(more_records)
+            if view.is_over:
+                return found
+            assert following is not None
+            start = following
+            if bytes_max is not None:
+                bytes_max -= sum(found.sizes(slice(-len(more_keys), None)))
+        return replace(found, following=start) if view.read(1)[0] else found
+
+
+async def select(
+    machine: Callable[[], Machine], query: GetRange, revision: int | None, pause: Pause
+) -> tuple[Selection, int]:
+    """Like `scan`, with the order and the filters of `query`, whose `bytes_max` is ignored. Also returns the
+    number of keys in the whole range, whatever the limit and the filters."""
+    start, end = query.start, query.end
+    if revision is None or revision == machine().revision:
+        revision, count = None, machine().items.count_within(start, end)
     else:
         count = await count_at(machine, revision, start, end)
-        keys, records = await scan_at(machine, revision, start, end, limit) if limit else ([], [])
-    if not query.takes_first_keys:
-        keys, records = await _filter_and_sort(query, keys, records)
-    return Selection(revision, keys, records, count)
-
-
-async def read_view(view: TableView, limit: int, pause: Pause) -> tuple[list[Key], list[Record]]:
-    """Returns the first `limit` keys of the view and their records."""
-    keys: list[Key] = []
-    records: list[Record] = []
-    while len(keys) < limit and not view.is_over:
-        more_keys, more_records = view.read(min(KEYS_PER_STEP, limit - len(keys)))
-        keys += more_keys
-        records += more_records
-        await pause()
-    return keys, records
+    if not query.limit:
+        return Selection(revision or machine().revision, [], []), count
+    limit = query.limit if query.takes_first_keys else ALL_KEYS
+    found = await scan(machine, start, end, pause=pause, revision=revision, limit=limit)
+    return found if query.takes_first_keys else await _filter_and_sort(query, found), count
 
 
 async def read_transaction(machine: Machine, command: Command) -> Applied:
@@ -151,12 +189,10 @@ def _merged(ranges: Iterable[Range]) -> list[Range]:
     return merged
 
 
-async def _filter_and_sort(
-    query: GetRange, keys: list[Key], records: list[Record]
-) -> tuple[list[Key], list[Record]]:
-    def work() -> tuple[list[Key], list[Record]]:
-        pairs = query.matching(zip(keys, records, strict=True))[: query.limit]
-        return [key for key, _ in pairs], [found for _, found in pairs]
+async def _filter_and_sort(query: GetRange, found: Selection) -> Selection:
+    def work() -> Selection:
+        pairs = query.matching(zip(found.keys, found.records, strict=True))[: query.limit]
+        return replace(found, keys=[key for key, _ in pairs], records=[each for _, each in pairs])
 
     # Sorting a million keys takes a second.
-    return work() if len(keys) <= KEYS_PER_STEP else await asyncio.to_thread(work)
+    return work() if len(found.keys) <= KEYS_PER_STEP else await asyncio.to_thread(work)

@@ -211,9 +211,9 @@ def test_every_revision_of_the_window_reads_as_it_was(
         then = Past(twin, revision, b"k1", b"k7", rows)
         for _ in then.steps():
             run(twin, Put(b"k%d" % (revision % 10), b"meanwhile"))
-        page = then.scan_page(b"", None, 1_000)
+        keys, records, _ = then.items.read(b"", None, 1_000)
         expected = sorted((key, each) for key, each in state.items() if b"k1" <= key < b"k7")
-        assert list(zip(page.keys, map(value, page.records), strict=True)) == expected[:rows]
+        assert list(zip(keys, map(value, records), strict=True)) == expected[:rows]
 
 
 def test_what_was_replaced_and_deleted_counts_towards_the_windows_bytes() -> None:

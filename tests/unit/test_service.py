@@ -7,13 +7,10 @@ from collections.abc import Sequence
 from typing import Any, Literal
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from raftkv.access.secret import COST
 from raftkv.config.limits import Limits
 from raftkv.errors import (
-    BadRequest,
     CommitTimeout,
     Draining,
     InFlight,
@@ -44,7 +41,6 @@ from raftkv.model import Applied, IdempotencyMismatch, Item
 from raftkv.service.capacity import Capacity
 from raftkv.service.idempotency import keyed
 from raftkv.service.kv_service import KVService
-from raftkv.service.ranges import Folded, Range
 from raftkv.service.reads import Freshness
 from raftkv.service.writes import TOGETHER_BYTES_MAX
 from tests.contract.local import LocalConsensus
@@ -396,54 +392,6 @@ def test_a_request_has_the_fingerprint_that_the_release_before_gave_it() -> None
         "ec92dafbac27dd46a34ee49db4159f92",
         "02e4eb72e3e5c1e0e6286314d694f352",
     ]
-
-
-SMALL_KEYS = st.text("ab/", min_size=1, max_size=5).map(str.encode)
-
-
-@given(
-    st.sets(SMALL_KEYS, max_size=25),
-    st.text("ab/", max_size=2).map(str.encode),
-    st.text("ab/", max_size=3).map(str.encode),
-    st.none() | st.text("ab/", min_size=1, max_size=3).map(str.encode),
-    st.sampled_from([b"", b"/", b"a/"]),
-    st.integers(1, 5),
-)
-def test_pages_put_together_are_the_range(
-    stored: set[bytes], prefix: bytes, start: bytes, end: bytes | None, delimiter: bytes, limit: int
-) -> None:
-    consensus, service = make()
-    for number, key in enumerate(sorted(stored)):
-        consensus.machine.apply(number + 1, 0, Put(key, b"v"))
-    wanted = Range(prefix, start, end, delimiter)
-
-    expected: list[bytes] = []
-    for key in sorted(stored):
-        if key.startswith(prefix) and key >= start and (end is None or key < end):
-            cut = key.find(delimiter, len(prefix)) if delimiter else -1
-            row = key if cut < 0 else key[: cut + len(delimiter)]
-            if not expected or expected[-1] != row:
-                expected.append(row)
-
-    found: list[bytes] = []
-    cursor = None
-    for _ in range(30):
-        page = service.page(wanted, limit=limit, cursor=cursor)
-        rows = list(page.rows)
-        assert len(rows) <= limit
-        found += [row.prefix if isinstance(row, Folded) else row.key for row in rows]
-        cursor = page.cursor
-        if cursor is None:
-            break
-        assert rows
-    assert found == expected
-
-
-@given(st.text(max_size=60))
-def test_no_text_is_a_cursor(text: str) -> None:
-    _, service = make()
-    with pytest.raises(BadRequest, match="cursor"):
-        service.page(Range(), limit=1, cursor=text)
 
 
 async def test_an_export_is_closed_with_its_block() -> None:
