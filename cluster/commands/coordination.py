@@ -28,9 +28,17 @@ from cluster.commands.connection import (
 )
 from cluster.commands.duration import Duration
 from cluster.commands.group import Group
-from cluster.commands.output import preview, print_json, print_row, print_table, print_text
+from cluster.commands.output import (
+    large_value,
+    preview,
+    print_json,
+    print_row,
+    print_table,
+    print_text,
+    value_fields,
+)
 from raftkv.client import Lock, LockLost, SyncClient
-from raftkv.client.responses import fields_of_key, fields_of_value
+from raftkv.client.responses import fields_of_key
 
 LOOK_S = 0.1
 KILL_AFTER_S = 5.0
@@ -85,14 +93,20 @@ def watch(
     with suppress(KeyboardInterrupt):
         changes = client.watch(key, prefix=prefix, after=after, initial=initial, timeout_s=timeout_s)
         for change in islice(changes, count):
-            value = change.value
+            item = change.item
             if output == "json":
                 told: dict[str, Any] = {"revision": change.revision, "type": change.type}
                 told |= fields_of_key(change.key)
-                told |= {"cause": change.cause} if value is None else fields_of_value(value)
+                told |= {"cause": change.cause} if item is None else value_fields(item)
                 print_json(told)
             else:
-                text = change.cause if value is None else preview(value)
+                text = (
+                    change.cause
+                    if item is None
+                    else large_value(item)
+                    if item.is_large
+                    else preview(item.value)
+                )
                 print_row((change.revision, change.type, change.key, text))
             sys.stdout.flush()
 

@@ -15,7 +15,7 @@ import click
 from cluster.commands.connection import with_client
 from cluster.commands.output import escaped, print_done
 from cluster.commands.value import bytes_of
-from raftkv.client import SyncClient
+from raftkv.client import NotFound, SyncClient
 
 
 @click.command(
@@ -34,6 +34,8 @@ def edit(key: str, client: SyncClient) -> None:
     """
     (found,) = client.txn([], [{"get": {"key": key}}]).responses  # `get` would not return the lease
     stored = found or {"value": b"", "mod_revision": 0, "content_type": None}
+    if "value" not in stored:
+        raise _too_large(key)
     old: bytes = stored["value"]
     try:
         old.decode()
@@ -113,16 +115,29 @@ def diff(key: str, value: bytes | None, revision: int | None, client: SyncClient
     """Show what a put of VALUE would change: a text, @FILE, or - for stdin."""
     if (value is None) == (revision is None):
         raise click.UsageError("give either a VALUE or --revision")
-    now = client.get(key, None)
-    stored = b"" if now is None else now.value
+    stored = _value(client, key, None)
     if value is not None:
         old, new, names = stored, value, (key, "VALUE")
     else:
-        then = client.get(key, None, revision=revision)
-        old, new, names = b"" if then is None else then.value, stored, (f"{key} at {revision}", key)
+        old, new, names = _value(client, key, revision), stored, (f"{key} at {revision}", key)
     if old != new:
         _print_difference(old, new, names)
         sys.exit(1)
+
+
+def _value(client: SyncClient, key: str, revision: int | None) -> bytes:
+    """Returns b"" for a missing key."""
+    try:
+        with client.open(key, revision=revision) as value:
+            if value.sha256 is not None:
+                raise _too_large(key)
+            return value.read()
+    except NotFound:
+        return b""
+
+
+def _too_large(key: str) -> click.UsageError:
+    return click.UsageError(f"the value of {key} is too large for this; `raftkv kv get` and `put` copy it")
 
 
 def _print_difference(old: bytes, new: bytes, names: tuple[str, str]) -> None:

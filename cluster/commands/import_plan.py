@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 from collections import Counter
 from collections.abc import Mapping
 from itertools import takewhile
@@ -10,14 +11,17 @@ from typing import Any, NamedTuple
 import click
 
 from cluster.commands.output import PREVIEW_CHARACTERS, preview, print_json, print_table
-from cluster.formats.records import FormatError, Record, as_text, decode_base64
+from cluster.formats.records import FILE_BYTES_MAX, FormatError, Record, as_text, decode_base64
 from raftkv.client.responses import bytes_of, fields_of_key, fields_of_value, json_bytes
 from raftkv.model import DEFAULT_CONTENT_TYPE
 
 
 class _Value(NamedTuple):
+    """A long value is represented by its digest, and `data` is empty."""
+
     data: bytes
     content_type: str
+    sha256: str | None = None
 
 
 class _Change(NamedTuple):
@@ -38,7 +42,7 @@ class Plan:
     def add(self, record: Record, stored: Mapping[str, Any] | None) -> None:
         """`stored` is the key's current item, or None if it doesn't exist."""
         key, kind, new = record.key, str(record.operation.get("op", "put")), None
-        old = self._planned.get(key, _Value(stored["value"], stored["content_type"]) if stored else None)
+        old = self._planned.get(key, _stored_value(stored) if stored else None)
         if kind in ("put", "delete"):
             new = _new_value(record) if kind == "put" else None
             kind = "unchanged" if new == old else "created" if not old else "changed" if new else "deleted"
@@ -58,9 +62,24 @@ class Plan:
         click.echo(f"dry run, nothing was written: {counts}", err=True)
 
 
+def _stored_value(stored: Mapping[str, Any]) -> _Value:
+    if "sha256" in stored:
+        return _Value(b"", stored["content_type"], stored["sha256"])
+    return _value(stored["value"], stored["content_type"])
+
+
+def _value(data: bytes, content_type: str) -> _Value:
+    if len(data) > FILE_BYTES_MAX:
+        return _Value(b"", content_type, hashlib.sha256(data).hexdigest())
+    return _Value(data, content_type)
+
+
 def _new_value(record: Record) -> _Value:
     """Raises FormatError."""
     operation, content_type = record.operation, DEFAULT_CONTENT_TYPE
+    if record.file is not None:
+        with record.file.open("rb") as file:
+            return _Value(b"", operation["content_type"], hashlib.file_digest(file, "sha256").hexdigest())
     if "value" in operation:
         data = bytes_of(operation["value"])
     elif "json" in operation:
@@ -69,18 +88,27 @@ def _new_value(record: Record) -> _Value:
         data = decode_base64(operation["base64"], f"the value in {record.place}")
     else:
         raise FormatError(f"{record.place} has no value")
-    return _Value(data, operation.get("content_type") or content_type)
+    return _value(data, operation.get("content_type") or content_type)
 
 
 def _fields(value: _Value | None) -> dict[str, Any] | None:
-    return None if value is None else {**fields_of_value(value.data), "content_type": value.content_type}
+    if value is None:
+        return None
+    content = fields_of_value(value.data) if value.sha256 is None else {"sha256": value.sha256}
+    return {**content, "content_type": value.content_type}
+
+
+def _preview(value: _Value | None) -> str:
+    return (
+        "" if value is None else preview(value.data) if value.sha256 is None else f"<sha256 {value.sha256}>"
+    )
 
 
 def _row(change: _Change) -> tuple[str, ...]:
     """Shows the part of a long value where it begins to differ."""
     kind, key, old, new = change
-    if old is None or new is None:
-        return kind, key, *(preview(each.data if each else None) for each in (old, new))
+    if old is None or new is None or old.sha256 != new.sha256:
+        return kind, key, _preview(old), _preview(new)
     if old.data == new.data:
         return kind, key, f"<{old.content_type}>", f"<{new.content_type}>"
     before, after = as_text(old.data) or "", as_text(new.data) or ""

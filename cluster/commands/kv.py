@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import os
 import sys
-from typing import Any
+from pathlib import Path
+from typing import Any, BinaryIO
 
 import click
 import msgspec
@@ -22,11 +23,23 @@ from cluster.commands.edit import diff, edit
 from cluster.commands.group import Group
 from cluster.commands.kv_export import export
 from cluster.commands.kv_import import import_
-from cluster.commands.output import preview, print_bytes, print_done, print_json, print_row, print_table
+from cluster.commands.output import (
+    STDOUT,
+    Target,
+    large_value,
+    preview,
+    print_bytes,
+    print_done,
+    print_json,
+    print_row,
+    print_table,
+    value_fields,
+)
+from cluster.commands.transfers import copy_value, shown_upload
 from cluster.commands.tree import tree
-from cluster.commands.value import VALUE, bytes_of
+from cluster.commands.value import VALUE, bytes_of, file_of
 from raftkv.client import ClientError, HeldLock, Item, SyncClient
-from raftkv.client.responses import fields_of_key, fields_of_value, key_text, to_json
+from raftkv.client.responses import fields_of_key, key_text, to_json
 from raftkv.system.text_files import NotText, decode_text, strip_json_comments
 
 
@@ -86,13 +99,20 @@ _STALE = click.option("--stale", is_flag=True, help="Read one node's own state, 
 Examples:
   raftkv kv get hello
   raftkv kv get --prefix app/
-  raftkv kv get config --revision 57"""
+  raftkv kv get config --revision 57
+  raftkv kv get models/large --file model.bin"""
 )
 @click.argument("key", required=False)
 @click.option("--prefix", help="Print every key with this prefix, and its value after a tab.")
 @_STALE
 @click.option("--min-revision", type=click.IntRange(0), help="Wait until the node has applied this revision.")
 @click.option("--revision", type=click.IntRange(1), help="Print the value as it was at this revision.")
+@click.option(
+    "--file",
+    "path",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write the value here, completely or not at all.",
+)
 @click.option(
     "-o",
     "--output",
@@ -107,12 +127,15 @@ def get(
     stale: bool,
     min_revision: int | None,
     revision: int | None,
+    path: Path | None,
     output: str,
     client: SyncClient,
 ) -> None:
     """Print the value of KEY, byte for byte. A terminal gets control characters in words, such as \\u001b."""
     if (key is None) == (prefix is None):
         raise click.UsageError("give either a KEY or a --prefix")
+    if path is not None and (key is None or output == "json"):
+        raise click.UsageError("--file takes the raw value of one KEY")
     if key is None:
         if min_revision is not None or revision is not None:
             raise click.UsageError("--min-revision and --revision need a KEY")
@@ -120,13 +143,20 @@ def get(
             if output == "json":
                 print_json(_envelope(item))
             else:
-                print_row((item.key, key_text(item.value or b"")))
+                print_row((item.key, large_value(item) if item.is_large else key_text(item.value or b"")))
     elif output == "json":
         item = client.get_item(key, stale=stale, min_revision=min_revision, revision=revision)
         print_json(_envelope(item))
     else:
-        value = client.get(key, stale=stale, min_revision=min_revision, revision=revision).value
-        print_bytes(value)
+        with client.open(key, stale=stale, min_revision=min_revision, revision=revision) as value:
+            if path not in (None, STDOUT) or not sys.stdout.isatty():
+                with Target(path) as target:
+                    copy_value(value, target.write)
+                    target.commit()
+            elif value.sha256 is None:
+                print_bytes(value.read())
+            else:
+                raise click.UsageError(f"the value has {value.size} bytes; pass --file, or redirect stdout")
 
 
 @kv.command(
@@ -138,7 +168,7 @@ Examples:
   raftkv kv put workers/7 here --ttl 30"""
 )
 @_KEY
-@VALUE
+@click.argument("value", callback=file_of, required=False)
 @click.option("--content-type", help="Stored with the value. [default: application/octet-stream]")
 @click.option(
     "--if-revision", type=click.IntRange(0), help="Only if the key is at this revision (0: absent)."
@@ -152,7 +182,7 @@ Examples:
 @with_client
 def put(
     key: str,
-    value: bytes,
+    value: BinaryIO,
     content_type: str | None,
     if_revision: int | None,
     if_absent: bool,
@@ -163,19 +193,26 @@ def put(
     output: str,
     client: SyncClient,
 ) -> None:
-    """Set KEY to VALUE: a text, @FILE for the bytes of a file, or stdin. @@ begins a text with an @."""
+    """Set KEY to VALUE: a text, @FILE for the bytes of a file, or stdin. @@ begins a text with an @.
+
+    A file or pipe above 1 MiB is streamed, and needs nodes with --values-in-store.
+    """
     if if_absent + if_exists + (if_revision is not None) > 1:
         raise click.UsageError("give only one of --if-revision, --if-absent and --if-exists")
-    done = client.put(
-        key,
-        value,
-        content_type=content_type,
-        if_revision=if_revision,
-        if_exists=True if if_exists else False if if_absent else None,
-        ttl_s=ttl_s,
-        lease=lease,
-        lock=lock,
-    )
+    try:
+        with shown_upload(value) as shown:
+            done = client.put(
+                key,
+                shown,
+                content_type=content_type,
+                if_revision=if_revision,
+                if_exists=True if if_exists else False if if_absent else None,
+                ttl_s=ttl_s,
+                lease=lease,
+                lock=lock,
+            )
+    except OSError as error:
+        raise click.BadParameter(str(error.strerror or error), param_hint="VALUE") from None
     print_done(output, revision=done.revision, created=done.created)
 
 
@@ -293,6 +330,8 @@ def list_(
 
 def _row(item: Item) -> list[object]:
     row: list[object] = [item.key, item.mod_revision, item.version]
+    if item.is_large:
+        return [*row, item.size, large_value(item)]
     return row if item.value is None else [*row, len(item.value), preview(item.value)]
 
 
@@ -418,7 +457,7 @@ for _command in (import_, export, edit, diff, tree):
 def _envelope(item: Item) -> dict[str, object]:
     return {
         **fields_of_key(item.key),
-        **(fields_of_value(item.value) if item.value is not None else {}),
+        **value_fields(item),
         "content_type": item.content_type,
         "create_revision": item.create_revision,
         "mod_revision": item.mod_revision,

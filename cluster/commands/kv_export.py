@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import sys
 from collections.abc import Iterable, Sequence
+from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Self
+from typing import NoReturn
 
 import click
+import msgspec
 
 from cluster.commands.connection import EXIT_USAGE, with_client
-from cluster.commands.output import escaped
+from cluster.commands.output import STDOUT, Target, escaped
 from cluster.commands.progress import Progress
+from cluster.commands.transfers import copy_item
 from cluster.formats import EXPORT_FORMATS, format_of_name, ndjson
 from cluster.formats.records import Entry, FormatError, is_claim
 from raftkv.client import SyncClient
-from raftkv.client.responses import key_bytes, key_text
-
-STDOUT = Path("-")
+from raftkv.client.responses import Item, item_of, key_bytes, key_text
 
 
 @click.command(
@@ -42,7 +41,7 @@ def export(
     """Write keys as of one revision, in key order. `raftkv kv import` reads every format.
 
     NDJSON keeps all metadata and is streamed, so use it for large exports. If the export fails, the exit code
-    is not 0 and --file keeps its old content.
+    is not 0 and --file keeps its old content. Only --format dir can hold large values.
     """
     _check_options(format, None if path == STDOUT else path, with_end=with_end)
     stripped_bytes = len(key_bytes(prefix)) if strip_prefix else 0
@@ -50,13 +49,24 @@ def export(
         lines = client.export_lines(prefix)
         save(ndjson.strip_prefix(lines, stripped_bytes) if stripped_bytes else lines, path, with_end=with_end)
         return
-    entries = _entries(client, prefix, stripped_bytes)
     try:
+        entries = _entries(client, prefix, stripped_bytes, takes_large=format == "dir")
         _write(entries, format, path)
     except FormatError as error:
-        click.echo(escaped(f"raftkv: nothing was exported: {error}"), err=True)
-        sys.exit(EXIT_USAGE)
+        _fail(f"nothing was exported: {error}")
     click.echo(f"{len(entries)} exported", err=True)
+
+
+def _fail(reason: str) -> NoReturn:
+    click.echo(escaped(f"raftkv: {reason}"), err=True)
+    sys.exit(EXIT_USAGE)
+
+
+def _too_large(item: Item) -> str:
+    return (
+        f"the key {item.key!r} has a large value of {item.size} bytes, which this format cannot hold; use "
+        "`raftkv kv export --format dir`, or a prefix without it"
+    )
 
 
 def _check_options(format: str | None, path: Path | None, *, with_end: bool) -> None:
@@ -74,7 +84,7 @@ def _check_options(format: str | None, path: Path | None, *, with_end: bool) -> 
         click.echo(f"raftkv: writing NDJSON; pass --format {named} if that is what you meant", err=True)
 
 
-def _entries(client: SyncClient, prefix: str, stripped_bytes: int) -> list[Entry]:
+def _entries(client: SyncClient, prefix: str, stripped_bytes: int, *, takes_large: bool) -> list[Entry]:
     """Omits claims, since an import couldn't recognize them in a format that has no leases."""
     entries = []
     claims = 0
@@ -84,7 +94,10 @@ def _entries(client: SyncClient, prefix: str, stripped_bytes: int) -> list[Entry
                 claims += 1
                 continue
             key = key_text(key_bytes(item.key)[stripped_bytes:])
-            entries.append(Entry(key, item.value or b"", item.content_type))
+            if item.is_large and not takes_large:
+                raise FormatError(_too_large(item))
+            copy_to = partial(copy_item, client, item) if item.is_large else None
+            entries.append(Entry(key, item.value or b"", item.content_type, copy_to))
             progress.show(len(entries))
     if claims:
         click.echo(f"raftkv: skipped {claims} claims on locks and queue jobs", err=True)
@@ -104,7 +117,7 @@ def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
         return
     writers = {"json": json_file.write, "yaml": yaml_file.write, "env": env_file.write, "csv": csv_file.write}
     text = writers[format](entries)
-    with _Target(path) as target:
+    with Target(path) as target:
         target.write(text.encode())
         target.commit()
 
@@ -112,49 +125,16 @@ def _write(entries: Sequence[Entry], format: str, path: Path | None) -> None:
 def save(lines: Iterable[bytes], path: Path | None, *, with_end: bool = False) -> None:
     """Writes the lines of an NDJSON export to `path`, completely or not at all, or to stdout."""
     count = 0
-    with Progress("export") as progress, _Target(path) as target:
+    with Progress("export") as progress, Target(path) as target:
         for line in lines:
             if line.startswith(ndjson.END_PREFIX):
                 if with_end:
                     target.write(line)
                 break
+            if ndjson.LARGE_FIELD in line:
+                _fail(f"the export is incomplete: {_too_large(item_of(msgspec.json.decode(line)))}")
             target.write(line)
             count += 1
             progress.show(count)
         target.commit()
     click.echo(f"{count} exported", err=True)
-
-
-class _Target:
-    """Writes to stdout, or to a file that gets its name only once it is complete."""
-
-    def __init__(self, path: Path | None) -> None:
-        self._path = path = None if path == STDOUT else path
-        self._partial = path.with_name(path.name + ".partial") if path else None
-        self._file: BinaryIO = sys.stdout.buffer
-
-    def __enter__(self) -> Self:
-        if self._partial is not None:
-            try:
-                self._file = self._partial.open("wb")
-            except OSError as error:
-                raise click.ClickException(f"--file {self._path}: {error.strerror}") from error
-        return self
-
-    def write(self, data: bytes) -> None:
-        if self._path is None and sys.stdout.isatty():
-            data = escaped(data.decode(), keep="\n\t").replace("\\r\n", "\n").encode()
-        self._file.write(data)
-
-    def commit(self) -> None:
-        self._file.flush()
-        if self._path is not None and self._partial is not None:
-            os.fsync(self._file.fileno())
-            self._file.close()
-            self._partial.replace(self._path)
-
-    def __exit__(self, *_: object) -> None:
-        if self._partial is not None:
-            with contextlib.suppress(OSError):  # Closing flushes, which fails again on a full disk.
-                self._file.close()
-            self._partial.unlink(missing_ok=True)

@@ -19,6 +19,7 @@ import click
 from cluster.commands import import_etcd
 from cluster.commands.connection import (
     EXIT_OTHER,
+    EXIT_UNKNOWN,
     EXIT_USAGE,
     client_settings,
     connection_options,
@@ -30,10 +31,13 @@ from cluster.commands.connection import (
 from cluster.commands.import_plan import Plan
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
+from cluster.commands.transfers import shown_upload
 from cluster.formats import IMPORT_FORMATS
 from cluster.formats.records import Damaged, FormatError, Record, is_claim
 from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
+from raftkv.config.limits import LIMIT_BY_NAME
 
+INLINE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].most  # A longer file that is rejected ends the import.
 MESSAGES_MAX = 20  # This many warnings are shown, and this many rejected records.
 
 
@@ -146,7 +150,7 @@ class _Import:
             return 0
         if self._plan is not None:
             message = f"the dry run failed: {reason}"
-        elif name != "-" and not self.counts["sent"]:
+        elif name != "-" and not (self.counts["sent"] or self.counts["written"] or code == EXIT_UNKNOWN):
             message = f"cannot import {name}: {reason}. Nothing was written"
         else:
             message = f"the import failed after {self.counts['written']} lines were written: {reason}"
@@ -157,9 +161,11 @@ class _Import:
 
     async def _send(self, batches: Iterator[Iterable[Record]], connect: Callable[[], Client]) -> None:
         async with connect() as client:
-            await client.batch(self._operations(batches), self._on_result)
+            await client.batch(self._operations(client, batches), self._on_result)
 
-    async def _operations(self, batches: Iterator[Iterable[Record]]) -> AsyncIterator[dict[str, Any]]:
+    async def _operations(
+        self, client: Client, batches: Iterator[Iterable[Record]]
+    ) -> AsyncIterator[dict[str, Any]]:
         while (batch := await _next_in_thread(batches)) is not None:
             for record in batch:
                 if self._prefix:
@@ -169,9 +175,26 @@ class _Import:
                     self.counts["claims" if claim else "leased"] += 1
                     if claim:
                         continue
+                if record.file is not None and self._plan is None:
+                    await self._upload(client, record, record.file)
+                    continue
                 self.counts["sent"] += 1
                 self._in_flight[self.counts["sent"]] = record
                 yield record.operation if self._plan is None else {"op": "get", "key": record.key}
+
+    async def _upload(self, client: Client, record: Record, path: Path) -> None:
+        """Streams a long file. Such files precede all lines of the batch."""
+        try:
+            with path.open("rb") as file, shown_upload(file) as shown:
+                await client.put(record.key, shown, content_type=record.operation.get("content_type"))
+        except OSError as error:
+            raise FormatError(f"cannot read {record.place}: {error.strerror or error}") from None
+        except BadRequest as error:
+            if error.problem.fields.get("size", 0) > INLINE_BYTES_MAX:
+                raise FormatError(f"{record.place}: {describe(error)}") from None
+            self._show("refused", f"{record.place}: {describe(error)}")
+        else:
+            self.counts["written"] += 1
 
     def _on_result(self, result: LineResult) -> None:
         record, error = self._in_flight[result.number], result.error

@@ -3,16 +3,20 @@ interpret them. A pipe gets them unchanged, unless they would be mistaken for a 
 
 from __future__ import annotations
 
+import contextlib
+import os
 import re
 import sys
 from collections.abc import Iterable, Sequence
-from typing import Any
+from pathlib import Path
+from typing import Any, BinaryIO, Self
 
 import click
 import msgspec
 
-from raftkv.client.responses import key_bytes
+from raftkv.client.responses import Item, fields_of_value, key_bytes
 
+STDOUT = Path("-")
 PREVIEW_CHARACTERS = 60
 # This includes bidirectional controls, and the surrogates for key bytes that are not UTF-8.
 _CONTROLS = re.compile("[\x00-\x1f\x7f-\x9f\u200e\u200f\u202a-\u202e\u2066-\u2069\udc80-\udcff]")
@@ -90,3 +94,58 @@ def preview(value: bytes | None) -> str:
         return f"<{len(value)} bytes>"
     line = escaped(text)
     return line if len(line) <= PREVIEW_CHARACTERS else line[: PREVIEW_CHARACTERS - 1] + "…"
+
+
+def large_value(item: Item) -> str:
+    """Returns the text that stands for a large value in a list or a watch."""
+    return f"<large value: {item.size} bytes, sha256 {item.sha256}>"
+
+
+def value_fields(item: Item) -> dict[str, Any]:
+    """Returns the item's value for JSON, as the API renders it."""
+    if item.is_large:
+        return {"size": item.size, "sha256": item.sha256}
+    return {} if item.value is None else fields_of_value(item.value)
+
+
+def size(value: float) -> str:
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if value < 1024:
+            return f"{value:.0f} {unit}" if value >= 10 or unit == "B" else f"{value:.1f} {unit}"
+        value /= 1024
+    return f"{value:.1f} TiB"
+
+
+class Target:
+    """Writes to stdout, or to a file that gets its name only once it is complete."""
+
+    def __init__(self, path: Path | None) -> None:
+        self._path = path = None if path == STDOUT else path
+        self._partial = path.with_name(path.name + ".partial") if path else None
+        self._file: BinaryIO = sys.stdout.buffer
+
+    def __enter__(self) -> Self:
+        if self._partial is not None:
+            try:
+                self._file = self._partial.open("wb")
+            except OSError as error:
+                raise click.ClickException(f"--file {self._path}: {error.strerror}") from error
+        return self
+
+    def write(self, data: bytes) -> None:
+        if self._path is None and sys.stdout.isatty():
+            data = escaped(data.decode(), keep="\n\t").replace("\\r\n", "\n").encode()
+        self._file.write(data)
+
+    def commit(self) -> None:
+        self._file.flush()
+        if self._path is not None and self._partial is not None:
+            os.fsync(self._file.fileno())
+            self._file.close()
+            self._partial.replace(self._path)
+
+    def __exit__(self, *_: object) -> None:
+        if self._partial is not None:
+            with contextlib.suppress(OSError):  # Closing flushes, which fails again on a full disk.
+                self._file.close()
+            self._partial.unlink(missing_ok=True)

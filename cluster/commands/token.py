@@ -19,8 +19,7 @@ from cluster.commands.connection import (
     yes_option,
 )
 from cluster.commands.group import Group
-from cluster.commands.kv_export import STDOUT
-from cluster.commands.output import print_json, print_table
+from cluster.commands.output import STDOUT, print_json, print_table
 from cluster.commands.role import described, grant_options, grants_of
 from raftkv.access.secret import new_token
 from raftkv.client import SyncClient

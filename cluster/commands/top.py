@@ -22,7 +22,7 @@ from rich.text import Text
 
 from cluster.commands.connection import client_settings, connection_options, output_option
 from cluster.commands.duration import Duration
-from cluster.commands.output import print_json
+from cluster.commands.output import print_json, size
 from cluster.diagnosis.health import State, best_informed, judge
 from cluster.diagnosis.survey import NODE_SECONDS, Between, Node, Readings, survey
 from raftkv.client import Client
@@ -416,14 +416,6 @@ def count(value: float) -> str:
     if value < 10:
         return f"{value:.1f}".removesuffix(".0")
     return f"{value:,.0f}" if value < 100_000 else f"{value / 1000:,.0f}k"
-
-
-def size(value: float) -> str:
-    for unit in ("B", "KiB", "MiB", "GiB"):
-        if value < 1024:
-            return f"{value:.0f} {unit}" if value >= 10 or unit == "B" else f"{value:.1f} {unit}"
-        value /= 1024
-    return f"{value:.1f} TiB"
 
 
 def duration(seconds: float | None) -> str:

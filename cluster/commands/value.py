@@ -2,33 +2,43 @@
 
 from __future__ import annotations
 
+import io
 import sys
-from pathlib import Path
+from typing import BinaryIO, cast
 
 import click
 
 
-def bytes_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -> bytes | None:
-    """Returns the bytes that the argument stands for, or None if it is omitted."""
-    if text is None:
-        return None
-    if text == "-":
-        return sys.stdin.buffer.read()
+def file_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -> BinaryIO:
+    """Opens the argument without reading it. It defaults to stdin, and an empty stdin is then treated as a
+    forgotten VALUE."""
+    if text is None and (sys.stdin.isatty() or _is_at_end(sys.stdin.buffer)):
+        raise click.UsageError("there is no VALUE: give a text, @FILE, or < FILE. '' is the empty text")
+    if text is None or text == "-":
+        return io.BytesIO(sys.stdin.buffer.read()) if sys.stdin.isatty() else sys.stdin.buffer
     if text.startswith("@") and not text.startswith("@@"):
         try:
-            return Path(text[1:]).read_bytes()
+            return ctx.find_root().with_resource(open(text[1:], "rb"))
         except OSError as error:
             raise click.BadParameter(f"{text[1:]}: {error.strerror}") from None
-    return text.removeprefix("@").encode(errors="surrogateescape")
+    return io.BytesIO(text.removeprefix("@").encode(errors="surrogateescape"))
 
 
 def bytes_or_stdin(ctx: click.Context, parameter: click.Parameter, text: str | None) -> bytes:
-    """Like `bytes_of`, but defaults to stdin. An empty stdin is treated as a forgotten VALUE."""
-    given = bytes_of(ctx, parameter, text)
-    piped = sys.stdin.buffer.read() if given is None and not sys.stdin.isatty() else b""
-    if given is None and not piped:
-        raise click.UsageError("there is no VALUE: give a text, @FILE, or < FILE. '' is the empty text")
-    return piped if given is None else given
+    return file_of(ctx, parameter, text).read()
+
+
+def bytes_of(ctx: click.Context, parameter: click.Parameter, text: str | None) -> bytes | None:
+    """Returns the bytes that the argument stands for, or None if it is omitted."""
+    return None if text is None else bytes_or_stdin(ctx, parameter, text)
+
+
+def _is_at_end(file: BinaryIO) -> bool:
+    if not file.seekable():
+        return not cast(io.BufferedReader, file).peek(1)
+    first = file.read(1)
+    file.seek(-len(first), io.SEEK_CUR)
+    return not first
 
 
 VALUE = click.argument("value", callback=bytes_or_stdin, required=False)

@@ -19,14 +19,12 @@ from pathlib import Path
 
 import msgspec
 
-from cluster.formats.records import Entry, FormatError, Record, Warn, put
+from cluster.formats.records import FILE_BYTES_MAX, Entry, FormatError, Record, Warn, put
 from raftkv.client.responses import key_bytes, key_text
-from raftkv.config.limits import LIMIT_BY_NAME
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.system.text_files import read_text
 
 MANIFEST = ".raftkv-export.json"
-FILE_BYTES_MAX = LIMIT_BY_NAME["value_bytes_max"].most
 NAME_BYTES_MAX = 200  # Leaves room for a suffix below the usual limit of 255.
 PATH_BYTES_MAX = 600  # Leaves room for the directory's own path below macOS's limit of 1,024.
 DEPTH_MAX = 32
@@ -46,12 +44,13 @@ def read(root: Path, warn: Warn) -> Iterator[Record]:
     manifest = _read_manifest(root / MANIFEST)
     for path in _files(root, root, (root,), warn):
         name = key_text(os.fsencode(path.relative_to(root)))
-        if path.stat().st_size > FILE_BYTES_MAX:
-            raise FormatError(
-                f"the file {name!r} is larger than {FILE_BYTES_MAX >> 20} MiB, which no value can be"
-            )
         original = manifest.get(name) or _Original(name)
-        yield put(f"file {name!r}", original.key, path.read_bytes(), original.content_type)
+        with path.open("rb") as file:
+            is_long = os.fstat(file.fileno()).st_size > FILE_BYTES_MAX
+            record = put(
+                f"file {name!r}", original.key, b"" if is_long else file.read(), original.content_type
+            )
+        yield record._replace(file=path) if is_long else record
 
 
 def _read_manifest(path: Path) -> dict[str, _Original]:
@@ -102,7 +101,10 @@ def write(entries: Sequence[Entry], root: Path) -> None:
             path = partial / os.fsdecode(name.encode())
             path.parent.mkdir(parents=True, exist_ok=True)
             with path.open("xb") as file:
-                file.write(entry.value)
+                if entry.copy_to is None:
+                    file.write(entry.value)
+                else:
+                    entry.copy_to(file)
             if name != entry.key or entry.content_type != DEFAULT_CONTENT_TYPE:
                 manifest[name] = {"key": entry.key, "content_type": entry.content_type}
         if manifest:

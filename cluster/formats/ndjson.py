@@ -21,6 +21,7 @@ from cluster.formats.records import Damaged, FormatError, Record, Warn, decode_b
 from raftkv.client.responses import fields_of_key, key_bytes, key_of, key_text
 
 END_PREFIX = b'{"_end"'
+LARGE_FIELD = b',"sha256":"'  # It cannot occur inside a JSON string, where quotes are escaped.
 _COMMENT = (b"#", b"//")
 
 
@@ -106,6 +107,10 @@ class Parser:
             raise FormatError(f'{place} is not an object with a "key"')
         if not isinstance(document.get("value", ""), str):
             raise FormatError(f'{place} has a "value" that is not text; use "json" for a document')
+        if "sha256" in document and document.keys().isdisjoint(("value", "base64", "json")):
+            raise FormatError(
+                f"{place} has only the digest of a large value; export such values with --format dir"
+            )
         if "key_base64" in document:
             decode_base64(document["key_base64"], f"the key in {place}")
         if "mod_revision" not in document:

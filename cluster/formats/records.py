@@ -6,12 +6,15 @@ import base64
 import re
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from typing import Any, NamedTuple
+from pathlib import Path
+from typing import Any, BinaryIO, NamedTuple
 
 from raftkv.client.responses import key_bytes, key_of
 from raftkv.model import DEFAULT_CONTENT_TYPE
 
 Warn = Callable[[str], None]
+
+FILE_BYTES_MAX = 1 << 20  # A longer file is streamed by itself instead of being a line of the batch.
 
 _QUEUE_CLAIM = re.compile(r"/taken/\d{12,}\Z")
 
@@ -28,12 +31,14 @@ class Record(NamedTuple):
     """One write of an import.
 
     `place` locates it in messages, such as "line 3". `operation` is a line of `POST /v1/batch`. `lease` is
-    the lease that the key had in the store it was exported from, in hexadecimal.
+    the lease that the key had in the store it was exported from, in hexadecimal. A value that is too long
+    for a line stays in its `file`.
     """
 
     place: str
     operation: dict[str, Any]
     lease: str | None = None
+    file: Path | None = None
 
     @property
     def key(self) -> str:
@@ -46,11 +51,15 @@ class Record(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """One key of an export. Bytes of a key that are not UTF-8 are surrogates, as in the client."""
+    """One key of an export. Bytes of a key that are not UTF-8 are surrogates, as in the client.
+
+    A large value is not in `value`. `copy_to` writes it into a file.
+    """
 
     key: str
     value: bytes
     content_type: str = DEFAULT_CONTENT_TYPE
+    copy_to: Callable[[BinaryIO], None] | None = None
 
 
 def put(place: str, key: str, value: str | bytes, content_type: str | None = None) -> Record:

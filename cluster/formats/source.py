@@ -51,9 +51,12 @@ def read(source: Path | BinaryIO, name: str, requested: str | None, warn: Warn) 
     """
     with _explained():
         if isinstance(source, Path):
-            for _ in directory.read(source, warn):
-                pass
-            return _guarded([record] for record in directory.read(source, _ignore))
+            # The longest file comes first, so that nothing is written if the cluster cannot take it.
+            sizes = [(each.file.stat().st_size, each) for each in directory.read(source, warn) if each.file]
+            long = [record for _, record in sorted(sizes, key=lambda pair: -pair[0])]
+            keys = {record.key for record in long}
+            short = (each for each in directory.read(source, _ignore) if each.key not in keys)
+            return _guarded([record] for record in chain(long, short))
         start = _position(source)
         batches, streamed = _read_file(source, name, requested, warn)
         if streamed and start is not None:

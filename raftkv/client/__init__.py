@@ -28,6 +28,7 @@ The request path (start with `requests.py` to follow a `put`):
 
     requests.py        sends a request and retries it until its deadline
     batch.py           does the same for the lines of a batch
+    uploads.py         does the same for a file; `downloads.py` reads a value like a file
     retry.py           decides whether to retry                                 PURE
     nodes.py           chooses the next node                                    PURE
     connections.py     manages connections, and tracks whether a failed request was sent
@@ -67,9 +68,10 @@ if TYPE_CHECKING:
     from raftkv.client.asynchronous import Client
     from raftkv.client.batch import LineResult
     from raftkv.client.coordination import HeldLock, Lock
+    from raftkv.client.downloads import ValueReader
     from raftkv.client.mirror import Mirror, Snapshot
     from raftkv.client.queues import Job, JobStatus, Queue
-    from raftkv.client.synchronous import SyncClient
+    from raftkv.client.synchronous import SyncClient, ValueFile
     from raftkv.client.transactions import Append, Compare, Delete, Get, Increment, Put
     from raftkv.client.watching import Change
 
@@ -110,6 +112,8 @@ __all__ = [
     "TransactionResult",
     "Unavailable",
     "Value",
+    "ValueFile",
+    "ValueReader",
     "Written",
     "parse_endpoints",
     "tls_context",
@@ -123,7 +127,8 @@ _LATER = {
     **dict.fromkeys(("HeldLock", "Lock"), "coordination"),
     **dict.fromkeys(("Mirror", "Snapshot"), "mirror"),
     **dict.fromkeys(("Job", "JobStatus", "Queue"), "queues"),
-    "SyncClient": "synchronous",
+    **dict.fromkeys(("SyncClient", "ValueFile"), "synchronous"),
+    "ValueReader": "downloads",
     **dict.fromkeys(("Append", "Compare", "Delete", "Get", "Increment", "Put"), "transactions"),
     "Change": "watching",
 }

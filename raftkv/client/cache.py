@@ -113,6 +113,8 @@ class Cache:
         if read.void or self._is_written(read.key) or (other and other.current_at > read.sent_at):
             return
         self._drop(read.key)
+        if _size(read.key, entry.value) > self._bytes_max:
+            return  # It would evict everything else, and then itself.
         self._entries[read.key] = entry
         self._bytes += _size(read.key, entry.value)
         while self._bytes > self._bytes_max:

@@ -58,21 +58,34 @@ class Connections:
         self._closed = False
 
     async def ask(
-        self, method: str, url: URL, body: bytes, headers: Mapping[str, str], *, fresh: bool, timeout_s: float
+        self,
+        method: str,
+        url: URL,
+        body: bytes | AsyncIterator[memoryview],
+        headers: Mapping[str, str],
+        *,
+        fresh: bool,
+        timeout_s: float | None = None,
     ) -> Response:
-        """Returns the complete response, whatever its status. Raises NoResponse."""
-        timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=min(CONNECT_SECONDS, timeout_s))
+        """Returns the complete response, whatever its status, or the open stream of a large value. Raises
+        NoResponse."""
+        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS)
+        is_long = isinstance(body, bytes) and len(body) > TOO_LARGE_BYTES_BODY
         with _attempt(method, url) as link:
-            async with self.session(fresh=fresh).request(
-                method,
-                url,
-                data=io.BytesIO(body) if len(body) > TOO_LARGE_BYTES_BODY else body or None,
-                headers=self.with_token(headers),
-                allow_redirects=False,
-                timeout=timeout,
-                trace_request_ctx=link,
-            ) as response:
-                return await _answer_of(response)
+            async with asyncio.timeout(timeout_s):
+                response = await self.session(fresh=fresh).request(
+                    method,
+                    url,
+                    data=io.BytesIO(cast(bytes, body)) if is_long else body or None,
+                    headers=self.with_token(headers),
+                    allow_redirects=False,
+                    timeout=timeout,
+                    trace_request_ctx=link,
+                )
+                if "Repr-Digest" in response.headers and "Accept-Ranges" in response.headers:
+                    return Response(response.status, _headers_of(response), b"", response)
+                async with response:
+                    return await _answer_of(response)
 
     async def open(
         self,
@@ -145,8 +158,11 @@ class Connections:
 
 
 async def _answer_of(response: aiohttp.ClientResponse) -> Response:
-    body = await response.read()
-    return Response(response.status, {name.lower(): value for name, value in response.headers.items()}, body)
+    return Response(response.status, _headers_of(response), await response.read())
+
+
+def _headers_of(response: aiohttp.ClientResponse) -> dict[str, str]:
+    return {name.lower(): value for name, value in response.headers.items()}
 
 
 # --- tracking whether a request was sent -------------------------------------------------------------------

@@ -5,12 +5,16 @@ Each method builds a request, which `requests.py` sends and retries.
 
 from __future__ import annotations
 
+import asyncio
+import io
 import json
 import re
 from collections.abc import AsyncIterator
-from typing import Any, Final, TypeVar
+from contextlib import asynccontextmanager, closing
+from typing import IO, Any, Final, TypeVar, cast
 
 from raftkv.client.coordination import HeldLock, Lock, fence
+from raftkv.client.downloads import ValueReader
 from raftkv.client.requests import Query, Request, Requests
 from raftkv.client.responses import (
     Appended,
@@ -31,6 +35,7 @@ from raftkv.client.responses import (
     revision_of,
     store_revision_of,
 )
+from raftkv.client.uploads import STREAMED_BYTES_MIN, Source, upload
 
 Default = TypeVar("Default")
 RAISE: Final[Any] = NotFound  # the sentinel for "no default"
@@ -73,11 +78,13 @@ class Keys:
 
         If the client has a cache, `max_staleness_ms` without `stale` allows a cached value up to that age.
         `age_ms` in the result says how old it is.
+
+        A large value is loaded into memory too. `open` streams it.
         """
         try:
             if stale or revision is not None:
                 query = _freshness(stale, min_revision, max_staleness_ms, revision)
-                return _value_of(await self._read_key(key, query, timeout_s=timeout_s))
+                return await self._get(key, query, timeout_s)
             return await self._get_latest(key, min_revision, max_staleness_ms, timeout_s)
         except NotFound:
             if default is RAISE:
@@ -90,7 +97,7 @@ class Keys:
         query = _freshness(False, min_revision, None, None)
         cache = self._requests.cache
         if cache is None:
-            return _value_of(await self._read_key(key, query, timeout_s=timeout_s))
+            return await self._get(key, query, timeout_s)
         if max_staleness_ms is not None:
             value = cache.young(key, age_ms_max=max_staleness_ms, min_revision=min_revision)
             if value is not None:
@@ -103,10 +110,50 @@ class Keys:
                 cache.absent(read, error.revision)
                 raise
             confirmed = response.status == 304 and read.known is not None
-            value = read.known if confirmed else _value_of(response)
+            value = read.known if confirmed else await self._value_of(key, query, response, timeout_s)
             assert value is not None
             cache.keep(read, value, store_revision_of(response.headers))
             return value
+
+    async def _get(self, key: str, query: Query, timeout_s: float | None) -> Value:
+        return await self._value_of(
+            key, query, await self._read_key(key, query, timeout_s=timeout_s), timeout_s
+        )
+
+    async def _value_of(self, key: str, query: Query, response: Response, timeout_s: float | None) -> Value:
+        if response.stream is None:
+            return _value_of(response)
+        with closing(self._reader(key, query, response, timeout_s)) as reader:
+            return Value(await reader.read(), reader.content_type, reader.revision)
+
+    def _reader(self, key: str, query: Query, response: Response, timeout_s: float | None) -> ValueReader:
+        return ValueReader(self._requests, Request("GET", *_at_key(key, query)), response, timeout_s)
+
+    @asynccontextmanager
+    async def open(
+        self,
+        key: str,
+        *,
+        stale: bool = False,
+        min_revision: int | None = None,
+        max_staleness_ms: int | None = None,
+        revision: int | None = None,
+        timeout_s: float | None = None,
+    ) -> AsyncIterator[ValueReader]:
+        """Gives the block a value of any size as a seekable binary file. Takes the same options as `get`, but
+        `timeout_s` limits only the time without progress. Raises NotFound.
+
+        >>> written = await client.put("hello", "world")
+        >>> async with client.open("hello") as file:
+        ...     print(file.size, await file.read(3))
+        5 b'wor'
+
+        A large value is streamed, and its digest is verified. If a node fails, another one continues.
+        """
+        query = _freshness(stale, min_revision, max_staleness_ms, revision)
+        response = await self._read_key(key, query, timeout_s=timeout_s)
+        with closing(self._reader(key, query, response, timeout_s)) as reader:
+            yield reader
 
     async def get_json(
         self,
@@ -163,7 +210,7 @@ class Keys:
     async def put(
         self,
         key: str,
-        value: bytes | str,
+        value: bytes | str | IO[bytes],
         *,
         content_type: str | None = None,
         if_revision: int | None = None,
@@ -175,7 +222,7 @@ class Keys:
         idempotency_key: str | None = None,
         timeout_s: float | None = None,
     ) -> Written:
-        """Writes the key. A `str` is stored as UTF-8.
+        """Writes the key. A `str` is stored as UTF-8, and a binary file is read to its end.
 
         >>> written = await client.put("hello", "world")
         >>> written.created
@@ -189,6 +236,9 @@ class Keys:
 
         The key expires after `ttl_s` seconds, or together with `lease`. `previous=True` returns the item that
         was replaced. With your own `idempotency_key` you can retry the call, and the write is applied once.
+
+        A value above 1 MiB is streamed, and `timeout_s` then limits only the time without progress. Nodes
+        accept it with `--values-in-store`. A file that cannot seek is not sent again after a failure.
         """
         query: dict[str, str | int] = {"prev": "true"} if previous else {}
         query |= _lifetime(ttl_s, lease)
@@ -199,7 +249,7 @@ class Keys:
             if_revision,
             if_exists,
             lock,
-            bytes_of(value),
+            await _body_of(value),
             content_type or "application/octet-stream",
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
@@ -450,7 +500,7 @@ class Keys:
         if_revision: int | None,
         if_exists: bool | None,
         lock: Lock | HeldLock | None,
-        body: bytes = b"",
+        body: bytes | Source = b"",
         content_type: str | None = None,
         *,
         idempotency_key: str | None,
@@ -460,10 +510,24 @@ class Keys:
         headers = {} if content_type is None else {"Content-Type": content_type}
         if if_exists is not None:
             headers["If-Match" if if_exists else "If-None-Match"] = "*"
-        request = Request(method, *_at_key(key, {**query, **conditions}), body, headers)
+        target = _at_key(key, {**query, **conditions})
+        if isinstance(body, Source):
+            with self._requests.writing(key):
+                request = Request(method, *target, headers=headers)
+                return await upload(self._requests, request, body, idempotency_key, timeout_s)
+        request = Request(method, *target, body, headers)
         return await self._requests.write(
             request, key=key, idempotency_key=idempotency_key, timeout_s=timeout_s
         )
+
+
+async def _body_of(value: bytes | str | IO[bytes]) -> bytes | Source:
+    """Returns a short value as bytes, and a long one as a source to stream."""
+    if not hasattr(value, "read"):
+        data = bytes_of(value)
+        return data if len(data) < STREAMED_BYTES_MIN else Source(io.BytesIO(data))
+    source = await asyncio.to_thread(Source, cast(IO[bytes], value))
+    return source.head if len(source.head) < STREAMED_BYTES_MIN else source
 
 
 def _at_key(key: str, query: Query) -> tuple[str, Query]:

@@ -16,7 +16,7 @@ from types import TracebackType
 from typing import Any, Final, Self
 
 from raftkv.client.requests import Requests
-from raftkv.client.responses import ClientError, Problem, Unavailable
+from raftkv.client.responses import ClientError, Item, Problem, Unavailable
 from raftkv.client.watching import Update, follow
 from raftkv.system.clock import now_s
 
@@ -47,16 +47,28 @@ class Mirrors:
 
 
 class Snapshot(Mapping[str, bytes]):
-    """The values under a prefix at one `revision`, by key without the prefix. It never changes."""
+    """The values under a prefix at one `revision`, by key without the prefix. It never changes.
+
+    Large values are not copied. Their keys are present, but reading one raises ValueError.
+    """
 
     __slots__ = ("_values", "revision")
 
-    def __init__(self, revision: int, values: dict[str, bytes]) -> None:
+    def __init__(self, revision: int, values: dict[str, bytes | Item]) -> None:
         self.revision = revision
         self._values = values
 
     def __getitem__(self, key: str) -> bytes:
-        return self._values[key]
+        value = self._values[key]
+        if isinstance(value, Item):
+            raise ValueError(
+                f"{value.key!r} has a large value ({value.size} bytes, SHA-256 {value.sha256}), which a "
+                "mirror does not copy; read it with `client.open`"
+            )
+        return value
+
+    def __contains__(self, key: object) -> bool:
+        return key in self._values
 
     def __iter__(self) -> Iterator[str]:
         return iter(self._values)
@@ -177,8 +189,10 @@ class Mirror:
         values = {} if update.is_listing else dict(before) if update.changes else before
         for change in update.changes:
             key = change.key[len(self.prefix) :]
-            if change.type == "delete":
+            if change.item is None:
                 values.pop(key, None)
+            elif change.item.is_large:
+                values[key] = change.item
             else:
                 values[key] = change.value or b""
         unchanged = values is before or values == before

@@ -27,7 +27,7 @@ from typing import Final, Literal
 
 from raftkv.client.coordination import KEEPS_A_TTL, WAIT_S, Coordination
 from raftkv.client.keys import Keys
-from raftkv.client.responses import ClientError, Compacted, Item, Json, LockLost, NotFound, Problem
+from raftkv.client.responses import ClientError, Compacted, Item, Json, LockLost, NotFound, Problem, bytes_of
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions
 from raftkv.client.watching import Watching
 
@@ -143,7 +143,8 @@ class Queue:
     async def put(self, value: bytes | str) -> None:
         """Adds a job to the end."""
         number = (await self._client.incr(self._name + "last")).value
-        await self._client.put(self._keys(number).job, value)
+        # Unlike a put, a transaction never stores a large value, which `take` could not return.
+        await self._client.txn([], [_put(self._keys(number).job, bytes_of(value))])
 
     @asynccontextmanager
     async def take(self) -> AsyncIterator[Job]:

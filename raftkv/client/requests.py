@@ -77,7 +77,7 @@ class Requests:
         self._client_id = (os.getpid(), secrets.token_hex(8))
         self.random = random or Random()
         self._timeout_s = _checked_timeout(timeout_s)
-        self._idempotent = idempotent
+        self.idempotent = idempotent
         self._patient = patient
         self._numbers = KeyNumbers()
         self._number_freed = asyncio.Condition()
@@ -126,7 +126,7 @@ class Requests:
         with self.writing(key):
             if idempotency_key is not None:
                 return await self._write_under(idempotency_key, request, deadline)
-            if not self._idempotent:
+            if not self.idempotent:
                 return await self.write_once(request, deadline)
             async with self.numbered(deadline) as number:
                 return await self._write_under(f"{self.client_id}/{number}", request, deadline)

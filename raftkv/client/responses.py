@@ -12,12 +12,15 @@ import json
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from functools import wraps
-from typing import Any, Final, TypeVar
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
 import msgspec
 
 from raftkv.errors import Outcome
 from raftkv.model import key_fields
+
+if TYPE_CHECKING:
+    from aiohttp import ClientResponse
 
 _T = TypeVar("_T")
 Json = dict[str, Any]
@@ -39,8 +42,11 @@ class Value:
 
 @dataclass(frozen=True, slots=True)
 class Item:
-    """A key with its value, revisions and version. `value` is None in a keys-only listing. `lease` is the id
-    of the lease that the key is attached to, if any.
+    """A key with its value, revisions and version. `lease` is the id of the lease that the key is attached
+    to, if any.
+
+    `value` is None in a keys-only listing, and for a large value, which `Client.open` reads. Only a large
+    value has a `size` in bytes and a `sha256` in hexadecimal.
 
     Keys written through etcd's API may be arbitrary bytes. In `key`, bytes that are not UTF-8 appear as
     surrogates, as in Python's file names. Every method accepts such a key, and
@@ -54,6 +60,12 @@ class Item:
     mod_revision: int
     version: int
     lease: str | None = None
+    size: int | None = None
+    sha256: str | None = None
+
+    @property
+    def is_large(self) -> bool:
+        return self.sha256 is not None
 
 
 @dataclass(frozen=True, slots=True)
@@ -195,7 +207,7 @@ class OutcomeUnknown(ClientError):
 
 
 class StreamCut(ClientError):
-    """An export or a batch ended early, or its checksum is wrong."""
+    """An export, a batch or a download ended early, or its checksum is wrong."""
 
 
 class NotARaftkv(ClientError):
@@ -207,11 +219,13 @@ class NotARaftkv(ClientError):
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """An HTTP response. The names in `headers` are in lower case."""
+    """An HTTP response. The names in `headers` are in lower case. A large value is not in `body`: the
+    receiver must read or close `stream`."""
 
     status: int
     headers: Mapping[str, str]
     body: bytes
+    stream: ClientResponse | None = None
 
     def json(self) -> Json:
         try:
@@ -322,6 +336,8 @@ def item_of(document: Mapping[str, Any]) -> Item:
             mod_revision=document["mod_revision"],
             version=document["version"],
             lease=document.get("lease"),
+            size=document.get("size"),
+            sha256=document.get("sha256"),
         )
     except KeyError as error:
         raise not_a_raftkv(f"an item without {error}") from None

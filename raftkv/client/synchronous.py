@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import inspect
+import io
 import os
 import re
 import threading
@@ -21,6 +22,7 @@ from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
 from raftkv.client.asynchronous import Client
 from raftkv.client.connections import CLOSED
+from raftkv.client.downloads import BLOCK_BYTES, ValueReader
 from raftkv.client.mirror import Mirror, Snapshot
 from raftkv.client.queues import Queue
 
@@ -235,6 +237,18 @@ def _entering(
     return _described_as(method, call)
 
 
+def _opening(
+    method: Callable[Concatenate[Any, P], AbstractAsyncContextManager[ValueReader]],
+) -> Callable[Concatenate[_Synchronous, P], AbstractContextManager[ValueFile]]:
+    @contextmanager
+    def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[ValueFile]:
+        block = method(self._asynchronous, *args, **kwargs)
+        with self._enter(block) as reader, ValueFile(reader, self._thread) as file:
+            yield file
+
+    return _described_as(method, call)
+
+
 def _converting(
     method: Callable[Concatenate[Any, P], Any], kind: Callable[[Any, _LoopThread], T]
 ) -> Callable[Concatenate[_Synchronous, P], T]:
@@ -262,6 +276,42 @@ def _taking_the_arguments_of(
 
 
 # --- the clients -------------------------------------------------------------------------------------------
+
+
+class ValueFile(io.BufferedReader):
+    """A `ValueReader` as an ordinary binary file, for `shutil`, `zipfile` and the like."""
+
+    def __init__(self, reader: ValueReader, thread: _LoopThread) -> None:
+        super().__init__(_RawValue(reader, thread), min(reader.size + 1, BLOCK_BYTES))
+        self.size = reader.size
+        self.content_type = reader.content_type
+        self.revision = reader.revision
+        self.sha256 = reader.sha256
+
+
+class _RawValue(io.RawIOBase):
+    def __init__(self, reader: ValueReader, thread: _LoopThread) -> None:
+        self._reader = reader
+        self._thread = thread
+
+    def readable(self) -> bool:
+        return True
+
+    def seekable(self) -> bool:
+        return True
+
+    def readinto(self, buffer: Any) -> int:
+        data = self._thread.run(self._reader.read(len(buffer)))
+        buffer[: len(data)] = data
+        return len(data)
+
+    def readall(self) -> bytes:
+        return self._thread.run(self._reader.read())
+
+    def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
+        reader = self._reader
+        reader.seek(offset + {os.SEEK_SET: 0, os.SEEK_CUR: reader.tell(), os.SEEK_END: reader.size}[whence])
+        return reader.tell()
 
 
 class SyncQueue(_Synchronous):
@@ -360,6 +410,7 @@ class SyncClient(_Synchronous):
     get = _blocking(Client.get)
     get_json = _blocking(Client.get_json)
     get_item = _blocking(Client.get_item)
+    open = _opening(Client.open)
     put = _blocking(Client.put)
     put_json = _blocking(Client.put_json)
     delete = _blocking(Client.delete)

@@ -32,6 +32,7 @@ class Change:
 
     @property
     def value(self) -> bytes | None:
+        """None for a delete, and for a large value: see `Item`."""
         return None if self.item is None else self.item.value
 
 

@@ -20,9 +20,8 @@ from raftkv.service.writes import NODE_OWNER
 
 T = TypeVar("T")
 
-# An upload that makes progress renews its reservation after a third of this time. The parts of an upload
-# whose node has died become garbage after this time.
-RESERVATION_S: Final = 600
+RESERVATION_S: Final = 600  # After this time, the parts of an upload whose node has died become garbage.
+RENEW_S: Final = RESERVATION_S / 3
 RETRY_S: Final = 0.05
 
 
@@ -42,7 +41,7 @@ class Reservation:
         size, ttl_ms = self.size if size <= self.size else max(size, 2 * self.size), RESERVATION_S * 1000
         command = ExtendReservation(self.object, size, ttl_ms) if self.object else ReserveObject(size, ttl_ms)
         self.object = await across_elections(partial(self._write, command), self._timeout_s)
-        self.size, self._renew_at = size, now + RESERVATION_S / 3
+        self.size, self._renew_at = size, now + RENEW_S
 
     async def _write(self, command: Command) -> int:
         try:

@@ -288,7 +288,8 @@ def test_memory_is_bounded_and_the_least_used_goes_first() -> None:
     read_through(cache, "d", Value(b"x" * 1000, "", 9))
     assert [key for key in "abcd" if young(cache, key)] == ["a", "c", "d"]
     read_through(cache, "e", Value(b"x" * 100_000, "", 10))
-    assert len(cache) == 0, "what is larger than all of it is not kept"
+    kept = [key for key in "abcde" if young(cache, key)]
+    assert kept == ["a", "c", "d"], "a value that is larger than the cache is not kept, and evicts nothing"
 
 
 def test_an_answer_that_comes_late_does_not_replace_a_younger_one() -> None:

@@ -1,0 +1,156 @@
+"""Reads a value like a file. A large value is streamed, and continues on another node after a failure."""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import errno
+import hashlib
+import re
+from dataclasses import replace
+from typing import Final
+
+import aiohttp
+
+from raftkv.client.requests import Request, Requests
+from raftkv.client.responses import (
+    NotFound,
+    PreconditionFailed,
+    Problem,
+    Response,
+    StreamCut,
+    not_a_raftkv,
+    revision_of,
+)
+
+BLOCK_BYTES: Final = 1 << 20
+RESUMES_MAX: Final = 3  # Consecutive connections that may end without delivering a byte.
+
+_DIGEST: Final = re.compile(r"sha-256=:([A-Za-z0-9+/]{43}=):")
+
+
+class ValueReader:
+    """One revision of a key's value. `Client.open` returns it.
+
+    `size`, `content_type` and `revision` describe the value. `sha256` is the digest of a large value in
+    hexadecimal, and otherwise None. It is verified if the value is read from its start to its end.
+    """
+
+    def __init__(
+        self, requests: Requests, request: Request, response: Response, timeout_s: float | None
+    ) -> None:
+        self._requests = requests
+        self._request = request
+        self._timeout_s = timeout_s
+        self._stream: aiohttp.ClientResponse | None = response.stream
+        self._position = 0
+        self._block, self._block_at = response.body, 0  # The stream continues at the end of this block.
+        self._digest, self._hashed = hashlib.sha256(), 0
+        revision = revision_of(response.headers)
+        digest = _DIGEST.search(response.headers.get("repr-digest", ""))
+        size = len(response.body) if self._stream is None else self._stream.content_length
+        if revision is None or size is None or response.status != 200:
+            self.close()
+            raise not_a_raftkv(
+                f"a value was requested, but status {response.status} has no ETag or no length"
+            )
+        self.size: int = size
+        self.revision: int = revision
+        self.content_type = response.headers.get("content-type", "")
+        self.sha256 = None if digest is None else base64.b64decode(digest[1]).hex()
+
+    async def read(self, size: int = -1) -> bytes:
+        """Returns the next `size` bytes, by default all of them, and fewer only at the end.
+
+        Raises StreamCut if the digest is wrong or no node can deliver the rest, and Compacted if the key was
+        overwritten and the history no longer has this revision.
+        """
+        start = at = self._position
+        end = self.size if size < 0 else min(self.size, start + size)
+        pieces = []
+        while at < end:
+            if not 0 <= at - self._block_at < len(self._block):
+                await self._load(at)
+            pieces.append(self._block[at - self._block_at : end - self._block_at])
+            at += len(pieces[-1])
+        self._position = at
+        return b"".join(pieces)
+
+    def seek(self, position: int) -> None:
+        """Continues at this offset from the start of the value."""
+        if position < 0:
+            raise OSError(errno.EINVAL, f"the position {position} is negative")  # as for a real file
+        self._position = position
+
+    def tell(self) -> int:
+        return self._position
+
+    def close(self) -> None:
+        if self._stream is not None:
+            self._stream.close()
+            self._stream = None
+
+    async def _load(self, at: int) -> None:
+        """Makes the block at this offset the current one."""
+        if at != self._block_at + len(self._block):
+            self.close()
+        try:
+            block = await self._receive(at)
+            if self.sha256 is not None and at == self._hashed:
+                await self._verify(block)
+        except BaseException:  # After a cancellation the stream is ahead of the current block.
+            self.close()
+            raise
+        self._block, self._block_at = block, at
+
+    async def _receive(self, at: int) -> bytes:
+        pieces: list[bytes] = []
+        end, failures = min(self.size, at + BLOCK_BYTES), 0
+        while at < end:
+            stream = self._stream = self._stream or await self._resume(at)
+            try:
+                async with asyncio.timeout_at(self._requests.deadline(self._timeout_s)):
+                    piece = await stream.content.read(end - at)
+            except (aiohttp.ClientError, TimeoutError, OSError):
+                piece = b""
+            pieces.append(piece)
+            at, failures = at + len(piece), 0 if piece else failures + 1
+            if failures > RESUMES_MAX:
+                raise _cut("stream_cut", f"the download stopped after {at} of {self.size} bytes")
+            if not piece:
+                self.close()
+                self._requests.nodes.skip_node(str(stream.url.origin()))
+        return b"".join(pieces)
+
+    async def _resume(self, at: int) -> aiohttp.ClientResponse:
+        """Requests the rest of the same revision, from the history if the key has changed."""
+        headers = {"Range": f"bytes={at}-", "If-Match": f'"{self.revision}"'}
+        request = self._request
+        try:
+            response = await self._requests.read(
+                request.path, request.query, headers=headers, timeout_s=self._timeout_s
+            )
+        except (NotFound, PreconditionFailed):
+            if request.query.get("revision") == self.revision:
+                raise
+            self._request = replace(request, query={**request.query, "revision": self.revision})
+            return await self._resume(at)
+        self._stream = stream = response.stream
+        if stream is None or not response.headers.get("content-range", "").startswith(f"bytes {at}-"):
+            raise _cut("stream_cut", f"the download cannot continue at byte {at}: a proxy ignores Range")
+        return stream
+
+    async def _verify(self, block: bytes) -> None:
+        """Withholds the last block of a damaged value, so that it never looks complete."""
+        digest = self._digest.copy()
+        await asyncio.to_thread(digest.update, block)
+        if self._hashed + len(block) == self.size and digest.hexdigest() != self.sha256:
+            detail = (
+                f"the value was altered in transit: its SHA-256 is {digest.hexdigest()}, not {self.sha256}"
+            )
+            raise _cut("digest_mismatch", detail)
+        self._digest, self._hashed = digest, self._hashed + len(block)
+
+
+def _cut(code: str, detail: str) -> StreamCut:
+    return StreamCut(Problem(0, code, detail, "not_applied", retryable=True))

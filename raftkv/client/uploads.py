@@ -1,0 +1,171 @@
+"""Streams a file to a node as the body of a PUT.
+
+An upload has no total timeout. It fails once it has made no progress for the call's `timeout_s`. After a
+failure it starts again from the beginning on another node, unless the file cannot be read twice.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import os
+import secrets
+import threading
+from collections.abc import AsyncIterator
+from dataclasses import replace
+from typing import IO, Final
+
+from raftkv.client.connections import Connections, NoResponse
+from raftkv.client.requests import ATTEMPT_SECONDS_FIRST, Request, Requests
+from raftkv.client.responses import OutcomeUnknown, Problem, Response
+from raftkv.client.retry import CUT_OFF, Accept, Attempts, Fail, Step
+
+STREAMED_BYTES_MIN: Final = (1 << 20) + 1  # A shorter value is sent as an ordinary request.
+READ_BYTES: Final = 1 << 20
+SEND_BYTES: Final = 256 << 10  # Progress is measured in these steps.
+
+
+class Source:
+    """A binary file, from its current position to its end. `head` is its start. `size` is None for a pipe
+    that is longer than that. The constructor blocks."""
+
+    def __init__(self, file: IO[bytes]) -> None:
+        self._file = file
+        self._lock = threading.Lock()  # A failed attempt's read may still be running.
+        self._start = file.tell() if hasattr(file, "seekable") and file.seekable() else None
+        self.is_repeatable = True
+        self.head = self._read(STREAMED_BYTES_MIN)
+        self.size: int | None = len(self.head)
+        if len(self.head) == STREAMED_BYTES_MIN:
+            self.size = None if self._start is None else file.seek(0, os.SEEK_END) - self._start
+
+    async def blocks(self, digest: hashlib._Hash) -> AsyncIterator[bytes]:
+        """Yields the content and adds it to `digest`. Raises OSError if the file has shrunk."""
+        offset = 0
+        while block := await asyncio.to_thread(self._read_at, offset, digest):
+            yield block
+            offset += len(block)
+            self.is_repeatable = self.size is not None
+
+    def _read_at(self, offset: int, digest: hashlib._Hash) -> bytes:
+        with self._lock:
+            if not offset:
+                block = self.head
+            elif self._start is None or self.size is None:
+                block = self._read(READ_BYTES)
+            else:
+                self._file.seek(self._start + offset)
+                block = self._read(min(READ_BYTES, self.size - offset))
+        if not block and offset < (self.size or 0):
+            raise OSError(f"the file shrank from {self.size} to {offset} bytes during the upload")
+        digest.update(block)
+        return block
+
+    def _read(self, size: int) -> bytes:
+        """Reads until `size` or the end, because a raw file may return less."""
+        pieces = []
+        while size > 0 and (piece := self._file.read(size)) != b"":
+            if not isinstance(piece, bytes | bytearray):
+                raise TypeError("a file must be blocking, and opened in binary mode")
+            pieces.append(piece)
+            size -= len(piece)
+        return b"".join(pieces)
+
+
+async def upload(
+    requests: Requests, request: Request, source: Source, idempotency_key: str | None, timeout_s: float | None
+) -> Response:
+    """Returns the successful response. Raises ClientError, or the error of the file."""
+    loop = asyncio.get_running_loop()
+    deadline = requests.deadline(timeout_s)
+    stall_s = deadline - loop.time()
+    if idempotency_key is None and requests.idempotent:
+        # A numbered key would block this client's later writes until the upload has ended.
+        idempotency_key = f"upload-{secrets.token_hex(16)}"
+    headers = {**request.headers, "Expect": "100-continue"}
+    headers |= {} if source.size is None else {"Content-Length": str(source.size)}
+    headers |= {} if idempotency_key is None else {"Idempotency-Key": idempotency_key}
+    request = replace(request, headers=headers)
+    attempts = Attempts(write=True, keyed=idempotency_key is not None, random=requests.random)
+    origin, patience_s, furthest = requests.nodes.choose(to_leader=True), ATTEMPT_SECONDS_FIRST, 0
+    while source.is_repeatable and (left_s := deadline - loop.time()) > 0:
+        attempt = _Attempt(source, attempts, min(patience_s, left_s), stall_s)
+        response, step = await attempt.run(requests.connections, request, origin)
+        if isinstance(step, Accept):
+            assert response is not None
+            attempt.check_digest(response)
+            return response
+        if isinstance(step, Fail):
+            raise step.error
+        if attempt.sent > furthest:
+            furthest, deadline = attempt.sent, attempt.progressed_at + stall_s
+        patience_s *= 2 if response is None else 1
+        requests.nodes.skip_node(origin)
+        origin = requests.nodes.current
+        await asyncio.sleep(min(step.delay_s, max(0.0, deadline - loop.time())))
+    raise attempts.out_of_time()
+
+
+class _Attempt:
+    """The node has `accept_s` to ask for the body, and then `stall_s` for each further step. Time spent
+    waiting for the file does not count."""
+
+    def __init__(self, source: Source, attempts: Attempts, accept_s: float, stall_s: float) -> None:
+        self.sent = 0
+        self.progressed_at = 0.0
+        self._source = source
+        self._attempts = attempts
+        self._stall_s = stall_s
+        self._timeout = asyncio.timeout(accept_s)
+        self._digest = hashlib.sha256()
+        self._is_running = True
+        self._body_ended = False
+        self._file_error: Exception | None = None
+
+    async def run(
+        self, connections: Connections, request: Request, origin: str
+    ) -> tuple[Response | None, Step]:
+        try:
+            async with self._timeout:
+                response = await connections.ask(
+                    request.method, request.url(origin), self._body(), request.headers, fresh=True
+                )
+        except (NoResponse, TimeoutError) as failure:
+            if self._file_error is not None:
+                raise self._file_error from None
+            detail = str(failure) or f"{request.method} {origin}: {CUT_OFF}"
+            # A node applies nothing until it has the whole body.
+            in_doubt = self._body_ended or self.sent == self._source.size
+            return None, self._attempts.lost(detail) if in_doubt else self._attempts.not_sent(detail)
+        finally:
+            self._is_running = False
+        return response, self._attempts.responded(response)
+
+    async def _body(self) -> AsyncIterator[memoryview]:
+        self._allow(None)
+        try:
+            async for block in self._source.blocks(self._digest):
+                for at in range(0, len(block), SEND_BYTES):
+                    piece = memoryview(block)[at : at + SEND_BYTES]
+                    self.sent += len(piece)
+                    self._allow(self._stall_s)
+                    yield piece
+                self._allow(None)
+        except Exception as error:  # aiohttp reports it as a failed connection.
+            self._file_error = error
+            raise
+        self._body_ended = True
+        self._allow(self._stall_s)
+
+    def _allow(self, seconds: float | None) -> None:
+        self.progressed_at = asyncio.get_running_loop().time()
+        if self._is_running and not self._timeout.expired():
+            self._timeout.reschedule(None if seconds is None else self.progressed_at + seconds)
+
+    def check_digest(self, response: Response) -> None:
+        """Raises OutcomeUnknown if the node has stored other bytes than were sent."""
+        sent = self._digest.hexdigest()
+        stored = response.json().get("sha256", sent)
+        if stored != sent:
+            detail = f"the value was altered in transit: SHA-256 {sent} was sent, but {stored} was stored"
+            raise OutcomeUnknown(Problem(0, "digest_mismatch", detail, "unknown", retryable=False))

@@ -1,0 +1,306 @@
+"""Large values over HTTP."""
+
+import asyncio
+import base64
+import hashlib
+
+import pytest
+
+from raftkv.config.limits import Limits
+from raftkv.errors import NoLeader
+from raftkv.kv.operations import Put
+from raftkv.kv.operations.values import AbandonObject, ExtendReservation, SetValueMode
+from raftkv.net.tls.contexts import client_context
+from raftkv.net.tls.credentials import Security
+from raftkv.service import reservations
+from raftkv.values.objects import PART_BYTES
+from tests.contract import tokens
+from tests.contract.http2 import Http2
+from tests.contract.large_values import LARGE, THREE_PARTS, FaultyBucket, large_node
+from tests.contract.plain import request
+from tests.contract.test_http_over_tls import Certificates, until
+
+EXPECT = ("Expect", "100-continue")
+CHUNKED = ("Transfer-Encoding", "chunked")
+
+
+@pytest.fixture
+def bucket():
+    return FaultyBucket("file:///store")
+
+
+@pytest.fixture
+async def node(bucket, limits, fronted):
+    async with large_node(bucket, limits, fronted=fronted) as made:
+        yield made
+
+
+@pytest.fixture
+def http(node):
+    return node.http
+
+
+def chunked_put(target, value, headers=()):
+    pieces = [value[at : at + 300_000] for at in range(0, len(value), 300_000)]
+    body = b"".join(b"%x\r\n%b\r\n" % (len(piece), piece) for piece in [*pieces, b""])
+    return request("PUT", target, [CHUNKED, *headers]) + body
+
+
+def announced_put(target, size=None, headers=()):
+    """Returns the head of a request whose body waits for 100 Continue."""
+    return request("PUT", target, [EXPECT, ("Content-Length", str(size or len(LARGE))), *headers])
+
+
+async def accepted(connection):
+    assert await connection.reader.readuntil(b"\r\n\r\n") == b"HTTP/1.1 100 Continue\r\n\r\n"
+
+
+def states(node):
+    return [each.state for each in node.service.machine.objects.scan()]
+
+
+@pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
+@pytest.mark.parametrize("protocol", ["http1", "chunked", "http2", "tls"])
+async def test_a_large_value_round_trips(bucket, tmp_path, protocol, fronted):
+    options = {}
+    if protocol == "tls":
+        certificates = Certificates(tmp_path)
+        options = {"tls": client_context(certificates.ca), "security": Security(certificates.api())}
+    digest, kind = hashlib.sha256(THREE_PARTS), [("Content-Type", "video/mp4")]
+    async with large_node(bucket, Limits(), fronted=fronted, **options) as node:
+        http = Http2("127.0.0.1", node.api.port) if protocol == "http2" else node.http
+        if protocol == "chunked":
+            put = await http.raw(chunked_put("/v1/kv/a", THREE_PARTS, kind))
+        else:
+            put = await http("PUT", "/v1/kv/a", THREE_PARTS, kind)
+        assert put.status == 201
+        assert put.json == {"revision": 2, "size": len(THREE_PARTS), "sha256": digest.hexdigest()}
+        got, head = await http("GET", "/v1/kv/a"), await http("HEAD", "/v1/kv/a")
+        assert (got.status, got.body == THREE_PARTS, head.body) == (200, True, b"")
+        for reply in (got, head):
+            assert reply.headers["content-length"] == str(len(THREE_PARTS))
+            assert reply.headers["repr-digest"] == f"sha-256=:{base64.b64encode(digest.digest()).decode()}:"
+            assert (reply.headers["content-type"], reply.headers["etag"]) == ("video/mp4", '"2"')
+            assert "sandbox" in reply.headers["content-security-policy"]
+        assert (states(node), len(bucket.parts())) == (["live"], 3)
+
+
+async def test_only_a_value_above_the_limit_goes_to_the_store(http, bucket):
+    most = Limits().value_bytes_max
+    assert (await http("PUT", "/v1/kv/a", LARGE[:most])).json == {"revision": 2}
+    assert (await http.raw(chunked_put("/v1/kv/a", LARGE[:most]))).json == {"revision": 3}
+    assert not bucket.parts()
+    assert (await http.raw(chunked_put("/v1/kv/a", LARGE[: most + 1]))).json["size"] == most + 1
+    assert (await http("GET", "/v1/kv?key=a")).body == LARGE[: most + 1]
+    assert (await http("GET", "/v1/kv/a?revision=3")).body == LARGE[:most]
+
+
+async def test_ranges_cross_blocks_and_parts(http):
+    await http("PUT", "/v1/kv/a", THREE_PARTS)
+    size = len(THREE_PARTS)
+    for first, last in [(0, 0), (65_535, 65_536), (1000, PART_BYTES + 5), (size - 3, size - 1)]:
+        reply = await http("GET", "/v1/kv/a", headers={"Range": f"bytes={first}-{last}"})
+        assert (reply.status, reply.headers["content-range"]) == (206, f"bytes {first}-{last}/{size}")
+        assert reply.body == THREE_PARTS[first : last + 1]
+    assert (await http("GET", "/v1/kv/a", headers={"Range": f"bytes={size}-"})).status == 416
+    assert (await http("GET", "/v1/kv/a", headers={"If-None-Match": '"2"'})).status == 304
+
+
+async def test_an_overwritten_value_is_read_from_the_history(http):
+    await http("PUT", "/v1/kv/a", LARGE)
+    await http("PUT", "/v1/kv/a", b"small")
+    assert (await http("GET", "/v1/kv/a?revision=2")).body == LARGE
+
+
+@pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
+@pytest.mark.parametrize("query", ["", "?consistency=stale"])
+async def test_pipelined_reads_keep_their_order_around_a_large_value(node, query):
+    values = {"small": b"v", "large": LARGE}
+    for key, value in values.items():
+        await node.http("PUT", f"/v1/kv/{key}", value)
+    keys = ["small", "large", "small", "large", "large", "small"]
+    async with node.http.connect() as connection:
+        connection.send(b"".join(request("GET", f"/v1/kv/{key}{query}") for key in keys))
+        connection.send(request("PUT", "/v1/kv/small", [], b"new"))
+        assert [(await connection.reply()).body == values[key] for key in keys] == [True] * len(keys)
+        assert (await connection.reply()).status == 200
+        connection.send(request("GET", "/v1/kv/large") + b"garbage\r\n\r\n")
+        assert (await connection.reply()).body == LARGE
+        assert await connection.closed()
+    await until(lambda: not node.api.requests_in_flight and not node.holder.requests_in_flight)
+
+
+async def test_ttl_and_lease_apply(http):
+    lease = (await http("POST", "/v1/leases", b'{"ttl": "10m"}')).json["id"]
+    await http("PUT", f"/v1/kv/a?lease={lease}", LARGE)
+    await http("PUT", "/v1/kv/b?ttl=1h", LARGE)
+    assert (await http("GET", "/v1/kv/b?format=json")).json["expires_in_ms"] > 0
+    await http("DELETE", f"/v1/leases/{lease}")
+    assert (await http("HEAD", "/v1/kv/a")).status == 404
+
+
+# --- rejections --------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize(
+    ("head", "code"),
+    [
+        (announced_put("/v1/kv/a", (5 << 30) + 1), "value_too_large"),
+        (announced_put("/v1/kv/a", headers=[("If-Match", '"7"')]), "precondition_failed"),
+        (announced_put("/v1/kv/a?lease=7"), "lease_not_found"),
+        (announced_put("/v1/kv/a?lock=x"), "bad_request"),
+        (announced_put("/v1/kv/a", headers=[("Content-Encoding", "gzip")]), "unsupported_media_type"),
+    ],
+    ids=["size", "condition", "lease", "query", "encoding"],
+)
+async def test_a_hopeless_upload_is_rejected_before_its_body(node, head, code):
+    reply = await node.http.raw(head)
+    assert (reply.json["code"], reply.json["outcome"], reply.continued) == (code, "not_applied", False)
+    assert not states(node)
+
+
+async def test_an_upload_is_authorized_before_its_body(bucket):
+    async with large_node(bucket, Limits(), security=Security(auth="tokens")) as node:
+        token = tokens.admit(tokens.make(("write", b"mine/")), node).headers
+        assert (await node.http.raw(announced_put("/v1/kv/mine/a"))).status == 401
+        reply = await node.http.raw(announced_put("/v1/kv/other", headers=token.items()))
+        assert (reply.status, reply.continued, states(node)) == (403, False, [])
+        assert (await node.http("PUT", "/v1/kv/mine/a", LARGE, token)).status == 201
+        assert (await node.http("GET", "/v1/kv/mine/a")).status == 401
+
+
+@pytest.mark.parametrize("limits", [Limits(large_value_bytes_max=2 << 20)])
+async def test_a_chunked_body_ends_at_the_limit(node):
+    reply = await node.http.raw(chunked_put("/v1/kv/a", LARGE * 2))
+    assert (reply.status, reply.json["flag"]) == (413, "--large-value-bytes-max")
+    await until(lambda: states(node) == ["retired"])
+
+
+async def test_large_values_are_rejected_once_the_mode_is_turned_off(node):
+    await node.service.write(SetValueMode("draining"), timeout_s=60)
+    reply = await node.http.raw(announced_put("/v1/kv/a"))
+    assert (reply.status, reply.json["flag"]) == (413, "--value-bytes-max")
+
+
+async def test_the_condition_is_checked_again_at_the_commit(node):
+    async with node.http.connect() as connection:
+        connection.send(announced_put("/v1/kv/a", headers=[("If-None-Match", "*")]))
+        await accepted(connection)
+        await node.http("PUT", "/v1/kv/a", b"first")
+        connection.send(LARGE)
+        assert (await connection.reply()).status == 412
+    assert (await node.http("GET", "/v1/kv/a")).body == b"first"
+    await until(lambda: states(node) == ["retired"])
+
+
+@pytest.mark.parametrize("limits", [Limits(buffered_body_bytes_max=24 << 20)])
+async def test_transfers_are_bounded_and_leave_memory_for_small_requests(node):
+    async with node.http.connect() as first:
+        first.send(announced_put("/v1/kv/a", 1 << 30))
+        await accepted(first)
+        second = await node.http.raw(announced_put("/v1/kv/b"))
+        assert (second.status, second.continued) == (429, False)
+        assert (await node.http("PUT", "/v1/kv/c", LARGE[:500_000])).status == 201
+    await until(lambda: not node.api.transfer_memory.taken)
+    assert (await node.http("PUT", "/v1/kv/b", LARGE)).status == 201
+
+
+# --- idempotency keys --------------------------------------------------------------------------------------
+
+
+async def test_a_repeated_upload_is_replayed_without_writing_to_the_store(http, bucket):
+    headers = {"Idempotency-Key": "once", "If-None-Match": "*"}
+    first = await http("PUT", "/v1/kv/a", LARGE, headers)
+    again = await http("PUT", "/v1/kv/a", LARGE, headers)
+    assert (again.status, again.json, again.headers["raftkv-replayed"]) == (201, first.json, "true")
+    other = await http("PUT", "/v1/kv/a", LARGE[::-1], headers)
+    assert (other.json["code"], len(bucket.parts())) == ("idempotency_mismatch", 1)
+
+
+async def test_a_retry_is_replayed_even_if_it_outlasts_the_stored_outcome(node):
+    key = [("Idempotency-Key", "once")]
+    await node.http("PUT", "/v1/kv/a", LARGE, key)
+    async with node.http.connect() as connection:
+        connection.send(announced_put("/v1/kv/a", headers=key))
+        await accepted(connection)
+        node.consensus.log_time_ms += 300_000
+        await node.service.write(Put(b"a", b"newer"), timeout_s=60)
+        assert node.service.machine.fingerprint(b"once") is None
+        connection.send(LARGE)
+        assert (await connection.reply()).json["revision"] == 2
+    assert (await node.http("GET", "/v1/kv/a")).body == b"newer"
+
+
+# --- failures ----------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("part", [0, 2])
+async def test_an_upload_is_not_applied_while_the_store_is_down(node, bucket, part):
+    bucket.failing = (part,)
+    reply = await node.http("PUT", "/v1/kv/a", THREE_PARTS)
+    assert (reply.json["code"], reply.json["outcome"]) == ("store_unavailable", "not_applied")
+    assert (await node.http("GET", "/v1/kv/a")).status == 404
+    await until(lambda: states(node) == ["retired"])
+
+
+async def test_an_interrupted_upload_leaves_its_parts_to_the_garbage_collector(node, bucket):
+    async with node.http.connect() as connection:
+        connection.send(chunked_put("/v1/kv/a", THREE_PARTS * 2)[:-5])
+        await until(lambda: len(bucket.parts()) == 4)
+    await until(lambda: states(node) == ["retired"])
+    (abandoned,) = [each for each in node.consensus.proposed if isinstance(each, AbandonObject)]
+    assert abandoned.size >= 2 * len(THREE_PARTS)
+    assert (len(bucket.parts()), node.service.machine.revision) == (4, 1)
+
+
+@pytest.mark.parametrize("limits", [Limits(write_stall_seconds_max=0.05)])
+async def test_an_upload_that_stalls_times_out_however_much_it_has_sent(http):
+    reply = await http.raw(request("PUT", "/v1/kv/a", [("Content-Length", str(1 << 30))]) + LARGE)
+    assert (reply.status, reply.json["outcome"]) == (408, "not_applied")
+
+
+async def test_a_long_upload_renews_its_reservation(node, monkeypatch):
+    monkeypatch.setattr(reservations, "RENEW_S", 0)
+    assert (await node.http("PUT", "/v1/kv/a", LARGE)).status == 201
+    assert any(isinstance(each, ExtendReservation) for each in node.consensus.proposed)
+
+
+async def test_an_upload_with_an_expired_reservation_may_be_retried(node):
+    key = [("Idempotency-Key", "once")]
+    async with node.http.connect() as connection:
+        connection.send(announced_put("/v1/kv/a", headers=key))
+        await accepted(connection)
+        node.consensus.log_time_ms += 1000 * reservations.RESERVATION_S + 1
+        connection.send(LARGE)
+        problem = (await connection.reply()).json
+    assert (problem["outcome"], problem["retryable"], "settled" in problem) == ("not_applied", True, False)
+    assert (await node.http("PUT", "/v1/kv/a", LARGE, key)).status == 201
+
+
+async def test_an_election_at_the_commit_does_not_fail_the_upload(node):
+    async with node.http.connect() as connection:
+        connection.send(announced_put("/v1/kv/a?timeout=60"))
+        await accepted(connection)
+        node.consensus.commit_error = NoLeader("an election is in progress")
+        connection.send(LARGE)
+        assert (await connection.reply()).status == 201
+
+
+async def test_a_download_fails_with_a_status_if_it_cannot_begin(http, bucket):
+    await http("PUT", "/v1/kv/a", LARGE)
+    bucket.failing = (0,)
+    assert (await http("GET", "/v1/kv/a")).json["code"] == "store_unavailable"
+    assert (await http("HEAD", "/v1/kv/a")).status == 200
+    bucket.failing = ()
+    bucket.remove(bucket.parts())
+    assert (await http("GET", "/v1/kv/a")).json["code"] == "value_lost"
+
+
+@pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
+async def test_a_download_that_fails_midway_never_looks_complete(node, bucket):
+    await node.http("PUT", "/v1/kv/a", THREE_PARTS)
+    last = bucket.parts()[-1]
+    bucket.write([(last, bucket.read(last)[:-5] + b"wrong")])
+    for http in (node.http, Http2("127.0.0.1", node.api.port)):
+        with pytest.raises((asyncio.IncompleteReadError, ConnectionResetError)):
+            await http("GET", "/v1/kv/a")
