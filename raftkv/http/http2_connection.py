@@ -139,6 +139,7 @@ class Http2Connection(asyncio.Protocol):
 
     def connection_lost(self, error: Exception | None) -> None:
         self._end()
+        self._out.clear()  # a flush may still be scheduled, and uvloop raises on a write after this point
         self.server.connections.discard(self)
         if self._place is not None:
             self._place.release()

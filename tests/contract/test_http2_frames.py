@@ -298,3 +298,17 @@ def test_any_bytes_leave_a_connection_that_goes_on_or_ends(
         await world.end()
 
     world.loop.run_until_complete(live())
+
+
+def test_nothing_is_written_after_the_connection_is_lost(world: World) -> None:
+    """uvloop raises on such a write, which kept the other connections of that flush from being flushed."""
+
+    async def run() -> None:
+        served = world.connect()  # queues its SETTINGS, and schedules a flush
+        served.connection_lost(None)
+        writes: list[bytes] = []
+        world.wire.write = writes.append
+        await world.settle()
+        assert writes == []
+
+    world.loop.run_until_complete(run())
