@@ -1,7 +1,7 @@
 """Encodes stored records as protobuf without building message objects. PURE.
 
-Lists and watches encode many `KeyValue` messages. Going through the protobuf library copies each value three
-times and takes several times as long. A tag is `field number << 3 | wire type`, where wire type 0 is a varint
+Lists and watches encode many `KeyValue` messages. The protobuf library would copy each value three times,
+and takes longer. A tag is `field number << 3 | wire type`, where wire type 0 is a varint
 and 2 is a length followed by bytes. `messages.proto` has the field numbers.
 """
 
@@ -14,10 +14,9 @@ from raftkv.kv import record
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.record import Key, Record
 
-_KVS: Final = b"\x12"  # RangeResponse.kvs
+_KVS: Final = b"\x12"  # RangeResponse.kvs, and Event.kv
 _EVENTS: Final = b"\x5a"  # WatchResponse.events
 _DELETE: Final = b"\x08\x01"  # Event.type
-_KV: Final = b"\x12"  # Event.kv
 _PREV_KV: Final = b"\x1a"  # Event.prev_kv
 
 # Varints are looked up 14 bits at a time: the last group of a number, and a group that more follow.
@@ -37,37 +36,52 @@ def field(tag: bytes, data: bytes) -> bytes:
     return b"%b%b%b" % (tag, varint(len(data)), data)
 
 
-def _key_value(key: Key, stored: Record, *, keys_only: bool = False) -> tuple[bytes, bytes]:
-    """Returns a `KeyValue` in two parts, the second of which is the value, so that it is not copied again."""
-    created, modified, version, lease, value_at = record.fields(stored)
-    size = 0 if keys_only else len(stored) - value_at
-    head = b"".join(
-        (  # This runs for each key of a list, so short varints are looked up without a call.
-            b"\x0a",
-            _LAST[len(key)] if len(key) < 1 << 14 else varint(len(key)),
-            key,
-            b"\x10",
-            revision := varint(created),
-            b"\x18",
-            revision if modified == created else varint(modified),
-            b"\x20",
-            _LAST[version] if version < 1 << 14 else varint(version),
-            b"\x30" + varint(lease) if lease else b"",
-            b"\x2a" if size else b"",
-            (_LAST[size] if size < 1 << 14 else varint(size)) if size else b"",
+class _Prefixes(dict[int, bytes]):
+    """Maps a number to a tag followed by its varint. Small numbers are cached, which saves a call."""
+
+    def __init__(self, tag: bytes) -> None:
+        self._tag = tag
+
+    def __missing__(self, number: int) -> bytes:
+        encoded = self._tag + varint(number)
+        if number < 1 << 14:
+            self[number] = encoded
+        return encoded
+
+
+_KEY, _VERSION, _VALUE = map(_Prefixes, (b"\x0a", b"\x20", b"\x2a"))  # of a KeyValue
+_VALUE[0] = b""  # an empty value is left out
+_KVS_SIZE, _PREV_KV_SIZE = _Prefixes(_KVS), _Prefixes(_PREV_KV)
+
+
+def key_values(
+    keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool = False, prefix: _Prefixes = _KVS_SIZE
+) -> list[bytes]:
+    """Returns the pieces of a repeated `KeyValue` field. Each value is a piece, so a join copies it once."""
+    pieces: list[bytes] = []
+    for key, stored in zip(keys, records, strict=True):
+        created, modified, version, lease, value_at = record.fields(stored)
+        value = b"" if keys_only else stored[value_at:]
+        revision = varint(created)
+        head = b"".join(
+            (
+                _KEY[len(key)],
+                key,
+                b"\x10",
+                revision,
+                b"\x18",
+                revision if modified == created else varint(modified),
+                _VERSION[version] + b"\x30" + varint(lease) if lease else _VERSION[version],
+                _VALUE[len(value)],
+            )
         )
-    )
-    return head, stored[value_at:] if size else b""
+        pieces += (prefix[len(head) + len(value)], head, value)
+    return pieces
 
 
 def range_kvs(keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool) -> bytes:
     """Returns a `RangeResponse` that has only `kvs`. Concatenated messages merge into one."""
-    parts: list[bytes] = []
-    for key, stored in zip(keys, records, strict=True):
-        head, value = _key_value(key, stored, keys_only=keys_only)
-        size = len(head) + len(value)
-        parts += (_KVS, _LAST[size] if size < 1 << 14 else varint(size), head, value)
-    return b"".join(parts)
+    return b"".join(key_values(keys, records, keys_only=keys_only))
 
 
 def range_stream_response(range_response: bytes) -> bytes:
@@ -78,11 +92,11 @@ def watch_event(change: Change, *, previous: bool) -> bytes:
     """Returns a `WatchResponse` that has only this event."""
     revision, key, old, new = change
     if is_gone(new):
-        event = _DELETE + field(_KV, b"%b\x18%b" % (field(b"\x0a", key), varint(revision)))
+        event = _DELETE + field(_KVS, b"%b\x18%b" % (field(b"\x0a", key), varint(revision)))
     else:
-        event = field(_KV, b"".join(_key_value(key, new)))
+        event = b"".join(key_values((key,), (new,)))
     if previous and old is not None:
-        event += field(_PREV_KV, b"".join(_key_value(key, old)))
+        event += b"".join(key_values((key,), (old,), prefix=_PREV_KV_SIZE))
     return field(_EVENTS, event)
 
 

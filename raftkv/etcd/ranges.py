@@ -4,12 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from functools import partial
+from itertools import chain
 from typing import Final
 
 from raftkv.api.request import Request
 from raftkv.errors import Compacted
 from raftkv.etcd.conversions import compacted, header, key_value
-from raftkv.etcd.encoding import range_kvs, range_stream_response
+from raftkv.etcd.encoding import key_values, range_stream_response
 from raftkv.etcd.errors import FUTURE_REVISION, INVALID_SORT, NO_KEY, Refused
 from raftkv.etcd.messages_pb2 import RangeRequest, RangeResponse, ResponseHeader
 from raftkv.etcd.responses import LargeMessage
@@ -82,11 +83,11 @@ async def read_range(current: Request, request: RangeRequest) -> bytes | LargeMe
     summary, parts, holds = await _read(current, request)
     first = summary.SerializeToString()
     if len(parts) <= BUFFERED_PARTS_MAX:
-        return b"".join([first, *(part() for part in parts)])
+        return b"".join(chain([first], *(part() for part in parts)))
     size_bytes = len(first)
     for part in parts:  # gRPC sends a message's length first
         await current.next_turn()
-        size_bytes += len(part())
+        size_bytes += sum(map(len, part()))
 
     async def chunks() -> AsyncIterator[bytes]:
         """Each chunk is a valid `RangeResponse` by itself. The JSON gateway relies on that."""
@@ -94,7 +95,7 @@ async def read_range(current: Request, request: RangeRequest) -> bytes | LargeMe
         for part in parts:
             await current.next_turn()
             current.admission.recheck_token(current.caller)
-            yield part()
+            yield b"".join(part())
 
     return LargeMessage(size_bytes, chunks(), holds)
 
@@ -108,15 +109,15 @@ async def range_stream(current: Request, request: RangeRequest) -> AsyncGenerato
         raise NotImplementedHere("RangeStream does not support revision filters")
     summary, parts, _ = await _read(current, request)
     for part in parts[:-1]:
-        yield range_stream_response(part())
+        yield range_stream_response(b"".join(part()))
         await current.next_turn()
         current.admission.recheck_token(current.caller)
-    yield range_stream_response(summary.SerializeToString() + (parts[-1]() if parts else b""))
+    yield range_stream_response(b"".join([summary.SerializeToString(), *(parts[-1]() if parts else ())]))
 
 
 async def _read(
     current: Request, request: RangeRequest
-) -> tuple[RangeResponse, list[Callable[[], bytes]], int]:
+) -> tuple[RangeResponse, list[Callable[[], list[bytes]]], int]:
     """Returns the response without its keys, functions that encode those part by part, and the memory that
     the functions pin."""
     current.permit(get_range(request))
@@ -134,10 +135,10 @@ async def _read(
     if more:
         del keys[-1], records[-1]
 
-    def encode(part: slice) -> bytes:
-        return range_kvs(keys[part], records[part], keys_only=request.keys_only)
+    def encode(part: slice) -> list[bytes]:
+        return key_values(keys[part], records[part], keys_only=request.keys_only)
 
-    parts: list[Callable[[], bytes]] = []
+    parts: list[Callable[[], list[bytes]]] = []
     for part in selection.parts(PART_BYTES, keys_only=request.keys_only):
         parts.append(partial(encode, part))
         await current.next_turn()

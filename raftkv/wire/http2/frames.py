@@ -54,12 +54,14 @@ def frame(kind: int, flags: int, stream: int, payload: bytes = b"") -> bytes:
 
 def data_frames(stream: int, data: bytes | memoryview, *, ends: bool = False) -> list[bytes | memoryview]:
     """Returns the parts of the DATA frames for `data`, which is not copied."""
-    view = memoryview(data)
+    view, size = memoryview(data), len(data)
+    last = max(size - 1, 0) // PAYLOAD_BYTES_MAX * PAYLOAD_BYTES_MAX  # where the last frame begins
+    full = HEAD.pack(PAYLOAD_BYTES_MAX >> 8, 0, DATA, 0, stream)
     parts: list[bytes | memoryview] = []
-    for at in range(0, len(view), PAYLOAD_BYTES_MAX):
-        piece = view[at : at + PAYLOAD_BYTES_MAX]
-        flags = END_STREAM if ends and at + len(piece) == len(view) else 0
-        parts += (HEAD.pack(len(piece) >> 8, len(piece) & 0xFF, DATA, flags, stream), piece)
+    for at in range(0, last, PAYLOAD_BYTES_MAX):
+        parts += (full, view[at : at + PAYLOAD_BYTES_MAX])
+    size -= last
+    parts += (HEAD.pack(size >> 8, size & 0xFF, DATA, END_STREAM if ends else 0, stream), view[last:])
     return parts
 
 
