@@ -1,8 +1,8 @@
 """`scripts/bench.py --matrix`: the requests that users really send, at the leader and at a follower.
 
 Ten cases go through etcd's Go client to raftkv and to etcd, three nodes each. Three more compare our own
-API's routes with a plain PUT at the leader. Both clusters run all the time and take turns, so that a ratio is
-from the same few seconds.
+API's routes with a plain PUT at the leader, and the last compares that PUT with the latest release's. Both
+clusters run all the time and take turns, so that a ratio is from the same few seconds.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import json
 import sys
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
@@ -22,6 +22,7 @@ from loadtest.bench import load
 from loadtest.bench.load import Load
 from loadtest.bench.requests import Case, key, put, request, value
 from loadtest.bench.systems import EtcdGateway, Raftkv, go_missing
+from tests.releases.history import RELEASES, checkout
 
 Node = Literal["leader", "follower"]
 Cluster = Raftkv | EtcdGateway
@@ -68,6 +69,14 @@ class Comparison:
     baseline: Callable[[], Sample]
 
 
+class Release(Raftkv):
+    """The latest release, from git history."""
+
+    def start(self, directory: Path) -> None:
+        self.environment = {"PYTHONPATH": str(checkout(RELEASES[-1]).root)}
+        super().start(directory)
+
+
 def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
     """Runs the cases whose name contains `only`. Returns 1 if a request failed or a target was missed."""
     programs = directory / "programs"
@@ -77,23 +86,34 @@ def run(rounds: int, seconds: int, directory: Path, only: str = "") -> int:
         print(lacking, file=sys.stderr)
         return 2
     print(f"raftkv {raftkv.version()}, {etcd.version()}; medians of {rounds} rounds of {seconds} s")
-    print("baseline: etcd, or for our own API a PUT at the leader. CPU: µs per operation, servers + client\n")
+    print("baseline: etcd, or for our own API a PUT at the leader, or the release that the case names")
+    print("CPU: µs per operation, servers + client\n")
     print(f"{'':42}{'raftkv/s':>9}{'p99 ms':>8}{'CPU':>12}{'baseline/s':>12}{'p99 ms':>8}{'CPU':>12}  ratio")
     missed, document = 0, {}
-    with ExitStack() as stack:
-        for cluster in (raftkv, etcd):
-            cluster.start(
-                Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=directory)))
-            )
-            stack.callback(cluster.stop)
-        for comparison in comparisons(raftkv, etcd, seconds):
-            if only in comparison.name:
+    release = Release(programs)
+    for clusters, cases in (
+        ((raftkv, etcd), comparisons(raftkv, etcd, seconds)),
+        ((raftkv, release), [_beside_release(raftkv, release, seconds)]),  # both start without data
+    ):
+        chosen = [each for each in cases if only in each.name]
+        with _running(clusters if chosen else (), directory):
+            for comparison in chosen:
                 pairs = [(comparison.measure(), comparison.baseline()) for _ in range(rounds)]
                 document[comparison.name] = [[asdict(each) for each in pair] for pair in pairs]
                 missed += not report(comparison, pairs)
     (directory / "matrix.json").write_text(json.dumps(document, indent=1) + "\n")
     print(f"\n{missed} of {len(document)} cases missed their target or had errors")
     return int(missed > 0)
+
+
+@contextmanager
+def _running(clusters: Sequence[Cluster], directory: Path) -> Iterator[None]:
+    with ExitStack() as stack:
+        for cluster in clusters:
+            data = stack.enter_context(tempfile.TemporaryDirectory(prefix="data-", dir=directory))
+            cluster.start(Path(data))
+            stack.callback(cluster.stop)
+        yield
 
 
 def comparisons(raftkv: Raftkv, etcd: EtcdGateway, seconds: int) -> Iterator[Comparison]:
@@ -103,13 +123,22 @@ def comparisons(raftkv: Raftkv, etcd: EtcdGateway, seconds: int) -> Iterator[Com
             partial(_through_etcd_client, each, node, arguments, seconds) for each in (raftkv, etcd)
         )
         yield Comparison(f"etcd API: {operation} {size} B x{clients}, {node}", TIMES_ETCD, ours, theirs)
-    puts = [put("raftkv", number, "m", OWN_CASE.value_bytes) for number in range(OWN_KEYS)]
+    puts = _puts()
     transactions = list(map(_transaction, range(OWN_KEYS)))
     own = partial(_through_wrk, raftkv, seconds)
     plain = partial(own, "leader", puts)
     yield Comparison("own API: PUT, follower", TIMES_PUT, partial(own, "follower", puts), plain)
     yield Comparison("own API: transaction, leader", TIMES_PUT, partial(own, "leader", transactions), plain)
     yield Comparison("own API: transaction, follower", None, partial(own, "follower", transactions), plain)
+
+
+def _beside_release(raftkv: Raftkv, release: Release, seconds: int) -> Comparison:
+    today, then = (partial(_through_wrk, each, seconds, "leader", _puts()) for each in (raftkv, release))
+    return Comparison(f"own API: PUT, leader, release {RELEASES[-1].commit}", 1.0, today, then)
+
+
+def _puts() -> list[bytes]:
+    return [put("raftkv", number, "m", OWN_CASE.value_bytes) for number in range(OWN_KEYS)]
 
 
 def _transaction(number: int) -> bytes:
