@@ -19,6 +19,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
+import msgspec
+
 from raftkv.encryption import SALT_BYTES, DiskKeys, encrypted_bytes, key_id
 from raftkv.errors import DiskFull, JournalFailed
 from raftkv.journal.disk import Disk, File
@@ -41,8 +43,7 @@ GROUP_BYTES_MAX = 1 << 31  # half of a frame's limit, which leaves room for a ca
 WRITING_A_FRAME = "writing a frame"
 
 
-@dataclass(frozen=True, slots=True)
-class Group:
+class Group(msgspec.Struct, frozen=True):
     """Encoded records that become one frame."""
 
     parts: Sequence[bytes]
@@ -133,10 +134,13 @@ class Writer:
             else:
                 done(self._failed(error, WRITING_A_FRAME, len(frame)))
 
-        with self._failing(WRITING_A_FRAME, len(frame)):
-            assert self._file is not None
+        self._check_usable()
+        assert self._file is not None
+        try:  # This is `_failing`, without the cost of a generator for each write.
             self._file.write(self._offset, frame)
             return self._file.begin_sync(synced)
+        except OSError as error:
+            raise self._failed(error, WRITING_A_FRAME, len(frame)) from error
 
     def cut_below(self, index: int) -> None:
         """A truncation from `index` is on disk, so entries at or above it in earlier frames are no longer
@@ -235,10 +239,13 @@ class Writer:
         self.sync_seconds_last = self._clock() - started
         self.sync_count += 1
 
-    @contextmanager
-    def _failing(self, doing: str, wanted_bytes: int) -> Iterator[None]:
+    def _check_usable(self) -> None:
         if self._failure is not None:
             raise JournalFailed(f"the journal failed before and takes nothing more: {self._failure}")
+
+    @contextmanager
+    def _failing(self, doing: str, wanted_bytes: int) -> Iterator[None]:
+        self._check_usable()
         try:
             yield
         except OSError as error:

@@ -290,10 +290,8 @@ class OutboundConnection(asyncio.Protocol):
 
     def backlog_bytes(self) -> int:
         """Returns the number of bytes that the kernel has not accepted yet."""
-        sizes = [
-            each.get_write_buffer_size() for each in (self.transport, self.tcp_transport) if each is not None
-        ]
-        return sum(sizes)
+        size = 0 if self.transport is None else self.transport.get_write_buffer_size()
+        return size if self.tcp_transport is None else size + self.tcp_transport.get_write_buffer_size()
 
     def data_received(self, data: bytes) -> None:
         assert self.transport is not None
