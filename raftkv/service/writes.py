@@ -117,6 +117,8 @@ class Writes:
             self._forward(commands[0], done, timeout_s, size_bytes, owner)
             return 1
         self.check_leads(keyed=True)
+        if len(commands) == 1 and commands[0].idempotency is None:  # the common case
+            return self._propose(commands, (), done, timeout_s, size_bytes, owner, origin)
         new = self.keys.count_new(commands)
         if not new:
             keyed = commands[0].idempotency
@@ -131,7 +133,11 @@ class Writes:
         if new < len(commands):
             commands = commands[: new or 1]
             size_bytes = sum(command.size_bytes for command in commands)
-        return self._propose(commands, done, timeout_s, size_bytes, owner, origin)
+        if size_bytes > TOGETHER_BYTES_MAX and len(commands) > 1:
+            sizes = list(accumulate(command.size_bytes for command in commands))
+            count = max(1, bisect_right(sizes, TOGETHER_BYTES_MAX))
+            commands, size_bytes = commands[:count], sizes[count - 1]
+        return self._propose(commands, keys_of(commands), done, timeout_s, size_bytes, owner, origin)
 
     def write_all(
         self,
@@ -217,6 +223,7 @@ class Writes:
     def _propose(
         self,
         commands: Sequence[Command],
+        keys: Sequence[Idempotency],
         done: Done,
         timeout_s: float,
         size_bytes: int,
@@ -224,12 +231,7 @@ class Writes:
         origin: Origin | None,
     ) -> int:
         """Proposes as many leading commands as there is capacity for. They count as in flight until they
-        complete. Raises if the first one is rejected."""
-        if size_bytes > TOGETHER_BYTES_MAX and len(commands) > 1:
-            sizes = list(accumulate(command.size_bytes for command in commands))
-            count = max(1, bisect_right(sizes, TOGETHER_BYTES_MAX))
-            commands, size_bytes = commands[:count], sizes[count - 1]
-        keys = keys_of(commands)
+        complete. `keys` are their idempotency keys. Raises if the first one is rejected."""
         try:
             count = self._admit(commands, size_bytes, owner, keyed=bool(keys))
             count, response_bytes = self._answers_that_fit(commands[:count])
@@ -264,11 +266,11 @@ class Writes:
     def _answers_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
         """Returns how many leading commands have responses that fit together, and their size in bytes. The
         size is computed before anything is built. Raises BadRequest or Overloaded."""
-        machine, most, total = self._consensus.machine, self._answer_bytes_max, 0
+        most, total = self._answer_bytes_max, 0
         for number, command in enumerate(commands):
             if type(command) is Put and not command.return_previous:  # the common case
                 continue
-            size = command.response_bytes(Incoming(machine))
+            size = command.response_bytes(Incoming(self._consensus.machine))
             if size > most and not number:
                 self.check_response_size(command, size)
                 total = size
