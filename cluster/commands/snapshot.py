@@ -33,10 +33,11 @@ from cluster.local.data_directory import NODES_MAX
 from raftkv.backup.catalogue import Newest
 from raftkv.backup.moments import text_of
 from raftkv.backup.recovery import Target, choose_cluster
-from raftkv.backup.snapshots import Listed, PublishedSnapshots
+from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.client import BadRequest, ClientError, NotFound, SyncClient
 from raftkv.errors import SnapshotMissing
+from raftkv.rest.schemas import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import Manifest, cluster_of, time_of
 from raftkv.snapshot.loader import verify as verify_everything
 from raftkv.snapshot.store import Reader
@@ -141,21 +142,14 @@ class _OfStore:
         matching = (each for each in self._store.clusters() if each.startswith(self._cluster))
         clusters = [PublishedSnapshots(self._store, each) for each in matching] or [self._snapshots]
         listed = [each for cluster in clusters for each in cluster.list()]
-        return [_described(each) for each in sorted(listed, key=lambda each: each.manifest.id, reverse=True)]
+        listed.sort(key=lambda each: each.manifest.id, reverse=True)
+        return [describe_snapshot(each.manifest, each.damage) for each in listed]
 
     def inspect(self, name: str) -> Mapping[str, Any]:
-        manifest = self._find(name)
-        return _described(Listed(manifest)) | {
-            "cluster": manifest.cluster,
-            "members": [member.name for member in manifest.membership.members],
-            "data_bytes": manifest.data_bytes,
-            "raw_bytes": manifest.raw_bytes,
-            "idempotency_records": manifest.idempotency_records,
-            "chunks": len(manifest.chunks),
-        }
+        return inspect_snapshot(self._find(name))
 
     def verify(self, name: str) -> Mapping[str, Any]:
-        return _described(Listed(verify_everything(self._snapshots, self._find(name).id)))
+        return describe_snapshot(verify_everything(self._snapshots, self._find(name).id))
 
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         return self._snapshots, self._find(name)
@@ -198,24 +192,6 @@ def _opened(source: str | None, cluster: str, client: SyncClient) -> Iterator[_S
     else:
         with opened(source) as store:
             yield _OfStore(store, cluster)
-
-
-def _described(listed: Listed) -> dict[str, Any]:
-    """Returns the snapshot in the format of `/v1/snapshots`."""
-    manifest = listed.manifest
-    made_at = datetime.fromtimestamp(manifest.time_ms / 1000, UTC).isoformat(timespec="milliseconds")
-    return {
-        "id": manifest.id,
-        "index": manifest.index,
-        "term": manifest.term,
-        "revision": manifest.revision,
-        "time": made_at.replace("+00:00", "Z"),
-        "bytes": manifest.bytes,
-        "keys": manifest.keys,
-        "sha256": manifest.sha256,
-        "state_hash": manifest.state_hash,
-        **({"damage": listed.damage} if listed.damage else {}),
-    }
 
 
 # --- the commands ------------------------------------------------------------------------------------------

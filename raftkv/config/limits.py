@@ -211,18 +211,3 @@ def with_lasting_history(limits: Limits, workers: int, machine_bytes: int) -> Li
     }
     unset = {name: most for name, most in raised.items() if getattr(limits, name) == getattr(defaults, name)}
     return replace(limits, **unset)
-
-
-def limits_in_force(limits: Limits) -> list[dict[str, object]]:
-    """Returns the rows of `/v1/limits`."""
-    return [
-        {
-            "name": limit.name,
-            "value": getattr(limits, limit.name),
-            "default": limit.default,
-            "unit": limit.unit,
-            "flag": limit.flag,
-            "help": limit.help,
-        }
-        for limit in LIMITS
-    ]

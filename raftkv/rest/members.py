@@ -11,6 +11,7 @@ from raftkv.errors import BadRequest
 from raftkv.model import Member
 from raftkv.net.addresses import parse_client_url, parse_name, parse_peer
 from raftkv.raft.membership import Add, Change, Promote, Remove
+from raftkv.rest import schemas
 from raftkv.wire.parsing import decoded, quoted
 from raftkv.wire.responses import Response, json_response
 
@@ -22,7 +23,7 @@ class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
 async def transfer_leadership(request: Request) -> Response:
     body = await read_body(request, TransferBody, '{"to": NAME}, or nothing for the member that is furthest')
     leadership = await request.service.transfer_leadership(body.to)
-    return json_response(200, {"leader": leadership.leader, "term": leadership.term})
+    return json_response(200, schemas.Leadership(leader=leadership.leader, term=leadership.term))
 
 
 class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -62,7 +63,7 @@ async def promote_member(request: Request) -> Response:
 async def _change(request: Request, change: Change) -> Response:
     dry_run: bool = request.query.get("dry_run", False)
     made = await request.service.change_membership(change, dry_run=dry_run, timeout_s=request.timeout_s)
-    return json_response(200, {"dry_run": dry_run, **msgspec.to_builtins(made)})
+    return json_response(200, schemas.MembershipChange(dry_run=dry_run, before=made.before, after=made.after))
 
 
 def _parsed(field: str, parse: Callable[[str], str], text: str, allowed: str) -> str:

@@ -10,12 +10,11 @@ import hashlib
 import itertools
 import re
 import time
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Iterable
 from dataclasses import dataclass, field
-from datetime import UTC, datetime
 from importlib import resources
 from importlib.metadata import PackageNotFoundError, version
-from typing import Any, Literal
+from typing import Any, cast
 
 import msgspec
 
@@ -24,13 +23,15 @@ from raftkv.access.audit import Audit
 from raftkv.api.request import Request, Streamed, no_body
 from raftkv.api.telemetry.alarms import alarms
 from raftkv.api.telemetry.samples import samples
-from raftkv.config.limits import limits_in_force
+from raftkv.config.limits import LIMITS
 from raftkv.errors import BadRequest, NotReady, Overloaded, RaftkvError
 from raftkv.metrics import Metrics
 from raftkv.model import DEFAULT_CONTENT_TYPE
-from raftkv.net.tls.credentials import Security
+from raftkv.net.tls.credentials import Security, time_text
+from raftkv.rest import schemas
+from raftkv.rest.schemas import describe_snapshot, inspect_snapshot
 from raftkv.service.kv_service import KVService
-from raftkv.snapshot.codec import Manifest, encode_manifest
+from raftkv.snapshot.codec import encode_manifest
 from raftkv.wire.parsing import decoded, quoted
 from raftkv.wire.problems import NoSuchOperation, problem
 from raftkv.wire.responses import Response, encode_json, json_response
@@ -40,8 +41,6 @@ OPERATIONS_MAX = 100  # how many finished operations are remembered
 CHUNKS_SENT_MAX = 4  # concurrently; each holds about 8 MiB until the client has read it
 PIECE_BYTES = 256 << 10  # chunks are sent in pieces, so that a slow reader doesn't fill a second buffer
 _NUMBER = re.compile(rb"[0-9]{1,9}")
-
-ACKNOWLEDGED_MEANS = "fsynced on a majority of the members, the leader among them"
 
 try:
     VERSION = version("raftkv")
@@ -53,14 +52,44 @@ except PackageNotFoundError:  # run from a checkout that is not installed
 
 
 async def limits(request: Request) -> Response:
-    return json_response(200, {"limits": limits_in_force(request.limits)})
+    rows = [
+        schemas.Limit(
+            name=each.name,
+            value=getattr(request.limits, each.name),
+            default=each.default,
+            unit=each.unit,
+            flag=each.flag,
+            help=each.help,
+        )
+        for each in LIMITS
+    ]
+    return json_response(200, schemas.LimitList(limits=rows))
+
+
+def _security_status(security: Security) -> schemas.Security:
+    return {
+        "tls": security.api is not None,
+        "peer_tls": security.peer is not None,
+        "auth": security.auth,
+        "certificates": [
+            {
+                "use": each.use,
+                "names": list(each.names),
+                "not_after": time_text(each.not_after),
+                "seconds_left": int(each.seconds_left()),
+            }
+            for port in security.ports
+            for each in port.certificates
+        ],
+        "reload_problems": security.problems,
+    }
 
 
 async def cluster(request: Request) -> Response:
     if request.query.get("view") == "leader":
         request.service.check_leads()
     known = request.service.consensus.status()
-    body = {
+    body: schemas.Cluster = {
         "cluster_id": known.cluster_id,
         "term": known.term,
         "leader": known.leader,
@@ -68,7 +97,7 @@ async def cluster(request: Request) -> Response:
         "voters": len(known.quorum.voters),
         "reachable": known.quorum.reachable,
         "failures_tolerated": max(0, known.quorum.tolerance),
-        "members": [msgspec.to_builtins(peer) for peer in known.peers],
+        "members": list(known.peers),
     }
     return json_response(200, body)
 
@@ -104,7 +133,7 @@ async def startupz(request: Request) -> Response:
 
 
 def healthy(request: Request, checks: list[tuple[str, str]]) -> Response:
-    body: dict[str, Any] = {"status": "ok"}
+    body: schemas.Health = {"status": "ok"}
     if request.query.get("verbose", False):
         body["checks"] = [{"name": name, "ok": True, "detail": detail} for name, detail in checks]
     return json_response(200, body)
@@ -130,53 +159,41 @@ def unhealthy(request: Request, error: RaftkvError, check: str) -> Response:
 
 
 @dataclass(slots=True)
-class Operation:
-    id: str
-    kind: str
-    state: Literal["running", "done", "failed"] = "running"
-    progress: float = 0.0
-    result: Any = None
-    detail: str = ""
-
-
-@dataclass(slots=True)
 class Operations:
     """Long-running operations. Only one of each kind runs at a time; a second request joins it."""
 
-    by_id: dict[str, Operation] = field(default_factory=dict)
+    by_id: dict[str, schemas.Operation] = field(default_factory=dict)
     tasks: dict[str, asyncio.Task[None]] = field(default_factory=dict)
     numbers: itertools.count[int] = field(default_factory=lambda: itertools.count(1))
 
-    def start(self, kind: str, work: Coroutine[Any, Any, Any]) -> Operation:
-        running = next(
-            (each for each in self.by_id.values() if each.kind == kind and each.state == "running"), None
-        )
-        if running is not None:
-            work.close()
-            return running
-        operation = Operation(f"{kind}-{next(self.numbers)}", kind)
+    def start(self, kind: str, work: Coroutine[Any, Any, Any]) -> schemas.Operation:
+        for operation in self.by_id.values():
+            if (operation["kind"], operation["state"]) == (kind, "running"):
+                work.close()
+                return operation
         self._forget_old()
-        self.by_id[operation.id] = operation
-        self.tasks[operation.id] = asyncio.create_task(self._run(operation, work))
-        return operation
+        name = f"{kind}-{next(self.numbers)}"
+        self.by_id[name] = schemas.Operation(
+            id=name, kind=kind, state="running", progress=0.0, result=None, detail=""
+        )
+        self.tasks[name] = asyncio.create_task(self._run(self.by_id[name], work))
+        return self.by_id[name]
 
-    async def _run(self, operation: Operation, work: Coroutine[Any, Any, Any]) -> None:
+    async def _run(self, operation: schemas.Operation, work: Coroutine[Any, Any, Any]) -> None:
         try:
-            operation.result = await work
+            operation.update({"result": await work, "state": "done", "progress": 1.0})
         except RaftkvError as error:
-            operation.state, operation.detail = "failed", str(error)
+            operation.update({"state": "failed", "detail": str(error)})
         except asyncio.CancelledError:
-            operation.state, operation.detail = "failed", "the node shut down"
+            operation.update({"state": "failed", "detail": "the node shut down"})
             raise
-        else:
-            operation.state, operation.progress = "done", 1.0
         finally:
-            if operation.state == "running":
-                operation.state, operation.detail = "failed", "internal error"
-            self.tasks.pop(operation.id, None)
+            if operation["state"] == "running":
+                operation.update({"state": "failed", "detail": "internal error"})
+            self.tasks.pop(operation["id"], None)
 
     def _forget_old(self) -> None:
-        ended = [each.id for each in self.by_id.values() if each.state != "running"]
+        ended = [name for name, each in self.by_id.items() if each["state"] != "running"]
         for old in ended[: max(0, len(ended) - OPERATIONS_MAX + 1)]:
             del self.by_id[old]
 
@@ -185,22 +202,6 @@ class Operations:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
-
-
-def manifest_body(manifest: Manifest) -> dict[str, Any]:
-    """Returns the public part of a snapshot's manifest, without its chunks and membership."""
-    made_at = datetime.fromtimestamp(manifest.time_ms / 1000, UTC)
-    return {
-        "id": manifest.id,
-        "index": manifest.index,
-        "term": manifest.term,
-        "revision": manifest.revision,
-        "time": made_at.isoformat(timespec="milliseconds").replace("+00:00", "Z"),
-        "bytes": manifest.bytes,
-        "keys": manifest.keys,
-        "sha256": manifest.sha256,
-        "state_hash": manifest.state_hash,
-    }
 
 
 def _id_of(request: Request) -> str:
@@ -256,10 +257,9 @@ class NodeHandlers:
         known = service.consensus.status()
         machine = service.machine
         capacity, refusing = service.capacity, service.capacity.refusing(machine.bytes)
-        body = msgspec.to_builtins(known)
-        body |= {
+        body: schemas.ServiceStatus = {
             "time": time.time(),
-            "alarms": msgspec.to_builtins(
+            "alarms": list(
                 alarms(
                     known,
                     machine.bytes,
@@ -271,7 +271,7 @@ class NodeHandlers:
                 )
             ),
             "room": {
-                "refusing": list(refusing),
+                "refusing": list(cast(Iterable[schemas.Resource], refusing)),
                 "quota_bytes": capacity.quota_bytes,
                 "disk_free_bytes": capacity.reading.disk_free,
                 "disk_free_bytes_min": capacity.disk_free_bytes_min,
@@ -283,20 +283,18 @@ class NodeHandlers:
             "keys": machine.keys,
             "bytes": machine.bytes,
             "version": VERSION,
-            "draining": service.retiring or known.draining,
             "workers": self._workers(),
-            "acknowledged_means": ACKNOWLEDGED_MEANS,
-            "security": self._security.status(),
+            "acknowledged_means": schemas.ACKNOWLEDGED_MEANS,
+            "security": _security_status(self._security),
         }
-        return json_response(200, body)
+        draining = service.retiring or known.draining
+        return json_response(200, {**msgspec.to_builtins(known), "draining": draining, **body})
 
     async def list_snapshots(self, request: Request) -> Response:
-        manifests = [
-            manifest_body(each.manifest) | ({"damage": each.damage} if each.damage else {})
-            for each in await self._service.consensus.snapshots.listed()
-        ]
-        manifests.sort(key=lambda each: each.get("index", 0), reverse=True)
-        return json_response(200, {"snapshots": manifests})
+        listed = await self._service.consensus.snapshots.listed()
+        snapshots = [describe_snapshot(each.manifest, each.damage) for each in listed]
+        snapshots.sort(key=lambda each: each["index"], reverse=True)
+        return json_response(200, schemas.SnapshotList(snapshots=snapshots))
 
     async def create_snapshot(self, request: Request) -> Response:
         await no_body(request)
@@ -306,21 +304,12 @@ class NodeHandlers:
             base = self._service.leadership.leader_url or ""
         return self._started("snapshot", self._create(), base)
 
-    async def _create(self) -> dict[str, Any]:
-        return manifest_body(await self._service.consensus.snapshots.create())
+    async def _create(self) -> schemas.Snapshot:
+        return describe_snapshot(await self._service.consensus.snapshots.create())
 
     async def get_snapshot(self, request: Request) -> Response:
         manifest = await self._service.consensus.snapshots.manifest(_id_of(request))
-        body = manifest_body(manifest)
-        body |= {
-            "cluster": manifest.cluster,
-            "members": [member.name for member in manifest.membership.members],
-            "data_bytes": manifest.data_bytes,
-            "raw_bytes": manifest.raw_bytes,
-            "idempotency_records": manifest.idempotency_records,
-            "chunks": len(manifest.chunks),
-        }
-        return json_response(200, body)
+        return json_response(200, inspect_snapshot(manifest))
 
     async def get_snapshot_manifest(self, request: Request) -> Response:
         data = encode_manifest(await self._service.consensus.snapshots.manifest(_id_of(request)))
@@ -346,7 +335,7 @@ class NodeHandlers:
     async def delete_snapshot(self, request: Request) -> Response:
         name = _id_of(request)
         await self._service.consensus.snapshots.delete(name)
-        return json_response(200, {"deleted": name})
+        return json_response(200, schemas.SnapshotDeleted(deleted=name))
 
     async def verify_snapshot(self, request: Request) -> Response:
         await no_body(request)
@@ -356,12 +345,12 @@ class NodeHandlers:
         return self._started(f"verify-{name}", self._verify(name))
 
     async def _verify(self, name: str) -> dict[str, Any]:
-        return manifest_body(await self._service.consensus.snapshots.verify(name)) | {"verified": True}
+        return {**describe_snapshot(await self._service.consensus.snapshots.verify(name)), "verified": True}
 
     def _started(self, kind: str, work: Coroutine[Any, Any, Any], base: str = "") -> Response:
         operation = self._operations.start(kind, work)
-        location = f"{base}/v1/operations/{operation.id}"
-        return json_response(202, msgspec.to_builtins(operation), ("Location", location))
+        location = f"{base}/v1/operations/{operation['id']}"
+        return json_response(202, operation, ("Location", location))
 
     async def get_operation(self, request: Request) -> Response:
         name = _id_of(request)
@@ -370,7 +359,7 @@ class NodeHandlers:
             raise NoSuchOperation(
                 f"no operation {quoted(name)} on this node; the last {OPERATIONS_MAX} are kept"
             )
-        return json_response(200, msgspec.to_builtins(operation))
+        return json_response(200, operation)
 
     async def metrics(self, request: Request) -> Response:
         if self._metrics.gather is not None:

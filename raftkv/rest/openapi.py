@@ -12,10 +12,14 @@ from typing import Any
 from raftkv.api.routes import BY_QUERY, CONSISTENCY, EVERYWHERE, ROUTES, STORE_TEMPLATE, Access, Route
 from raftkv.errors import Outcome
 from raftkv.kv.operations.parameter import INTEGER_MAX, Parameter
-from raftkv.rest.schemas import ANSWERS, BASE64, BODIES, EVENT, LINES, PROBLEM_DETAILS, SCHEMAS, TEXT
+from raftkv.rest.examples import EVENT, LINES, PROBLEM_DETAILS, REQUESTS
+from raftkv.rest.json_schema import COMPONENTS, REQUEST_SCHEMAS, RESPONSE_SCHEMAS, example_of
 from raftkv.wire.parsing import IN_BASE64
 from raftkv.wire.problems import PROBLEM, TABLE, Status
 from raftkv.wire.responses import EVENTS, JSON, NDJSON
+
+TEXT = {"type": "string"}
+BASE64 = {**TEXT, "contentEncoding": "base64"}
 
 COMMON_HEADERS = {
     "Cache-Control": "no-cache: ask again each time.",
@@ -172,14 +176,13 @@ def operation(route: Route, operation_id: str) -> dict[str, Any]:
         made["security"] = []
     if route.body is not None:
         content: dict[str, Any] = {"schema": {}}
-        shape = BODIES.get(route.name)
-        if shape is not None:
-            content["example"] = shape.example
+        if route.name in REQUESTS:
+            _, content["example"] = REQUESTS[route.name]
             if route.body == JSON:
-                content["schema"] = shape.schema
+                content["schema"] = REQUEST_SCHEMAS[route.name]
             elif route.body == NDJSON:  # JSON Schema has no lines, so `x-line` says what each line is
                 content["schema"] = {**TEXT, "contentMediaType": NDJSON}
-                content["x-line"] = shape.schema
+                content["x-line"] = REQUEST_SCHEMAS[route.name]
         made["requestBody"] = {"required": True, "content": {route.body: content}}
     return made
 
@@ -246,9 +249,9 @@ def _respond(route: Route, status: int, text: str) -> dict[str, Any]:
 
 
 def _content(route: Route, kind: str) -> dict[str, Any]:
-    if kind == JSON and route.name in ANSWERS:
-        shape = ANSWERS[route.name]
-        return {"schema": shape.schema, "example": shape.example}
+    if kind == JSON and route.name in RESPONSE_SCHEMAS:
+        schema = RESPONSE_SCHEMAS[route.name]
+        return {"schema": schema, "example": example_of(schema)}
     if kind == NDJSON and route.name in LINES:
         return {"schema": {**TEXT, "contentMediaType": NDJSON}, "example": LINES[route.name]}
     if kind == EVENTS:
@@ -363,37 +366,8 @@ def responses() -> dict[str, Any]:
 
 
 def schemas() -> dict[str, Any]:
-    text, whole = {"type": "string"}, {"type": "integer", "format": "int64"}
-    return {
-        "Problem": {
-            "type": "object",
-            "required": ["type", "title", "status", "detail", "code", "request_id"],
-            "properties": {
-                "type": text,
-                "title": text,
-                "status": {"type": "integer"},
-                "detail": {"type": "string", "description": "What is wrong, and what is allowed."},
-                "code": {"type": "string", "enum": sorted(STATUS_BY_CODE)},
-                "outcome": {
-                    "type": "string",
-                    "enum": ["not_applied", "unknown"],
-                    "description": "unknown: the write may have happened, or may yet.",
-                },
-                "retryable": {"type": "boolean"},
-                "settled": {
-                    "type": "boolean",
-                    "description": "true: this holds for every attempt under the same Idempotency-Key.",
-                },
-                "request_id": text,
-                "leader": text,
-                "limit": whole,
-                "size": whole,
-                "flag": text,
-                "current": {**whole, "description": "The key's mod_revision; 0: absent."},
-                "oldest_revision": {**whole, "description": "The oldest that can still be read."},
-                "token": {**whole, "description": "Of who holds the lock; 0: nobody."},
-                "holder": {"type": "string", "description": "What the holder of the lock says of itself."},
-            },
-        },
-        **SCHEMAS,
-    }
+    problem = COMPONENTS["Problem"]
+    # A field that is None is omitted, never sent as null.
+    fields = {name: each.get("anyOf", [each])[0] for name, each in problem["properties"].items()}
+    fields["code"] = {**TEXT, "enum": sorted(STATUS_BY_CODE)}
+    return {**COMPONENTS, "Problem": {**problem, "properties": fields}}

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import re
-from base64 import b64encode
-from collections.abc import Iterable, Sequence
-from itertools import starmap
-from typing import Any
+from collections.abc import Iterable, Mapping, Sequence
+from typing import cast
 
 import msgspec
 
@@ -18,6 +16,8 @@ from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations import DeleteRole, SetRole
 from raftkv.kv.operations.tokens import RoleChanged
 from raftkv.kv.tokens import BUILT_IN, GRANTS_MAX, ROLES_OF_A_PREFIX, Grant, Permission, Role
+from raftkv.model import key_fields
+from raftkv.rest import schemas
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import decoded, quoted
 from raftkv.wire.responses import Response, json_response
@@ -43,7 +43,7 @@ async def list_roles(request: Request) -> Response:
     request.admission.recheck_token(request.caller)
     machine = request.service.machine
     found = [_described(role) for role in machine.tokens.roles.values()]
-    return json_response(200, {"revision": machine.revision, "roles": found})
+    return json_response(200, schemas.RoleList(revision=machine.revision, roles=found))
 
 
 async def set_role(request: Request) -> Response:
@@ -60,7 +60,7 @@ async def set_role(request: Request) -> Response:
             raise BadRequest(f"body.grants: {quoted(each.role)} is not one of {', '.join(BUILT_IN)}")
     result = await write(request, SetRole(role))
     assert isinstance(result, RoleChanged)
-    return json_response(200, {**_described(role), "revision": result.revision})
+    return json_response(200, schemas.RoleSet(**_described(role), revision=result.revision))
 
 
 async def delete_role(request: Request) -> Response:
@@ -68,7 +68,7 @@ async def delete_role(request: Request) -> Response:
     await no_body(request)
     result = await write(request, DeleteRole(name))
     assert isinstance(result, RoleChanged)
-    return json_response(200, {"revision": result.revision, "deleted": name})
+    return json_response(200, schemas.RoleDeleted(revision=result.revision, deleted=name))
 
 
 def _name(request: Request) -> str:
@@ -113,7 +113,7 @@ async def check_roles(request: Request, grants: Iterable[Grant]) -> None:
             raise BadRequest(f"body.grants: there is no role {quoted(name)}; see `raftkv role list`")
 
 
-def described_grants(grants: Iterable[Grant]) -> list[dict[str, Any]]:
+def described_grants(grants: Iterable[Grant]) -> list[schemas.Grant]:
     return [
         {"role": each.role, "prefix": each.prefix.decode()}
         if each.role in ROLES_OF_A_PREFIX
@@ -122,33 +122,26 @@ def described_grants(grants: Iterable[Grant]) -> list[dict[str, Any]]:
     ]
 
 
-def described_ranges(permissions: Iterable[Permission]) -> list[dict[str, Any]]:
+def described_ranges(permissions: Iterable[Permission]) -> list[schemas.Grant]:
     """Returns etcd's permissions as grants, each with a key, a prefix, or a start and perhaps an end."""
     return [
-        {"role": role, **dict(starmap(_key_field, _keys_of(each).items()))}
+        cast(schemas.Grant, {"role": role, **_key_fields(each)})
         for each in permissions
         for role, has in (("read", each.reads), ("write", each.writes))
         if has
     ]
 
 
-def _keys_of(permission: Permission) -> dict[str, bytes]:
+def _key_fields(permission: Permission) -> Mapping[str, str]:
     key, end = permission.key, permission.end
     if not permission.range_end:
-        return {"key": key}
+        return key_fields(key)
     if (key, end) == (FIRST_KEY, None):
-        return {"prefix": b""}
+        return {"prefix": ""}
     if end == prefix_end(key):
-        return {"prefix": key}
-    return {"start": key} if end is None else {"start": key, "end": end}
+        return key_fields(key, "prefix")
+    return {**key_fields(key, "start"), **({} if end is None else key_fields(end, "end"))}
 
 
-def _key_field(name: str, key: bytes) -> tuple[str, str]:
-    try:
-        return name, key.decode()
-    except UnicodeDecodeError:
-        return f"{name}_base64", b64encode(key).decode()
-
-
-def _described(role: Role) -> dict[str, Any]:
+def _described(role: Role) -> schemas.Role:
     return {"name": role.name, "grants": described_grants(role.grants) + described_ranges(role.permissions)}

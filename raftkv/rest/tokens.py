@@ -12,7 +12,6 @@ import re
 import secrets
 import time
 from datetime import UTC, datetime
-from typing import Any
 
 import msgspec
 
@@ -26,6 +25,7 @@ from raftkv.kv.operations import CreateIdentityToken, CreateToken, RevokeToken
 from raftkv.kv.operations.parameter import INTEGER_MAX
 from raftkv.kv.operations.tokens import TokenCreated, TokenRefused, TokenRevoked
 from raftkv.kv.tokens import ENDS_WITH_MAKER, TOKENS_MAX, IdentityToken, Token, User
+from raftkv.rest import schemas
 from raftkv.rest.roles import GrantBody, check_roles, described_grants, described_ranges, grants_of
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.wire.parsing import decoded, quoted
@@ -86,7 +86,9 @@ class Creator:
         )
         result = await write(request, CreateToken(token))
         assert isinstance(result, TokenCreated)
-        return json_response(201, {**described(token), "token": text, "revision": result.revision})
+        return json_response(
+            201, schemas.TokenCreated(**described(token), token=text, revision=result.revision)
+        )
 
     def _token(self, body: CreateBody, name: str, request: Request) -> Token:
         if not NAME.fullmatch(body.name):
@@ -154,7 +156,7 @@ async def list_tokens(request: Request) -> Response:
     request.admission.recheck_token(request.caller)
     machine = request.service.machine
     found = [described(token) for token in machine.tokens if request.caller.rules(token)]
-    return json_response(200, {"revision": machine.revision, "tokens": found})
+    return json_response(200, schemas.TokenList(revision=machine.revision, tokens=found))
 
 
 async def get_own_token(request: Request) -> Response:
@@ -191,26 +193,27 @@ async def revoke_token(request: Request) -> Response:
         *(request.service.write(RevokeToken(each.id), timeout_s=request.timeout_s) for each in made),
         return_exceptions=True,
     )
-    return json_response(200, {"revision": result.revision, "revoked": name})
+    return json_response(200, schemas.TokenRevoked(revision=result.revision, revoked=name))
 
 
-def described(token: Token) -> dict[str, Any]:
+def described(token: Token) -> schemas.Token:
     """Returns the public fields of a token, without its hash and salt."""
-    identity = (
-        {"issuer": token.issuer, "subject": token.subject} if isinstance(token, IdentityToken) else None
-    )
-    return {
+    body: schemas.Token = {
         "id": token.id,
         "name": token.name,
         "grants": described_grants(token.grants),
-        **({"user": {"roles": token.roles}} if isinstance(token, User) else {}),
         "rate": token.rate,
         "created": _time(token.created_ms),
         "created_by": token.maker or None,
         "expires": _time(token.expires_ms) if token.expires_ms else None,
-        "identity": identity,
+        "identity": None,
         "expired": bool(token.expires_ms) and time.time() * 1000 >= token.expires_ms,
     }
+    if isinstance(token, IdentityToken):
+        body["identity"] = {"issuer": token.issuer, "subject": token.subject}
+    if isinstance(token, User):
+        body["user"] = {"roles": list(token.roles)}
+    return body
 
 
 def _time(ms: int) -> str:

@@ -354,7 +354,13 @@ def idempotency_mismatch() -> IdempotencyKeyMismatch:
 
 
 class Problem(msgspec.Struct, omit_defaults=True):
-    """The body of every error. Members without a value are left out."""
+    """The body of every error (RFC 9457). Fields without a value are omitted.
+
+    An `outcome` of unknown means that the write may have happened, or may still happen. `settled` means that
+    the outcome holds for every attempt with the same Idempotency-Key. `current` is the key's mod_revision, or
+    0 if it does not exist. `oldest_revision` is the oldest that can still be read. `token` is the fencing
+    token of the lock's holder, or 0 if it is free, and `holder` is the holder's value.
+    """
 
     type: str
     title: str

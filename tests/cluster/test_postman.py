@@ -114,7 +114,7 @@ def closed(part: Any) -> Any:
 DOCUMENT = document("1")
 SCHEMAS = {
     # Behind allOf, where the whole is closed and not its parts.
-    name: schema if name == "NodeStatus" else closed(schema)
+    name: schema if name in ("NodeStatus", "ServiceStatus") else closed(schema)
     for name, schema in DOCUMENT["components"]["schemas"].items()
 }
 

@@ -1,5 +1,7 @@
-"""The OpenAPI document is whole: every body has a shape and an example, every example is of its shape, and
-every answer says its headers. What live nodes answer is compared with it in tests/cluster/test_postman.py."""
+"""Every body in the OpenAPI document has a schema and a valid example, and every response lists its headers.
+
+tests/cluster/test_postman.py compares the document with the responses of live nodes.
+"""
 
 from __future__ import annotations
 
@@ -9,13 +11,14 @@ from typing import Any
 import pytest
 from jsonschema import Draft202012Validator
 
-from raftkv.api.routes import ROUTES, Route
+from raftkv.api.routes import ROUTES
+from raftkv.rest.examples import LINES, REQUESTS, RESPONSES
+from raftkv.rest.json_schema import REQUEST_SCHEMAS, RESPONSE_SCHEMAS, example_of
 from raftkv.rest.openapi import document
-from raftkv.rest.schemas import ANSWERS, BODIES, LINES
 from raftkv.wire.responses import JSON, NDJSON
 
 DOCUMENT = document("1.0")
-ANSWERED = [route for route in ROUTES if route.responses]
+IMPLEMENTED = [route for route in ROUTES if route.responses]
 
 
 def validator(schema: dict[str, Any]) -> Draft202012Validator:
@@ -45,29 +48,29 @@ def test_every_schema_is_one() -> None:
         Draft202012Validator.check_schema(schema)
 
 
-@pytest.mark.parametrize("route", ANSWERED, ids=lambda route: route.name)
-def test_every_answer_and_every_body_has_a_shape(route: Route) -> None:
-    if JSON in route.produces and route.responses.keys() - {304, 307}:
-        assert route.name in ANSWERS
-    if NDJSON in route.produces:
-        assert route.name in LINES
-    if route.body is not None:
-        assert route.name in BODIES
+def test_every_body_has_a_type() -> None:
+    for route in IMPLEMENTED:
+        if JSON in route.produces and route.responses.keys() - {304, 307}:
+            assert route.name in RESPONSES
+        if NDJSON in route.produces:
+            assert route.name in LINES
+        if route.body is not None:
+            assert route.name in REQUESTS
 
 
-def test_no_shape_is_of_a_route_that_is_gone() -> None:
-    assert ANSWERS.keys() | LINES.keys() | BODIES.keys() <= {route.name for route in ANSWERED}
+def test_no_type_belongs_to_a_removed_route() -> None:
+    assert RESPONSES.keys() | LINES.keys() | REQUESTS.keys() <= {route.name for route in IMPLEMENTED}
 
 
-@pytest.mark.parametrize("name", [name for name in ANSWERS if name != "openapi"])
-def test_every_example_of_an_answer_is_of_its_shape(name: str) -> None:
-    validator(ANSWERS[name].schema).validate(ANSWERS[name].example)
+def test_response_examples_match_their_schemas() -> None:
+    for schema in RESPONSE_SCHEMAS.values():
+        validator(schema).validate(example_of(schema))
 
 
-@pytest.mark.parametrize("name", [route.name for route in ANSWERED if route.body == JSON])
-def test_every_example_of_a_body_is_of_its_shape(name: str) -> None:
-    validator(BODIES[name].schema).validate(BODIES[name].example)
-    assert not validator(BODIES[name].schema).is_valid({"misspelt": 1})
+def test_request_examples_match_their_schemas() -> None:
+    for name in (route.name for route in IMPLEMENTED if route.body == JSON):
+        validator(REQUEST_SCHEMAS[name]).validate(REQUESTS[name][1])
+        assert not validator(REQUEST_SCHEMAS[name]).is_valid({"misspelt": 1})
 
 
 def test_every_example_of_a_problem_is_of_its_shape() -> None:

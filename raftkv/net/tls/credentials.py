@@ -304,9 +304,9 @@ class Credentials:
         own = loaded.certificates[0]
         if own.not_before > now >= self.certificates[0].not_before:
             self._usable_from = own.not_before
-            return ConfigError(f"{own.file}: the certificate begins at {_time_text(own.not_before)}")
+            return ConfigError(f"{own.file}: the certificate begins at {time_text(own.not_before)}")
         if own.seconds_left(now) <= 0 < self.certificates[0].seconds_left(now):
-            return ConfigError(f"{own.file}: the certificate expired at {_time_text(own.not_after)}")
+            return ConfigError(f"{own.file}: the certificate expired at {time_text(own.not_after)}")
         return loaded
 
     def take(self, outcome: Loaded | ConfigError) -> None:
@@ -320,7 +320,7 @@ class Credentials:
         self.problem = ""
         self._loaded = outcome
         self._reminded = float("-inf")
-        log.info("tls_reloaded use=%s not_after=%s", self.use, _time_text(outcome.certificates[0].not_after))
+        log.info("tls_reloaded use=%s not_after=%s", self.use, time_text(outcome.certificates[0].not_after))
 
     def remind(self, now_s: float) -> None:
         """Logs once a day which certificates have expired or soon will."""
@@ -334,19 +334,19 @@ class Credentials:
                     "certificate_expired use=%s file=%s not_after=%s",
                     each.use,
                     each.file,
-                    _time_text(each.not_after),
+                    time_text(each.not_after),
                 )
             elif each.ends_soon():
                 log.warning(
                     "certificate_expires use=%s file=%s not_after=%s days_left=%.1f",
                     each.use,
                     each.file,
-                    _time_text(each.not_after),
+                    time_text(each.not_after),
                     left_s / 86_400,
                 )
 
 
-def _time_text(when: datetime) -> str:
+def time_text(when: datetime) -> str:
     return when.strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
@@ -382,22 +382,3 @@ class Security:
     def problems(self) -> list[str]:
         """Why changed files were not loaded."""
         return [each.problem for each in self.watched if each.problem]
-
-    def status(self) -> dict[str, Any]:
-        """The `security` of `/v1/status`."""
-        return {
-            "tls": self.api is not None,
-            "peer_tls": self.peer is not None,
-            "auth": self.auth,
-            "certificates": [
-                {
-                    "use": each.use,
-                    "names": list(each.names),
-                    "not_after": _time_text(each.not_after),
-                    "seconds_left": int(each.seconds_left()),
-                }
-                for port in self.ports
-                for each in port.certificates
-            ],
-            "reload_problems": self.problems,
-        }

@@ -1,0 +1,234 @@
+"""The types and examples of each route's bodies, for the OpenAPI document. No I/O.
+
+Tests validate the examples, and the responses of live nodes, against the schemas of these types.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+import msgspec
+
+from raftkv.api.routes import POSTED
+from raftkv.raft.quorum import Quorum
+from raftkv.raft.status import NodeStatus, PeerStatus
+from raftkv.rest import schemas
+from raftkv.rest.bodies import LINE_BODIES, TransactionBody
+from raftkv.rest.leases import LeaseBody, LockBody
+from raftkv.rest.members import MemberBody, TransferBody
+from raftkv.rest.roles import RoleBody
+from raftkv.rest.tokens import CreateBody
+
+
+class AllOf(tuple[Any, ...]):
+    """A body that has the fields of all these types."""
+
+
+class AnyOf(tuple[Any, ...]):
+    """A body of one of these types. msgspec itself supports only tagged unions of objects."""
+
+
+def _result_of(kind: type[msgspec.Struct]) -> Any:
+    """Returns the type that `wire.responses.result_body` renders an operation's result as."""
+    name = kind.__name__
+    return getattr(schemas, name, None) or msgspec.defstruct(
+        name, [(each.name, each.type) for each in msgspec.structs.fields(kind)]
+    )
+
+
+# The JSON bodies of 2xx responses, by route name.
+RESPONSES: Final[dict[str, Any]] = {
+    "get_key": schemas.Item,
+    "put_key": schemas.Written,
+    "delete_key": schemas.Deleted,
+    "change_key": AnyOf(_result_of(kind.result_type) for kind in POSTED.values()),
+    "list_keys": schemas.KeyPage,
+    "delete_prefix": schemas.RangeDeleted,
+    "transact": schemas.TransactionResult,
+    "get_history": schemas.History,
+    "compact_history": schemas.Compacted,
+    "grant_lease": schemas.LeaseGranted,
+    "list_leases": schemas.LeasePage,
+    "get_lease": schemas.LeaseWithKeys,
+    "end_lease": schemas.LeaseRevoked,
+    "keep_lease": schemas.LeaseRenewed,
+    **dict.fromkeys(("take_lock", "campaign"), schemas.LockAcquired),
+    **dict.fromkeys(("get_lock", "get_election"), schemas.Lock),
+    **dict.fromkeys(("release_lock", "resign"), schemas.LockReleased),
+    "status": AllOf((NodeStatus, schemas.ServiceStatus)),
+    "limits": schemas.LimitList,
+    "cluster": schemas.Cluster,
+    **dict.fromkeys(("add_member", "remove_member", "promote_member"), schemas.MembershipChange),
+    "transfer_leadership": schemas.Leadership,
+    "list_tokens": schemas.TokenList,
+    "get_own_token": schemas.Token,
+    "create_token": schemas.TokenCreated,
+    "revoke_token": schemas.TokenRevoked,
+    "list_roles": schemas.RoleList,
+    "set_role": schemas.RoleSet,
+    "delete_role": schemas.RoleDeleted,
+    "list_snapshots": schemas.SnapshotList,
+    "get_snapshot": schemas.SnapshotDetails,
+    "delete_snapshot": schemas.SnapshotDeleted,
+    **dict.fromkeys(("create_snapshot", "verify_snapshot", "get_operation"), schemas.Operation),
+    **dict.fromkeys(("livez", "readyz", "startupz"), schemas.Health),
+    "openapi": dict[str, Any],
+}
+
+_QUORUM: Final = {"voters": ["n1", "n2", "n3"], "learners": [], "quorum": 2, "reachable": 3, "tolerance": 1}
+_PEER: Final = {
+    "name": "n2",
+    "peer": "10.0.0.2:8401",
+    "client_url": "http://10.0.0.2:8400",
+    "role": "follower",
+    "match_index": 1206,
+    "lag": 0,
+    "reachable": True,
+    "last_contact_ms": 41,
+    "old_secret": False,
+    "client_url_error": "",
+}
+# Examples of the types that are defined outside of `schemas.py`, whose fields have none.
+EXAMPLES: Final[dict[type, Any]] = {
+    Quorum: _QUORUM,
+    PeerStatus: _PEER,
+    NodeStatus: {
+        "name": "n1",
+        "cluster_id": "2f5d1edc0f5be9a6f8b7b0ce59a1dc6e",
+        "role": "leader",
+        "term": 3,
+        "leader": "n1",
+        "leader_url": "http://10.0.0.1:8400",
+        "commit_index": 1206,
+        "applied_index": 1206,
+        "journal": {
+            "first_index": 638,
+            "last_index": 1206,
+            "last_term": 3,
+            "durable_index": 1206,
+            "bytes": 16777216,
+            "segments": 1,
+            "sync_ms_last": 0.4,
+        },
+        "snapshot": {
+            "id": "0000000000000637-00000001-r57-20261123T175822.430Z-2f5d1edc",
+            "index": 637,
+            "term": 1,
+            "bytes": 13710,
+            "state": "idle",
+            "store": "/var/lib/raftkv/snapshots",
+        },
+        "peers": [_PEER],
+        "quorum": _QUORUM,
+        "ready": True,
+        "ready_reason": "",
+        "started": True,
+        "draining": False,
+        "protocol_level": 1,
+        "cluster_secrets": 1,
+        "disk_key": None,
+    },
+}
+
+# Examples of streamed responses, by route name.
+_ITEM: Final = (
+    '"key":"hello","value":"world","content_type":"text/plain",'
+    '"create_revision":57,"mod_revision":57,"version":1'
+)
+_CHANGES: Final = '{"revision":57,"changes":[{"type":"put",' + _ITEM + "}]}"
+EVENT: Final = f"id: 57\nevent: change\ndata: {_CHANGES}\n\n"
+LINES: dict[str, str] = {
+    "watch": _CHANGES + '\n{"revision":91}\n',
+    "list_keys": "{" + _ITEM + "}\n",
+    "batch": '{"status":201,"revision":57}\n{"status":200,"revision":58,"value":42}\n'
+    '{"status":412,"code":"precondition_failed","outcome":"not_applied","retryable":false,'
+    '"detail":"nothing was written: the condition on the key does not hold, '
+    'its mod_revision is 57","settled":true,"current":57}\n',
+    "export": "{" + _ITEM + '}\n{"_end":true,"count":1,"revision":57,"sha256":'
+    '"018c4fd58dd197d3f54cfd3c30970608cb3762047231bbc0ef926a50223ab782"}\n',
+}
+
+# The type and an example of each request body, by route name. For NDJSON, the type is that of one line.
+REQUESTS: Final[dict[str, tuple[Any, Any]]] = {
+    "grant_lease": (LeaseBody, {"ttl": "30s"}),
+    **{
+        name: (LockBody, {"ttl": "10s", "wait": "30s", "value": "worker-7"})
+        for name in ("take_lock", "campaign")
+    },
+    "put_key": (str, "world"),
+    "change_key": (str, "a line\n"),
+    "transact": (
+        TransactionBody,
+        {
+            "compare": [{"key": "lock", "target": "value", "op": "==", "value": "me"}],
+            "success": [{"put": {"key": "job/1", "value": "done"}}, {"delete": {"key": "lock"}}],
+            "failure": [{"get": {"key": "lock"}}],
+        },
+    ),
+    "batch": (
+        AnyOf(LINE_BODIES.values()),
+        '{"op":"put","key":"hello","value":"world"}\n{"op":"incr","key":"visits","by":1}\n'
+        '{"op":"put","key":"hello","value":"moon","if_revision":56}\n',
+    ),
+    "add_member": (
+        MemberBody,
+        {"name": "n4", "peer": "10.0.0.4:8401", "client_url": "http://10.0.0.4:8400", "auto_promote": True},
+    ),
+    "transfer_leadership": (TransferBody, {"to": "n2"}),
+    "create_token": (
+        CreateBody,
+        {"name": "ci", "grants": [{"role": "write", "prefix": "builds/"}], "rate": 100},
+    ),
+    "set_role": (RoleBody, {"grants": [{"role": "write", "prefix": "builds/"}]}),
+}
+
+# Example details by problem code, taken from real nodes. A code without one shows its title.
+PROBLEM_DETAILS: dict[str, str] = {
+    "bad_request": "query parameter consistency: 'sometimes' is not allowed; allowed is linearizable or "
+    "stale",
+    "body_too_large": "body: it has 5242880 bytes; at most 4194304 are allowed (--body-bytes-max)",
+    "draining": "this node is shutting down and takes no more writes; try another node",
+    "forbidden": "token 5f0d4c7a91b2e836:ci has no read for the key or prefix 'secrets/db'; it has read for "
+    "the prefixes nothing",
+    "foreign_origin": "a web page of http://example.com sent this request; allowed are pages of this node's "
+    "own origin, and of those given with --allow-origin. Behind a proxy that changes the Host header, give "
+    "its name with --allow-host",
+    "headers_too_large": "the headers have more than 32768 bytes (--header-bytes-max)",
+    "http_version": "HTTP/0.9 is not supported; allowed: HTTP/1.1, HTTP/1.0",
+    "idempotency_expired": "the outcome under this idempotency key is no longer kept: the request may have "
+    "been done long ago, so read before writing again. The lowest n accepted from this client is 3977",
+    "idempotency_mismatch": "this idempotency key came before with a different request; use a new key for a "
+    "new request",
+    "in_flight": "the first request under this idempotency key is still on its way; ask again for its "
+    "outcome",
+    "key_not_found": "no key 'hello' at revision 57",
+    "key_too_large": "path: key: the key has 4097 bytes; at most 4096 are allowed (--key-bytes-max)",
+    "method_not_allowed": "/v1/kv/{key} does not take PATCH; allowed: DELETE, GET, HEAD, POST, PUT",
+    "change_in_flight": "the last change of membership is not committed yet; one at a time, so try again "
+    "shortly",
+    "member_exists": "n2 is a member of this cluster already. If its disk is lost, remove it and add it "
+    "again",
+    "quorum_at_risk": "n1 is the only voter: without it there is no cluster",
+    "last_admin": "it is the last administrator of every key that neither expires nor ends with another "
+    "token; make another one first",
+    "no_leader": "no leader is known to this node; nothing was written, try again shortly",
+    "no_such_member": "the cluster has no member n9; it has n1, n2, n3",
+    "no_such_operation": "no operation 'snapshot-9' on this node; the last 100 are kept",
+    "no_such_route": "there is nothing at '/v2'; keys are at /v1/kv/KEY, and /openapi.json and /docs say "
+    "what else there is",
+    "not_implemented": "method 'PROPFIND' is not implemented; allowed: DELETE, GET, HEAD, POST, PUT",
+    "precondition_failed": "nothing was written: the condition on the key does not hold, its mod_revision is "
+    "57",
+    "quota_exceeded": "keys and values have 104857588 bytes; with this write they would have more than the "
+    "quota of 104857600 (--quota-bytes): delete keys, which always passes, or raise it",
+    "range_not_satisfiable": "the range is outside of the value, which has 5 bytes",
+    "rate_limited": "this token may do 100 operations a second on a node; try again in 0.010 s",
+    "role_not_found": "there is no such role",
+    "token_exists": "this identity has a token already: revoke that first",
+    "token_not_found": "there is no token with the id '5f0d4c7a91b2e836'",
+    "unauthenticated": "this cluster wants a token: send `Authorization: Bearer TOKEN`",
+    "unsupported_media_type": "header Content-Encoding: 'gzip' is not supported; allowed is identity, or "
+    "none",
+    "wrong_host": "browsers may not reach this node as 'example.com'; add the name with --allow-host",
+    "value_too_large": "body: the value has 2097152 bytes; at most 1048576 are allowed (--value-bytes-max)",
+}

@@ -1,0 +1,70 @@
+"""Derives JSON schemas, and examples that match them, from the types of the routes' bodies. No I/O."""
+
+from __future__ import annotations
+
+from typing import Any, Final, is_typeddict
+
+import msgspec
+
+from raftkv.rest import schemas
+from raftkv.rest.examples import EXAMPLES, REQUESTS, RESPONSES, AllOf, AnyOf
+from raftkv.wire.problems import Problem
+
+Json = dict[str, Any]
+
+_REFERENCE: Final = "#/components/schemas/"
+
+
+def _refine(part: Any) -> Any:
+    """Adds what client generators need and msgspec omits: the width of integers and the type of enums."""
+    if isinstance(part, list):
+        return [_refine(each) for each in part]
+    if not isinstance(part, dict):
+        return part
+    refined = {name: each if name == "examples" else _refine(each) for name, each in part.items()}
+    if part.get("type") == "integer":
+        refined["format"] = "int64"
+    if "enum" in part:
+        refined["type"] = "string"
+    return refined
+
+
+def _schema_of(kind: Any) -> Json:
+    """Returns a type's schema, and adds the schemas that it refers to to `COMPONENTS`."""
+    if isinstance(kind, AllOf | AnyOf):
+        return {"allOf" if isinstance(kind, AllOf) else "anyOf": [_schema_of(each) for each in kind]}
+    (schema,), components = msgspec.json.schema_components([kind], ref_template=_REFERENCE + "{name}")
+    for name, component in _refine(components).items():
+        if is_typeddict(declared := getattr(schemas, name, None)):  # msgspec sorts their fields by name.
+            component["properties"] = {
+                each: component["properties"][each] for each in declared.__annotations__
+            }
+        known = COMPONENTS.setdefault(name, component)
+        assert known == component, f"two types are named {name}"
+    return schema
+
+
+COMPONENTS: Final[dict[str, Json]] = {}
+RESPONSE_SCHEMAS: Final = {route: _schema_of(kind) for route, kind in RESPONSES.items()}
+REQUEST_SCHEMAS: Final = {route: _schema_of(kind) for route, (kind, _) in REQUESTS.items()}
+_schema_of(Problem)
+_EXAMPLES: Final = {_REFERENCE + kind.__name__: example for kind, example in EXAMPLES.items()}
+
+
+def example_of(schema: Json) -> Any:
+    """Assembles an example from those of the schema's parts."""
+    match schema:
+        case {"examples": [first, *_]} | {"enum": [first, *_]}:
+            return first
+        case {"$ref": reference}:
+            return _EXAMPLES.get(reference) or example_of(COMPONENTS[reference.removeprefix(_REFERENCE)])
+        case {"anyOf": [first, *_]}:
+            return example_of(first)
+        case {"allOf": parts}:
+            return {name: value for part in parts for name, value in example_of(part).items()}
+        case {"items": items}:
+            return [example_of(items)]
+        case {"properties": fields, "required": required}:
+            shown = (name for name, field in fields.items() if name in required or "examples" in field)
+            return {name: example_of(fields[name]) for name in shown}
+    return {"boolean": False, "integer": 1, "object": {}}[schema["type"]]
