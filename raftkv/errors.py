@@ -295,12 +295,14 @@ class StoreUnavailable(Unavailable):
 
 
 class ValueLost(RaftkvError):
-    """The store responded, but the object that holds a value is "missing" or "damaged", as `reason` says."""
+    """The store responded, but the object that holds a value is "missing" or "damaged", as `reason` says.
+    `number` is the object's."""
 
     code = "value_lost"
 
-    def __init__(self, message: str, *, reason: str) -> None:
+    def __init__(self, message: str, *, reason: str, number: int = 0) -> None:
         super().__init__(message)
+        self.number = number
         self.reason = reason
 
 

@@ -48,11 +48,12 @@ from raftkv.api.telemetry.request_log import Ended, RequestLog
 from raftkv.api.telemetry.trace import trace_context
 from raftkv.config.limits import Limits
 from raftkv.errors import Draining, InternalError, InternalErrorOnWrite, NotLeader, Overloaded, RaftkvError
-from raftkv.kv.record import Record
+from raftkv.kv.record import Record, is_reference
 from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
 from raftkv.service.kv_service import LONG_BYTES, KVService
 from raftkv.service.reads import LINEARIZABLE
+from raftkv.values.resolver import has_cold_value
 from raftkv.wire.origins import PREFLIGHT
 from raftkv.wire.parsing import split_target, timeout_of
 from raftkv.wire.problems import PROBLEM, problem, problem_headers
@@ -164,6 +165,11 @@ class Pipeline:
         if isinstance(outcome, RaftkvError):
             self.fail(request, outcome)
             return
+        if self.service.machine.objects.count and has_cold_value(outcome[0].result):
+            self.service.resolver.committed_soon(
+                outcome[0], partial(self._written, request), request.timeout_s
+            )
+            return
         try:
             plan: Write = request.plan  # type: ignore[assignment]
             response = plan.encode(request, writes.result_of(request, outcome[0]))
@@ -193,10 +199,13 @@ class Pipeline:
     def _look_up(self, request: Request) -> None:
         plan: Lookup = request.plan  # type: ignore[assignment]
         record = self.service.machine.lookup(plan.key)
-        if record is not None and len(record) > LONG_BYTES:
+        resolved = (
+            self.service.resolver.cached(record, LONG_BYTES) if record and is_reference(record) else record
+        )
+        if record is not None and (resolved is None or len(resolved) > LONG_BYTES):
             self.spawn(self._finish_with(request, self._look_up_in_turn(request, plan)))
         else:
-            self._found(request, record)
+            self._found(request, resolved)
 
     def _found(self, request: Request, record: Record | None) -> None:
         try:
@@ -344,7 +353,7 @@ class Pipeline:
     async def _look_up_in_turn(self, request: Request, plan: Lookup) -> Response | Steps:
         if self.service.has_long_value(plan.key):
             await request.turn()
-        return self._encode_record(request, plan, self.service.machine.lookup(plan.key))
+        return self._encode_record(request, plan, await self.service.lookup(plan.key, request.timeout_s))
 
     # --- the steps that both share -----------------------------------------------------------------
 

@@ -38,6 +38,7 @@ from raftkv.etcd.messages_pb2 import (
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import table_at
 from raftkv.service.reads import LINEARIZABLE
+from raftkv.values.resolver import BATCH_BYTES, STREAM_FETCH_S
 
 # The etcd release that raftkv reports. Clients use it to decide which features to request.
 VERSION: Final = "3.6.5"
@@ -108,7 +109,10 @@ async def _hash(service: KVService, revision: int) -> tuple[int, int]:
     found = 0
     with closing(items.view()) as view:
         while not view.is_over:
-            for key, value in zip(*view.read(HASHED_AT_ONCE), strict=True):
+            keys, records = view.read(HASHED_AT_ONCE, BATCH_BYTES)
+            if items.extra_bytes is not None:  # The hash must not change when a value becomes cold.
+                records = await service.resolver.records(records, STREAM_FETCH_S, keep=False)
+            for key, value in zip(keys, records, strict=True):
                 found = crc32(value, crc32(key, found))
             await asyncio.sleep(0)
     return revision, found

@@ -5,11 +5,13 @@ from __future__ import annotations
 import hashlib
 from functools import lru_cache
 
+from raftkv.errors import ValueNotInline
 from raftkv.etcd.messages_pb2 import KeyValue, ResponseHeader
 from raftkv.kv import record
 from raftkv.kv.machine import Machine
 from raftkv.model import Item
 from raftkv.service.kv_service import KVService
+from raftkv.wire.parsing import quoted
 
 Placeholders = tuple[tuple[str, str], ...]
 
@@ -54,10 +56,28 @@ def _number(text: str) -> int:
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big") >> 1
 
 
+def value_of(item: Item) -> bytes:
+    """Raises ValueNotInline."""
+    if item.reference is not None:
+        raise not_inline(item)
+    return item.value
+
+
+def not_inline(item: Item) -> ValueNotInline:
+    """Returns the error for a large value. A cold one must have been resolved."""
+    assert item.reference is not None
+    assert item.reference.large, "the cold value was not resolved"
+    return ValueNotInline(
+        f"raftkv: the value of key {quoted(item.key)} has {item.size} bytes, which is too large for etcd's "
+        "API; read it with GET /v1/kv/{key}. If this request was a write with prev_kv, it has been applied"
+    )
+
+
 def key_value(item: Item) -> KeyValue:
+    """Raises ValueNotInline."""
     return KeyValue(
         key=item.key,
-        value=item.value,
+        value=value_of(item),
         create_revision=item.create_revision,
         mod_revision=item.mod_revision,
         version=item.version,

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from typing import Final
 
+from raftkv.etcd.conversions import not_inline
 from raftkv.kv import record
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.record import Key, Record
@@ -60,7 +61,12 @@ def key_values(
     """Returns the pieces of a repeated `KeyValue` field. Each value is a piece, so a join copies it once."""
     pieces: list[bytes] = []
     for key, stored in zip(keys, records, strict=True):
-        created, modified, version, lease, value_at = record.fields(stored)
+        try:
+            created, modified, version, lease, value_at = record.fields(stored)
+        except LookupError:  # the value is in the store
+            if not keys_only:
+                raise not_inline(record.item(key, stored)) from None
+            created, modified, version, lease, value_at = record.fields(record.without_value(stored))
         value = b"" if keys_only else stored[value_at:]
         revision = varint(created)
         head = b"".join(

@@ -14,7 +14,7 @@ from raftkv.api.request import Lookup, Request, Write
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
 from raftkv.errors import Compacted, Overloaded
-from raftkv.etcd.conversions import compacted, header, key_value, unsigned
+from raftkv.etcd.conversions import compacted, header, key_value, unsigned, value_of
 from raftkv.etcd.encoding import range_kvs, varint
 from raftkv.etcd.errors import (
     FUTURE_REVISION,
@@ -64,7 +64,7 @@ ATTEMPTS_MAX: Final = 100  # to write a key that others change concurrently
 STALE: Final = Freshness("stale")
 _COUNT_ONE: Final = b"\x20\x01"  # RangeResponse.count
 
-Find = Callable[[Key], Item | None]
+Find = Callable[[Key, bool], Item | None]  # the flag says whether the value is needed
 
 
 # --- reads -----------------------------------------------------------------------------------------------
@@ -127,7 +127,7 @@ async def write_keeping(
     for attempt in range(ATTEMPTS_MAX):
         request.check_writable()
         await service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-        command, asked = make(service.machine.get), make(find_nothing)
+        command, asked = await _make_with_values(request, make), make(find_nothing)
         try:
             return await write(request, command, size_bytes=size_bytes, asked=asked, attempt=attempt)
         except ConditionFailed as failed:
@@ -136,7 +136,21 @@ async def write_keeping(
     raise Overloaded("others change the key all the time; nothing was written")
 
 
-def find_nothing(key: Key) -> None:
+async def _make_with_values(request: Request, make: Callable[[Find], Command]) -> Command:
+    """Calls `make` once to learn which keys it copies, and again once their cold values are fetched."""
+    items: dict[tuple[Key, bool], Item | None] = {}
+
+    def note(key: Key, with_value: bool) -> None:
+        items[key, with_value] = request.service.machine.get(key)
+
+    make(note)
+    copied = [each for each in items if each[1]]
+    resolved = await request.service.resolver.items([items[each] for each in copied], request.timeout_s)
+    items.update(zip(copied, resolved, strict=True))
+    return make(lambda key, with_value: items[key, with_value])
+
+
+def find_nothing(key: Key, with_value: bool) -> None:
     return None
 
 
@@ -157,10 +171,10 @@ def put_of(request: PutRequest, limits: Limits, find: Find) -> Put:
         raise value_too_large(limits, len(value))
     kind, condition = DEFAULT_CONTENT_TYPE, None
     if keeps_value or keeps_lease:
-        found = find(key)
+        found = find(key, keeps_value)
         condition = Condition(revision=0 if found is None else found.mod_revision, exists=True)
         if found is not None and keeps_value:
-            value, kind = found.value, found.content_type
+            value, kind = value_of(found), found.content_type
         if found is not None and keeps_lease:
             lease = found.lease
     if lease:

@@ -40,6 +40,7 @@ from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.service import locks
 from raftkv.service.coordination import claim_of, lock_prefix
 from raftkv.service.reads import LINEARIZABLE
+from raftkv.values.resolver import STREAM_FETCH_S
 from raftkv.wire.parsing import check_key, check_value
 
 TTL_MS: Final = 60_000  # of the lease that is granted if the client has none
@@ -104,7 +105,8 @@ async def leader(request: Request, asked: LeaderRequest) -> LeaderResponse:
     found = claim_of(request.service.machine, prefix)
     if found is None:
         raise Refused(NO_LEADER_OF_ELECTION)
-    return LeaderResponse(header=header(request.service), kv=key_value(found.item))
+    at, item = header(request.service), await request.service.resolver.items(found.item, request.timeout_s)
+    return LeaderResponse(header=at, kv=key_value(item))
 
 
 def observe(request: Request, asked: LeaderRequest) -> AsyncGenerator[LeaderResponse, None]:
@@ -115,15 +117,16 @@ def observe(request: Request, asked: LeaderRequest) -> AsyncGenerator[LeaderResp
 
 
 async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[LeaderResponse, None]:
-    service, told = request.service, None
+    service, sent = request.service, None
     await service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
     while not (request.body.abandoned() or service.watches.closing):
         await request.next_turn()
         request.admission.recheck_token(request.caller)
         revision, found = service.machine.revision, claim_of(service.machine, prefix)
-        if found not in (None, told):
-            told = found
-            yield LeaderResponse(header=header(service, revision), kv=key_value(told.item))
+        if found is not None and (found.item.key, found.item.mod_revision) != sent:
+            sent = found.item.key, found.item.mod_revision
+            item = await service.resolver.items(found.item, STREAM_FETCH_S)
+            yield LeaderResponse(header=header(service, revision), kv=key_value(item))
         try:
             with suppress(Compacted):  # the next round reads the state, and needs no history
                 await service.watches.changed(

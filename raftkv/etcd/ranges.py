@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Callable
-from functools import partial
+from collections.abc import AsyncGenerator, AsyncIterator, Iterable
 from itertools import chain
-from typing import Final
+from typing import Final, NamedTuple
 
 from raftkv.api.request import Request
 from raftkv.errors import Compacted
@@ -18,10 +17,11 @@ from raftkv.kv.operations import GetRange
 from raftkv.kv.operations.get import GotRange, Order
 from raftkv.kv.operations.operation import ALL_KEYS
 from raftkv.kv.operations.transaction import RESPONSE_BYTES_MAX
-from raftkv.kv.record import Key
+from raftkv.kv.record import Key, Record
 from raftkv.service import scans
 from raftkv.service.reads import Freshness
 from raftkv.service.scans import Selection
+from raftkv.values.resolver import blank
 from raftkv.wire.problems import NotImplementedHere
 
 ALL: Final = ALL_KEYS
@@ -75,7 +75,13 @@ async def select(current: Request, request: RangeRequest) -> tuple[Selection, in
     if revision > 0 and revision < compacted(service.machine):
         raise Compacted(revision, oldest_revision=compacted(service.machine))
     at = revision if revision > 0 else None
-    return await scans.select(lambda: service.machine, get_range(request), at, current.next_turn)
+    return await scans.select(
+        lambda: service.machine,
+        get_range(request),
+        at,
+        current.next_turn,
+        lambda records: service.resolver.ranks(records, current.timeout_s),
+    )
 
 
 async def read_range(current: Request, request: RangeRequest) -> bytes | LargeMessage:
@@ -83,19 +89,23 @@ async def read_range(current: Request, request: RangeRequest) -> bytes | LargeMe
     summary, parts, holds = await _read(current, request)
     first = summary.SerializeToString()
     if len(parts) <= BUFFERED_PARTS_MAX:
-        return b"".join(chain([first], *(part() for part in parts)))
+        return b"".join(chain([first], *[await part.encode() for part in parts]))
     size_bytes = len(first)
     for part in parts:  # gRPC sends a message's length first
         await current.next_turn()
-        size_bytes += sum(map(len, part()))
+        size_bytes += part.size_bytes()
+    head = b"".join(await parts[0].encode())  # If the store is down, fail before the response begins.
 
     async def chunks() -> AsyncIterator[bytes]:
         """Each chunk is a valid `RangeResponse` by itself. The JSON gateway relies on that."""
+        nonlocal head
         yield first
-        for part in parts:
+        yield head
+        del head
+        for part in parts[1:]:
             await current.next_turn()
             current.admission.recheck_token(current.caller)
-            yield b"".join(part())
+            yield b"".join(await part.encode())
 
     return LargeMessage(size_bytes, chunks(), holds)
 
@@ -109,17 +119,44 @@ async def range_stream(current: Request, request: RangeRequest) -> AsyncGenerato
         raise NotImplementedHere("RangeStream does not support revision filters")
     summary, parts, _ = await _read(current, request)
     for part in parts[:-1]:
-        yield range_stream_response(b"".join(part()))
+        yield range_stream_response(b"".join(await part.encode()))
         await current.next_turn()
         current.admission.recheck_token(current.caller)
-    yield range_stream_response(b"".join([summary.SerializeToString(), *(parts[-1]() if parts else ())]))
+    last = await parts[-1].encode() if parts else []
+    yield range_stream_response(b"".join([summary.SerializeToString(), *last]))
 
 
-async def _read(
-    current: Request, request: RangeRequest
-) -> tuple[RangeResponse, list[Callable[[], list[bytes]]], int]:
-    """Returns the response without its keys, functions that encode those part by part, and the memory that
-    the functions pin."""
+class _Part(NamedTuple):
+    """A run of a selection's keys. Its cold values are fetched only while it is encoded."""
+
+    request: Request
+    selection: Selection
+    rows: slice
+    keys_only: bool
+
+    def size_bytes(self) -> int:
+        records = self.selection.records[self.rows]
+        return sum(map(len, self._encode(map(blank, records) if self._has_references else records)))
+
+    async def encode(self) -> list[bytes]:
+        records = self.selection.records[self.rows]
+        if self._has_references:
+            is_short = len(records) == len(self.selection.records)
+            records = await self.request.service.resolver.records(
+                records, self.request.timeout_s, keep=is_short
+            )
+        return self._encode(records)
+
+    @property
+    def _has_references(self) -> bool:
+        return self.selection.has_references and not self.keys_only
+
+    def _encode(self, records: Iterable[Record]) -> list[bytes]:
+        return key_values(self.selection.keys[self.rows], records, keys_only=self.keys_only)
+
+
+async def _read(current: Request, request: RangeRequest) -> tuple[RangeResponse, list[_Part], int]:
+    """Returns the response without its keys, those keys in parts, and the memory that the parts pin."""
     current.permit(get_range(request))
     service = current.service
     freshness = Freshness("stale" if request.serializable else "linearizable")
@@ -135,12 +172,9 @@ async def _read(
     if more:
         del keys[-1], records[-1]
 
-    def encode(part: slice) -> list[bytes]:
-        return key_values(keys[part], records[part], keys_only=request.keys_only)
-
-    parts: list[Callable[[], list[bytes]]] = []
+    parts: list[_Part] = []
     for part in selection.parts(PART_BYTES, keys_only=request.keys_only):
-        parts.append(partial(encode, part))
+        parts.append(_Part(current, selection, part, request.keys_only))
         await current.next_turn()
     return RangeResponse(header=began, more=more, count=count), parts, selection.memory_bytes
 

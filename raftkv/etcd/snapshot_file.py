@@ -19,16 +19,17 @@ import heapq
 import math
 import mmap
 import struct
-from collections.abc import Iterator
+from collections import deque
+from collections.abc import AsyncIterator, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import groupby
+from itertools import accumulate, groupby
 from operator import itemgetter
 from typing import Final
 
 from google.protobuf.message import DecodeError
 
 from raftkv.etcd import bbolt
-from raftkv.etcd.conversions import signed, stored, unsigned
+from raftkv.etcd.conversions import key_value, signed, stored, unsigned
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.kv import record
 from raftkv.kv.history import Window, is_gone
@@ -39,6 +40,7 @@ from raftkv.kv.state_hash import HASH_BYTES
 from raftkv.kv.tokens import RECORDS_MAX
 from raftkv.model import DEFAULT_CONTENT_TYPE
 from raftkv.raft.protocol import WITH_LOGGED_LEASES
+from raftkv.values.resolver import STREAM_FETCH_S, Resolver, batches, blank, cold_references
 
 CHUNK_BYTES: Final = 128 << 10  # takes about 2 ms to build from small keys
 SOURCE: Final = "etcd"  # stands in for the old cluster's id in a restored state
@@ -69,7 +71,7 @@ class SnapshotFile:
     """The machine at the moment when this object is created. It shares the records, and copies no value.
 
     Both generators do little work in each step, so that they can run on the event loop while writes go on.
-    Exhaust `prepare` first, and call `close` in any case.
+    Exhaust `prepare` first, and call `close` in any case. `prepare` raises ValueNotInline for a large value.
     """
 
     def __init__(self, machine: Machine) -> None:
@@ -81,6 +83,8 @@ class SnapshotFile:
         self._runs: list[tuple[tuple[bytes, ...], tuple[bytes, ...]]] = []  # records and keys, by revision
         self._leases = LeaseTable()
         self._deleted: list[bytes] = []  # in the last revision
+        self._cold = False  # whether any value is
+        self._resolved: deque[record.Record] | None = None  # the next records to write, if so
         access = list(zip(*machine.tokens.table.read(b"", None, RECORDS_MAX)[:2], strict=True))
         compaction = _REVISION.pack(self.revision, b"_", 0)
         self._writer = bbolt.Writer(
@@ -101,6 +105,7 @@ class SnapshotFile:
     def prepare(self) -> Iterator[None]:
         while (page := self._items.read(PAGE_RECORDS))[0]:
             keys, records = page
+            self._cold = self._cold or bool(cold_references(records))
             run = sorted(zip(records, keys, strict=True), key=_mod_revision)
             self._runs.append((tuple(map(itemgetter(0), run)), tuple(map(itemgetter(1), run))))
             yield
@@ -119,10 +124,10 @@ class SnapshotFile:
                 size = 0
                 yield
 
-    def chunks(self) -> Iterator[bytes]:
+    async def chunks(self, resolver: Resolver) -> AsyncIterator[bytes]:
         """Yields the file. The last chunk is the hash."""
         digest, chunk = hashlib.sha256(), bytearray()
-        for page in self._writer.pages():
+        async for page in self._pages(resolver):
             digest.update(page)
             chunk += page
             while len(chunk) > CHUNK_BYTES:
@@ -135,12 +140,29 @@ class SnapshotFile:
         self._items.close()
         self._lease_view.close()
 
+    async def _pages(self, resolver: Resolver) -> AsyncIterator[bytes]:
+        """The writer can't wait for a value, so the records that it may take for a page are resolved
+        first."""
+        ahead = batches(found for found, _ in self._by_revision()) if self._cold else iter(())
+        self._resolved = resolved = deque[record.Record]() if self._cold else None
+        for page in self._writer.pages():  # the first ones take no records
+            while resolved is not None and not _fills_two_pages(resolved) and (batch := next(ahead, None)):
+                resolved += await resolver.records(batch, STREAM_FETCH_S, keep=False)
+            yield page
+
+    def _by_revision(self) -> Iterator[tuple[record.Record, record.Key]]:
+        return heapq.merge(*(zip(*run, strict=True) for run in self._runs), key=_mod_revision)
+
+    def _with_value(self, key: record.Key, found: record.Record) -> KeyValue:
+        """While the file is measured, zeros stand in for cold values."""
+        found = blank(found) if self._resolved is None else self._resolved.popleft()
+        return key_value(record.item(key, found)) if record.is_reference(found) else stored(key, found)
+
     def _key_bucket(self) -> Iterator[bbolt.Pair]:
-        items = heapq.merge(*(zip(*run, strict=True) for run in self._runs), key=_mod_revision)
         revision = sub = 0
-        for revision, written in groupby(items, _mod_revision):
+        for revision, written in groupby(self._by_revision(), _mod_revision):
             for sub, (found, key) in enumerate(written):
-                yield _REVISION.pack(revision, b"_", sub), stored(key, found).SerializeToString()
+                yield _REVISION.pack(revision, b"_", sub), self._with_value(key, found).SerializeToString()
         # As in etcd, the deletions of the last revision stay: `etcdutl` takes the revision from the last key.
         first = sub + 1 if revision == self.revision else 0
         for sub, key in enumerate(self._deleted, first):
@@ -150,6 +172,13 @@ class SnapshotFile:
         for lease in self._leases:
             message = StoredLease(ID=signed(lease.id), TTL=math.ceil(lease.ttl_ms / 1000))
             yield lease.id.to_bytes(8, "big"), message.SerializeToString()
+
+
+def _fills_two_pages(records: Iterable[record.Record]) -> bool:
+    """Whether these are more records than the writer takes before it yields a page. It fills two pages first,
+    and a page has at least two records, however large they are."""
+    sizes = (min(record.HEAD_BYTES + record.value_length(each), bbolt.PAGE_BYTES // 2) for each in records)
+    return any(total > 3 * bbolt.PAGE_BYTES for total in accumulate(sizes))
 
 
 def _mod_revision(item: tuple[record.Record, record.Key]) -> int:

@@ -22,7 +22,7 @@ async def save(current: Request, request: SnapshotRequest) -> AsyncGenerator[Sna
         for _ in file.prepare():
             await asyncio.sleep(0)
         remaining = file.database_bytes
-        for chunk in file.chunks():
+        async for chunk in file.chunks(service.resolver):
             current.admission.recheck_token(current.caller)
             remaining = max(0, remaining - len(chunk))
             yield SnapshotResponse(

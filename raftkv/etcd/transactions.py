@@ -98,6 +98,8 @@ async def _read_past(request: Request, reads: Sequence[RangeRequest]) -> Past:
         size_bytes += sum(selection.sizes(keys_only=each.keys_only))
         if size_bytes > most:
             raise response_too_large(most)
+        if not each.keys_only:
+            selection = await selection.resolved(request.service.resolver, request.timeout_s)
         items = partial(tuple[Item, ...], selection.items(keys_only=each.keys_only))
         found = await asyncio.to_thread(items) if len(selection.keys) > KEYS_PER_STEP else items()
         past[each.SerializeToString()] = GotRange(found, count)

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Final
 
-from raftkv.errors import Compacted, NoLeader, Overloaded, RaftkvError
+from raftkv.errors import Compacted, NoLeader, Overloaded, RaftkvError, ValueLost, ValueNotInline
 from raftkv.etcd.conversions import compacted, header
 from raftkv.etcd.encoding import split_events, watch_event
 from raftkv.etcd.errors import COMPACTED, DUPLICATE_WATCH, EMPTY_WATCH, STALE_MEMBER, Refused, status_of
@@ -23,9 +23,11 @@ from raftkv.etcd.messages_pb2 import WatchCreateRequest, WatchRequest, WatchResp
 from raftkv.etcd.ranges import bounds
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.operations import GetRange
+from raftkv.kv.record import Record
 from raftkv.service.feeds import Feed, Range, Revision
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_kept
+from raftkv.values.resolver import records_of
 
 RECHECK_S: Final = 1.0  # how often an idle stream checks that its caller is still there and still authorized
 QUEUED_RESPONSES_MAX: Final = 100  # beyond this, the stream's requests and watches wait for the client
@@ -49,6 +51,11 @@ class Form:
         previous = self.previous and changes[0].revision != self.compacted
         wanted = (each for each in changes if (self.deletes if is_gone(each.new) else self.puts))
         return b"".join([watch_event(each, previous=previous) for each in wanted])
+
+    def records(self, change: Change) -> tuple[Record, ...]:
+        if not (self.deletes if is_gone(change.new) else self.puts):
+            return ()
+        return records_of(change, previous=self.previous and change.revision != self.compacted)
 
     def changes(self, revisions: Sequence[Revision]) -> bytes:
         """Returns a `WatchResponse` that has only events. Each watch puts its own header in front."""
@@ -79,7 +86,10 @@ class Watch:
             self._stream.send_progress(self.id, revision)
 
     def fail(self, error: RaftkvError) -> None:
-        self._stream.fail(error)
+        if isinstance(error, ValueLost):  # resuming would not help, and the stream's other watches are fine
+            self._stream.cancel(self, error)
+        else:
+            self._stream.fail(error)
 
 
 class WatchStream:
@@ -228,12 +238,20 @@ class WatchStream:
             self._leave(watch)
             self._send_compacted(watch)
             return None
+        except ValueNotInline as error:
+            self.cancel(watch, error)
+            return None
         watch.position = piece.position
         if piece.message:
             fragment = watch.fragment and len(piece.message) > FRAGMENT_BYTES
             at = header(self._service, piece.position)
             self._send(WatchResponse(header=at, watch_id=watch.id, fragment=fragment), piece.message)
         return not watch.feed.is_whole(piece.position)
+
+    def cancel(self, watch: Watch, error: RaftkvError) -> None:
+        self._leave(watch)
+        at = header(self._service)
+        self._send(WatchResponse(header=at, watch_id=watch.id, canceled=True, cancel_reason=str(error)))
 
     def send_progress(self, watch_id: int, revision: int) -> None:
         if len(self._queue) <= len(self._watches):  # a client that does not read must not grow the queue

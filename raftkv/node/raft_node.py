@@ -81,6 +81,7 @@ class NodeSettings:
     joining: bool = False  # wait to be added to a cluster instead of bootstrapping one
     legacy_secret: bytes | None = None  # see `Transport`
     values_in_store: bool = False
+    value_cache_bytes_max: int = 256 << 20
 
 
 class RaftNode:
@@ -121,7 +122,13 @@ class RaftNode:
         self.values = (
             None
             if remote is None
-            else ValueStore(remote, self._workers.run, self._membership, enabled=settings.values_in_store)
+            else ValueStore(
+                remote,
+                self._workers.run,
+                self._membership,
+                enabled=settings.values_in_store,
+                cache_bytes_max=settings.value_cache_bytes_max,
+            )
         )
         self._drills: Drills | None = None
         self._disk: DataDirectory | None = None

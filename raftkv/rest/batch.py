@@ -28,6 +28,7 @@ from raftkv.api.request import Request, Streamed, refuse_media_type
 from raftkv.api.writes import check_history_and_leases, fence_of
 from raftkv.config.limits import Limits
 from raftkv.errors import BodyTooLarge, InternalErrorOnWrite, Overloaded, RaftkvError
+from raftkv.kv import record
 from raftkv.kv.operations import Command, Fenced, Get, KeyWrites, Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
@@ -256,11 +257,11 @@ class Batch:
         try:
             await service.read_barrier(LINEARIZABLE, timeout_s=self._time_left_s())
             self._request.admission.recheck_token(self._request.caller)
-            item = service.machine.get(key)
-            self._record(Get(key), 404 if item is None else 200)
-            if item is None:
+            found = await service.lookup(key, self._request.timeout_s)
+            self._record(Get(key), 404 if found is None else 200)
+            if found is None:
                 raise KeyNotFound(f"no key {quoted(key)} at revision {service.machine.revision}")
-            return _line({"status": 200, **envelope(item)})
+            return _line({"status": 200, **envelope(record.item(key, found))})
         except RaftkvError as error:
             return self._refused(error)
         except Exception as bug:  # noqa: BLE001  # the edge, as for a single call
@@ -283,7 +284,7 @@ class Batch:
         request = self._request
         self._service.writes.write_all(
             commands,
-            done,
+            self._service.resolving(done, timeout_s),
             timeout_s=timeout_s,
             size_bytes=size,
             owner=request.caller.id,

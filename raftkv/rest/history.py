@@ -56,9 +56,11 @@ async def get_history(request: Request) -> Response:
     check_revision(machine, machine.revision)
     revision, oldest = machine.revision, machine.history.floor
     found = await latest_changes(machine, start, end, limit, request.service.list_bytes_max)
+    resolve = request.service.resolver.changes
+    resolved = await resolve([change for _, change in found], request.timeout_s, previous=previous)
     changes = [
         {"revision": change.revision, "time": _time(unix_ms), **change_body(change, previous=previous)}
-        for unix_ms, change in found
+        for (unix_ms, _), change in zip(found, resolved, strict=True)
     ]
     return json_response(200, {"revision": revision, "oldest_revision": oldest, "changes": changes})
 

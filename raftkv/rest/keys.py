@@ -92,8 +92,11 @@ async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
     revision = request.query.get("revision")
     if changed and revision is not None:
         found = await record_at(lambda: request.service.machine, revision, key)
+        found = found and (await request.service.resolver.records([found], request.timeout_s))[0]
     else:
-        found, request.revision = request.service.machine.lookup(key), request.service.machine.revision
+        service = request.service
+        found = await service.lookup(key, request.timeout_s) if changed else service.machine.lookup(key)
+        request.revision = service.machine.revision
     if not changed:
         return not_changed(0 if found is None else record.mod_revision(found))
     response = _encode_item(request, key, found, revision)

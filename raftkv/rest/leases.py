@@ -18,14 +18,14 @@ from raftkv.api.leases import visible_keys, visible_leases
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request, bounded, no_body, read_body
 from raftkv.api.writes import permit_lease, permit_renewal, write
-from raftkv.errors import BadRequest, LockHeld, NoSuchLease
+from raftkv.errors import BadRequest, LockHeld, NoSuchLease, ValueNotInline
 from raftkv.kv import record
 from raftkv.kv.leases import Lease
 from raftkv.kv.operations import Condition, Delete, EndLease, Fenced, GrantLease, Put
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
+from raftkv.model import Item
 from raftkv.service.coordination import (
-    Claim,
     claim_of,
     claims,
     lock_prefix,
@@ -160,7 +160,7 @@ async def take_lock(current: Request) -> Response:
     await _lock_turn(current, prefix)
     before = None if own else current.service.machine.lookup(prefix + b"%x" % lease)
     if before is not None:  # from an earlier request under this idempotency key
-        if record.value(before) != value:
+        if not record.has_value(before, value):
             raise idempotency_mismatch()
         current.add_header("Raftkv-Replayed", "true")
     request = LockRequest(
@@ -213,7 +213,10 @@ async def get_lock(request: Request) -> Response:
     prefix = _prefix_of(request)
     await no_body(request)
     await read_barrier(request)
-    order = claims(request.service.machine, prefix)
+    queue = [claim.item for claim in claims(request.service.machine, prefix)]
+    if sum(each.size for each in queue if each.reference is not None) > request.service.list_bytes_max:
+        raise ValueNotInline("the values of this lock's keys are too large to show; list its keys instead")
+    order = await request.service.resolver.items(queue, request.timeout_s)
     holder, waiting = (order[0], order[1:]) if order else (None, [])
     told = {"token": None, "value": None, "lease": None} if holder is None else _claim(holder)
     return json_response(200, {**told, "waiting": [_claim(each) for each in waiting]})
@@ -247,10 +250,9 @@ async def release_lock(request: Request) -> Response:
     return json_response(200, {"revision": result.revision, "released": True})
 
 
-def _claim(claim: Claim) -> dict[str, Any]:
-    item = claim.item
+def _claim(item: Item) -> dict[str, Any]:
     return {
-        "token": claim.token,
+        "token": item.create_revision,
         "value": item.value.decode(errors="replace"),
         "lease": f"{item.lease:x}" if item.lease else None,
     }

@@ -20,6 +20,7 @@ from raftkv.kv.operations.delete import Deleted, RangeDeleted
 from raftkv.model import key_fields
 from raftkv.rest.pages import Range
 from raftkv.service.scans import FOLDED, Selection, scan
+from raftkv.values.resolver import STREAM_FETCH_S
 from raftkv.wire.parsing import wants_ndjson
 from raftkv.wire.responses import NDJSON, Response, encode_json, envelope, json_response, key_lists
 
@@ -56,6 +57,8 @@ async def list_keys(request: Request) -> Response | Streamed:
     request.revision = page.revision  # clients start watching from this revision
     cursor = None if page.following is None else wanted.cursor(page.following)
     keys_only = query.get("keys_only", False)
+    if not keys_only:  # before the status is sent, so that a store that is down gives 503
+        page = await page.resolved(service.resolver, request.timeout_s)
     if wants_ndjson(request.headers):
         headers = () if cursor is None else (("Raftkv-Next-Cursor", cursor),)
         head, parts = Response(200, content_type=NDJSON, headers=headers), _lines(page, cursor, keys_only)
@@ -157,8 +160,11 @@ async def export_lines(request: Request, prefix: bytes) -> AsyncIterator[bytes]:
     count = 0
     with request.service.exports.image(prefix, request.connection.who, request.connection) as image:
         while page := image.next_page(EXPORT_ITEMS):
+            records = await request.service.resolver.records(list(page.records), STREAM_FETCH_S, keep=False)
             request.admission.recheck_token(request.caller)
-            lines = b"".join(encode_json(envelope(item)) + b"\n" for item in page.items())
+            lines = b"".join(
+                encode_json(envelope(item)) + b"\n" for item in map(record.item, page.keys, records)
+            )
             digest.update(lines)
             count += len(page)
             yield lines

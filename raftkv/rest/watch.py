@@ -33,11 +33,13 @@ from raftkv.errors import BadRequest, Compacted, RaftkvError
 from raftkv.kv import record
 from raftkv.kv.history import Change, is_gone
 from raftkv.kv.machine import Machine
+from raftkv.kv.record import Record
 from raftkv.net.tls.port import secured
 from raftkv.rest.history import change_body, range_of
 from raftkv.service.feeds import Range, Revision
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_after, check_kept
+from raftkv.values.resolver import STREAM_FETCH_S, records_of
 from raftkv.wire.parsing import quoted, wants_ndjson
 from raftkv.wire.responses import EVENTS, NDJSON, Response, encode_json, envelope
 
@@ -59,12 +61,14 @@ class Form:
     only: str | None = None
 
     def encode(self, changes: Sequence[Change]) -> bytes:
-        bodies = [
-            change_body(change, previous=self.previous)
-            for change in changes
-            if self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
-        ]
-        return encode_json(bodies)[1:-1]
+        wanted = changes if self.only is None else filter(self._wants, changes)
+        return encode_json([change_body(change, previous=self.previous) for change in wanted])[1:-1]
+
+    def records(self, change: Change) -> tuple[Record, ...]:
+        return records_of(change, previous=self.previous) if self._wants(change) else ()
+
+    def _wants(self, change: Change) -> bool:
+        return self.only is None or self.only == ("delete" if is_gone(change.new) else "put")
 
     def changes(self, revisions: Sequence[Revision]) -> bytes:
         messages = [
@@ -344,7 +348,8 @@ async def _first(
     if form.events:
         yield b": changes follow\n\n"
 
-    def page(keys: Sequence[bytes], records: Sequence[bytes]) -> bytes:
+    async def page(keys: Sequence[bytes], records: list[Record]) -> bytes:
+        records = await service.resolver.records(records, STREAM_FETCH_S, keep=not is_long)
         request.admission.recheck_token(request.caller)
         items = [envelope(item) for item in map(record.item, keys, records)]
         return form.message("items", {"revision": revision, "items": items}, resumable=False)
@@ -354,9 +359,9 @@ async def _first(
         revision = position.revision = service.machine.revision
         keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
         while not view.is_over:
-            yield page(keys, records)
+            yield await page(keys, records)
             await asyncio.sleep(0)
             keys, records = view.read(PAGE_ITEMS, PAGE_BYTES)
     if keys:
-        yield page(keys, records)
+        yield await page(keys, records)
     yield form.message("ready", {"revision": revision, "ready": True})

@@ -44,6 +44,7 @@ def node_settings(config: Config) -> NodeSettings:
         secrets=config.secrets,
         legacy_secret=config.legacy_secret,
         values_in_store=config.values_in_store,
+        value_cache_bytes_max=config.limits.value_cache_bytes_max,
         listen=config.raft,
         timing=Timing(
             election_timeout_s_min=config.election_timeout_ms_min / 1000,

@@ -1,25 +1,31 @@
 """Turns the history of changes into messages for watchers, independent of protocol and I/O.
 
 Watchers with the same ranges and message format share a `Feed`, which encodes each message once.
-`service/watches.py` schedules them.
+`service/watches.py` schedules them. If a message needs cold values, the feed stops at that change, and
+`Watches` has them fetched. Its other watchers, and all other feeds, go on meanwhile.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator, Iterator, Sequence
-from itertools import groupby
+from bisect import bisect_right
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
+from itertools import accumulate, groupby
 from typing import Final, NamedTuple, Protocol
 
-from raftkv.errors import Compacted, RaftkvError
+from raftkv.errors import Compacted, RaftkvError, ValueNotInline
 from raftkv.kv.history import Change, Segment
 from raftkv.kv.machine import Machine, beginning
-from raftkv.kv.record import Key
+from raftkv.kv.record import Key, Record
+from raftkv.model import Reference
+from raftkv.values.cache import Values
+from raftkv.values.resolver import BATCH_BYTES, cold_references, filled_change
 
 Range = tuple[Key, Key | None]  # start <= key < end; None: no end
 Revision = tuple[int, list[bytes]]  # a revision, and its changes as `Form.encode` returned them
 
 PIECE_BYTES: Final = 16 << 10  # a piece ends with the revision that reaches this size
 PIECES_KEPT: Final = 16  # by a feed with several watchers, which are mostly at the same position
+REVISION_BYTES_MAX: Final = 64 << 20  # with cold values, a revision could otherwise exceed the node's memory
 # The unit of work is one write to a socket: about 10 µs, or 30 on a busy machine.
 STEP_WORK: Final = 50  # in one call of `Feed.after`
 CHANGES_ENCODED_A_WORK: Final = 2
@@ -35,6 +41,9 @@ class Form(Protocol):
     def encode(self, changes: Sequence[Change]) -> bytes:
         """Encodes some changes of one revision. Returns b"" if the form filters all of them out."""
 
+    def records(self, change: Change) -> Iterable[Record]:
+        """Returns the change's records whose values `encode` needs."""
+
     def changes(self, revisions: Sequence[Revision]) -> bytes:
         """Assembles the message for one or more whole revisions."""
 
@@ -44,6 +53,9 @@ class Piece(NamedTuple):
 
     position: int
     message: bytes
+
+
+Steps = Generator[list[Reference] | None, None, Piece]  # see `Feed._build`
 
 
 class Watcher(Protocol):
@@ -64,23 +76,32 @@ class Watcher(Protocol):
 
 
 class Feed:
-    """Created by `Watches.follow`. `waiting` holds the watchers that have caught up."""
+    """Created by `Watches.follow`. `waiting` holds the watchers that have caught up.
+
+    `needs` has the values that must be fetched before the feed can continue at a position, and `blocked` the
+    watchers at such positions."""
 
     def __init__(self, machine: Callable[[], Machine], ranges: tuple[Range, ...], form: Form) -> None:
         self.ranges = ranges
         self.form = form
         self.watchers = 0
         self.waiting: dict[Watcher, None] = {}
+        self.needs: dict[int, list[Reference]] = {}
+        self.blocked: dict[int, dict[Watcher, None]] = {}
         self.work = 0.0  # spent on encoding and sending, since the start
         self._machine = machine
         self._pieces: dict[int, Piece] = {}
-        self._unfinished: dict[int, Generator[None, None, Piece]] = {}
+        self._unfinished: dict[int, Steps] = {}
+        self._fetched: dict[int, Values] = {}  # for the unfinished piece at a position
+        self._read_ahead: Values = {}  # the values that were fetched last
 
     def after(self, position: int) -> Piece:
-        """Returns the next piece. Raises Compacted if the history no longer has it.
+        """Returns the next piece. Raises Compacted if the history no longer has it, or ValueNotInline.
 
-        One call does a bounded amount of work. If a revision needs more, the piece is empty and stays at
-        `position`, and the next call continues."""
+        One call does a bounded amount of work. If a revision needs more, or needs cold values, the piece is
+        empty and stays at `position`, and a later call continues."""
+        if position in self.needs:
+            return Piece(position, b"")
         piece = self._pieces.get(position) or self._continue(position)
         self.work += len(piece.message) // BYTES_SENT_A_WORK
         return piece
@@ -99,16 +120,28 @@ class Feed:
     def forget(self) -> None:
         """Drops the cached pieces. Call it when no watcher has anything to take."""
         self._pieces.clear()
-        self._unfinished.clear()
+        self._unfinished = {position: self._unfinished[position] for position in self.needs}
+        self._fetched.clear()
+        self._read_ahead = {}
+
+    def supply(self, position: int, values: Values | None) -> None:
+        """Provides the values in `needs`. None means that they could not be fetched."""
+        del self.needs[position]
+        if values is None:
+            del self._unfinished[position]
+        else:
+            self._fetched[position] = self._read_ahead = values
 
     def _continue(self, position: int) -> Piece:
         steps = self._unfinished.pop(position, None) or self._build(position)
         try:
-            next(steps)
+            needs = next(steps)
         except StopIteration as finished:
             piece: Piece = finished.value
         else:
             self._unfinished[position] = steps
+            if needs is not None:
+                self.needs[position] = needs
             return Piece(position, b"")
         if self.watchers > 1 and piece.position > position:  # a cached empty piece would hide later changes
             if len(self._pieces) >= PIECES_KEPT:
@@ -116,8 +149,9 @@ class Feed:
             self._pieces[position] = piece
         return piece
 
-    def _build(self, position: int) -> Generator[None, None, Piece]:
-        """Yields where a step's work is used up in the middle of a revision."""
+    def _build(self, position: int) -> Steps:
+        """Yields None where a step's work is used up in the middle of a revision, and references where it
+        needs their values."""
         machine = self._machine()
         history, newest = machine.history, machine.revision
         segments = history.for_watchers(position)
@@ -131,13 +165,21 @@ class Feed:
                 if segment.revisions[0] != scanned:
                     return self._piece(scanned, revisions)
                 if self.work >= work_max:
-                    yield
+                    yield None
                     overdue, work_max = True, self.work + STEP_WORK
-            for revision, changes in groupby(self._matching(segment), lambda change: change.revision):
+            for revision, group in groupby(self._matching(segment), lambda change: change.revision):
                 continues = bool(revisions) and revisions[-1][0] == revision
                 if size >= PIECE_BYTES and not continues:
                     return self._piece(revisions[-1][0], revisions)
-                part = self._encode(list(changes))
+                changes = list(group)
+                if machine.objects.count and (cold := self._cold(changes)):
+                    _check_size(revision, size + sum(each.length for each in cold))
+                    values = self._read_ahead
+                    if any(each.digest not in values for each in cold):
+                        yield cold + self._cold_after(segment, revision)
+                        values = self._fetched.pop(position)
+                    changes = [filled_change(each, values) for each in changes]
+                part = self._encode(changes)
                 size += len(part)
                 if part and continues:
                     revisions[-1][1].append(part)
@@ -145,6 +187,14 @@ class Feed:
                     revisions.append((revision, [part]))
             scanned = segment.revisions[-1]
         return self._piece(max(newest, position), revisions)
+
+    def _cold(self, changes: Iterable[Change]) -> list[Reference]:
+        return cold_references([each for change in changes for each in self.form.records(change)])
+
+    def _cold_after(self, segment: Segment, revision: int) -> list[Reference]:
+        """Returns what the next pieces need, so that a watcher does not wait for the store at each change."""
+        cold = self._cold(change for change in self._matching(segment) if change.revision > revision)
+        return cold[: bisect_right(list(accumulate(each.length for each in cold)), BATCH_BYTES)]
 
     def _encode(self, changes: Sequence[Change]) -> bytes:
         self.work += len(changes) / CHANGES_ENCODED_A_WORK
@@ -165,6 +215,14 @@ class Feed:
         else:
             found = [at for at, key in enumerate(keys) if self.has(key)]
         return (Change(segment.revisions[at], keys[at], segment.olds[at], segment.news[at]) for at in found)
+
+
+def _check_size(revision: int, size_bytes: int) -> None:
+    if size_bytes > REVISION_BYTES_MAX:
+        raise ValueNotInline(
+            f"the changes of revision {revision} have more than {REVISION_BYTES_MAX:,} bytes of values from "
+            "the store; watch without previous values, or start after this revision"
+        )
 
 
 class FeedIndex:

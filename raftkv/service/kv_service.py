@@ -5,12 +5,14 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
-from raftkv.errors import Draining, NoSuchMember, NotReady, RaftkvError
+from raftkv.errors import Draining, NoSuchMember, NotReady, RaftkvError, ValueNotInline
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, MakeHistoryLast
 from raftkv.kv.operations.operation import RANGE_KEYS_MAX, Incoming
-from raftkv.kv.record import Key
+from raftkv.kv.operations.values import WithValues
+from raftkv.kv.record import Key, Record, cold_bytes
 from raftkv.model import Applied
 from raftkv.raft.membership import Change
 from raftkv.raft.quorum import Quorum, quorum_of
@@ -23,8 +25,10 @@ from raftkv.service.leases import Leases
 from raftkv.service.reads import LINEARIZABLE, Reads
 from raftkv.service.scans import read_transaction
 from raftkv.service.watches import Watches
-from raftkv.service.writes import NODE_OWNER, Writes
+from raftkv.service.writes import NODE_OWNER, GroupDone, Outcome, Writes
 from raftkv.system.futures import callback_for
+from raftkv.values.cache import Values
+from raftkv.values.resolver import SORT_BYTES_MAX, Resolver, cold_references, filled, has_cold_value
 from raftkv.values.store import ValueStore
 
 LONG_BYTES = 64 << 10  # a larger value or transaction takes more than 0.1 ms
@@ -63,6 +67,7 @@ class KVService:
         self.name = name
         self.consensus = consensus
         self.values = values  # None if the node has no store
+        self.resolver = Resolver(None if values is None else values.cache)
         self.retiring = False
         self.takes_clients: Callable[[], bool] = lambda: True  # whether any of the node's processes does
         self.list_bytes_max = list_bytes_max
@@ -89,6 +94,7 @@ class KVService:
             lambda callback: asyncio.get_running_loop().call_soon(callback),
             lambda seconds, callback: asyncio.get_running_loop().call_later(seconds, callback),
             lambda done, timeout_s: consensus.read_soon(done, timeout_s=timeout_s),
+            self.resolver,
         )
         consensus.on_applied(self.watches.applied)
         # Nearly every request calls these.
@@ -133,16 +139,71 @@ class KVService:
             self.write_soon(
                 (command,), done, timeout_s=timeout_s, size_bytes=size_bytes, owner=owner, forward=forward
             )
-            return (await future)[0]
+            applied = (await future)[0]
+            if self.machine.objects.count and has_cold_value(applied.result):
+                return await self.resolver.committed(applied, timeout_s)
+            return applied
         await self.read_barrier(LINEARIZABLE, timeout_s=timeout_s)
         if turn is not None:
             await turn()
         machine = self.machine
         self.writes.check_response_size(command, command.response_bytes(Incoming(machine)))
         if not machine.level or command.range_keys(machine) <= RANGE_KEYS_MAX:
-            return Applied(machine.applied_index, command.apply(machine, machine.revision))
-        async with self._long_read:  # one at a time, since each holds its whole result in memory
-            return await read_transaction(self.machine, command)
+            if machine.objects.count:
+                command, machine = await self._with_needed_values(command, timeout_s), self.machine
+            applied = Applied(machine.applied_index, command.apply(machine, machine.revision))
+        else:
+            async with self._long_read:  # one at a time, since each holds its whole result in memory
+                if machine.objects.count:
+                    command = await self._with_needed_values(command, timeout_s)
+                applied = await read_transaction(self.machine, command)
+        if not self.machine.objects.count:
+            return applied
+        return Applied(applied.index, await self.resolver.items(applied.result, timeout_s))
+
+    def resolving(self, done: GroupDone, timeout_s: float) -> GroupDone:
+        """Wraps a callback of `Writes.write_all`, so that its results have their cold values. Only the writes
+        with such results wait for the store."""
+
+        def resolve(start: int, count: int, outcome: Outcome) -> None:
+            if (
+                isinstance(outcome, RaftkvError)
+                or not self.machine.objects.count
+                or not any(has_cold_value(each.result) for each in outcome)
+            ):
+                done(start, count, outcome)
+                return
+            for at, applied in enumerate(outcome, start):
+                if has_cold_value(applied.result):
+                    self.resolver.committed_soon(applied, partial(done, at, 1), timeout_s)
+                else:
+                    done(at, 1, (applied,))
+
+        return done if self.values is None else resolve
+
+    async def _with_needed_values(self, command: Command, timeout_s: float) -> Command:
+        """Attaches the cold values that a read compares or sorts by in the current state."""
+        values: Values = {}
+        while missing := [each for each in command.needs(self.machine) if each.digest not in values]:
+            size_bytes = sum(map(len, values.values())) + sum(each.length for each in missing)
+            if size_bytes > SORT_BYTES_MAX or any(each.large for each in missing):
+                raise ValueNotInline(
+                    f"the transaction orders or sorts by a large value, or by more than {SORT_BYTES_MAX:,} "
+                    "bytes of values in the store; use a smaller range, or compare for equality"
+                )
+            values |= await self.resolver.fetch(missing, timeout_s)
+        return WithValues(command, tuple(values.items())) if values else command
+
+    async def lookup(self, key: Key, timeout_s: float) -> Record | None:
+        """Returns the key's record as it is when this returns, with its value if that is cold.
+
+        Raises StoreUnavailable or ValueLost."""
+        found = self.machine.lookup(key)
+        while found is not None and (cold := cold_references((found,))):
+            values = await self.resolver.fetch(cold, timeout_s)
+            found = self.machine.lookup(key)
+            found = found and filled(found, values)
+        return found
 
     def make_history_last(self) -> None:
         """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
@@ -164,7 +225,7 @@ class KVService:
     def has_long_value(self, key: Key) -> bool:
         """Whether the value is so large that a read has to wait for its turn."""
         found = self.machine.lookup(key)
-        return found is not None and len(found) > LONG_BYTES
+        return found is not None and len(found) + cold_bytes(found) > LONG_BYTES
 
     def lease_left_ms(self, lease: int) -> int | None:
         """Returns the lease's remaining time, or None if this node can't tell. Only the leader knows which

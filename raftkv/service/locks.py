@@ -14,6 +14,7 @@ import asyncio
 import math
 import secrets
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
@@ -29,8 +30,10 @@ from raftkv.errors import (
     NotReady,
     Overloaded,
     RaftkvError,
+    StoreUnavailable,
     TooManyLeases,
     Unauthenticated,
+    ValueLost,
 )
 from raftkv.kv import record
 from raftkv.kv.operations import (
@@ -56,6 +59,7 @@ from raftkv.service.writes import NODE_OWNER
 
 RENEWALS_PER_TTL: Final = 3
 RECHECK_S: Final = 1.0  # how often a waiter checks that its client is still there and still authorized
+HOLDER_FETCH_S: Final = 1.0
 RETRY_S: Final = 0.1  # while the cluster is unavailable
 PATIENCE_S: Final = 2.0  # an election takes less
 DRAINING_RETRIES_MAX: Final = 20  # of a removal, while a leader that is shutting down hands over
@@ -200,7 +204,7 @@ class _Waiter:
             if request.ttl_ms and machine.leases.get(request.lease) is None:
                 await self._write(GrantLease(request.ttl_ms, request.lease))
             old = machine.lookup(request.key)
-            replaces = request.replaces_value and old is not None and record.value(old) != request.value
+            replaces = request.replaces_value and old is not None and not record.has_value(old, request.value)
             absent = None if replaces else Condition(exists=False)
             self.may_have_claimed |= old is not None
             if old is None or replaces:
@@ -251,7 +255,7 @@ class _Waiter:
         """Returns when that key or our own has changed, and at the latest after `RECHECK_S`."""
         service, began = self._service, self._now()
         if began >= self._deadline:
-            raise self._lock_held()
+            raise await self._lock_held()
         if service.watches.closing:
             raise Draining("this node is shutting down; try another node")
         if began >= self._renew_at:
@@ -310,13 +314,16 @@ class _Waiter:
             f"lease {self._request.lease:x} does not exist, or ended while it waited for the lock"
         )
 
-    def _lock_held(self) -> LockHeld:
+    async def _lock_held(self) -> LockHeld:
         queue = claim_records(self._service.machine, self._request.prefix)
-        token, _, holder = min(queue)
+        token, key, found = min(queue)
+        holder = record.item(key, found)
+        with suppress(StoreUnavailable, ValueLost):  # locks work without the store; the holder is only a hint
+            holder = await self._service.resolver.items(holder, HOLDER_FETCH_S)
         return LockHeld(
             f"the lock is held with token {token}, and {len(queue) - 2} others wait for it",
             token=token,
-            holder=record.value(holder).decode(errors="replace"),
+            holder=holder.value.decode(errors="replace"),
         )
 
 

@@ -10,10 +10,10 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from raftkv.errors import BadRequest, Compacted, NotReady
-from raftkv.kv.history import Change
+from raftkv.kv.history import Change, is_gone
 from raftkv.kv.machine import Machine
 from raftkv.kv.past import Past
-from raftkv.kv.record import Key, Record
+from raftkv.kv.record import Key, Record, cold_bytes
 from raftkv.kv.table import Table
 
 STEPS_AT_ONCE = 16  # segments of 1,024 changes each; about a millisecond
@@ -133,7 +133,8 @@ async def latest_changes(
             if key >= start and (end is None or key < end):
                 change = Change(segment.revisions[at], key, segment.olds[at], segment.news[at])
                 found.append(ChangeAt(history.unix_ms(segment.times[at]), change))
-                size += len(change.old or b"") + len(change.new)
+                records = (each for each in (change.old, change.new) if each is not None)
+                size += sum(len(each) + (0 if is_gone(each) else cold_bytes(each)) for each in records)
                 if len(found) == limit or size >= bytes_max:
                     return found
         if number % STEPS_AT_ONCE == 0:

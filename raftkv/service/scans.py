@@ -9,27 +9,34 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import accumulate
 from operator import add
-from typing import Final
+from typing import Final, TypeVar
+
+import msgspec
 
 from raftkv.kv import record
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.operations import Command, Fenced, Get, GetRange, RangeTransaction, Transaction
 from raftkv.kv.operations.operation import ALL_KEYS, Operation
+from raftkv.kv.operations.values import WithValues
 from raftkv.kv.record import Key, Record
 from raftkv.model import Applied, Item
 from raftkv.service.feeds import Range
 from raftkv.service.past import count_at, table_at
+from raftkv.values.resolver import Resolver, references
 
 KEYS_PER_STEP: Final = 1_001  # a page of 1,000 keys, and the key that shows whether more follow
 POINTER_BYTES: Final = 8
 FOLDED: Final = b""  # the record of a row that stands for all keys with a prefix
 
 Pause = Callable[[], Awaitable[None]]
+Rank = Callable[[Sequence[Record]], Awaitable[list[int]]]  # see `Resolver.ranks`
+T = TypeVar("T")
 Fold = Callable[[Key], Key | None]  # returns the prefix that a key is folded into, if any
 
 
@@ -58,6 +65,12 @@ class Selection:
         if self.has_references:
             sizes = map(add, sizes, (record.cold_bytes(each) if each else 0 for each in records))
         return map(add, sizes, map(len, records))
+
+    async def resolved(self, resolver: Resolver, timeout_s: float) -> Selection:
+        """Returns the selection with its cold values, which the caller must know to fit into memory."""
+        if not self.has_references:
+            return self
+        return replace(self, records=await resolver.records(self.records, timeout_s))
 
     def items(self, *, keys_only: bool) -> Iterator[Item]:
         records = map(record.without_value, self.records) if keys_only else self.records
@@ -126,10 +139,12 @@ async def scan(
 
 
 async def select(
-    machine: Callable[[], Machine], query: GetRange, revision: int | None, pause: Pause
+    machine: Callable[[], Machine], query: GetRange, revision: int | None, pause: Pause, rank: Rank
 ) -> tuple[Selection, int]:
     """Like `scan`, with the order and the filters of `query`, whose `bytes_max` is ignored. Also returns the
-    number of keys in the whole range, whatever the limit and the filters."""
+    number of keys in the whole range, whatever the limit and the filters.
+
+    `rank` orders the records by value, if some of their values are in the store."""
     start, end = query.start, query.end
     if revision is None or revision == machine().revision:
         revision, count = None, machine().items.count_within(start, end)
@@ -139,7 +154,7 @@ async def select(
         return Selection(revision or machine().revision, [], []), count
     limit = query.limit if query.takes_first_keys else ALL_KEYS
     found = await scan(machine, start, end, pause=pause, revision=revision, limit=limit)
-    return found if query.takes_first_keys else await _filter_and_sort(query, found), count
+    return found if query.takes_first_keys else await _filter_and_sort(query, found, rank), count
 
 
 async def read_transaction(machine: Machine, command: Command) -> Applied:
@@ -163,6 +178,8 @@ def _ranges_of(operation: Operation) -> Iterator[Range]:
             yield key, key + b"\0"
         case GetRange(start=start, end=end):
             yield start, end
+        case WithValues(command=command):
+            yield from _ranges_of(command)
         case Fenced(lock=lock, command=command):
             yield lock, prefix_end(lock)
             yield from _ranges_of(command)
@@ -189,10 +206,19 @@ def _merged(ranges: Iterable[Range]) -> list[Range]:
     return merged
 
 
-async def _filter_and_sort(query: GetRange, found: Selection) -> Selection:
-    def work() -> Selection:
-        pairs = query.matching(zip(found.keys, found.records, strict=True))[: query.limit]
-        return replace(found, keys=[key for key, _ in pairs], records=[each for _, each in pairs])
+async def _filter_and_sort(query: GetRange, found: Selection, rank: Rank) -> Selection:
+    async def run(work: Callable[[], T]) -> T:
+        """Sorting a million keys takes a second."""
+        return work() if len(found.keys) <= KEYS_PER_STEP else await asyncio.to_thread(work)
 
-    # Sorting a million keys takes a second.
-    return work() if len(found.keys) <= KEYS_PER_STEP else await asyncio.to_thread(work)
+    rows = zip(found.keys, found.records, strict=True)
+    if query.order == "value" and found.has_references and await run(lambda: bool(references(found.records))):
+        by_key = msgspec.structs.replace(query, order="key", descending=False)
+        unsorted = await run(partial(by_key.matching, rows))
+        ranks = await rank([each for _, each in unsorted])
+        order = await run(partial(sorted, range(len(ranks)), key=ranks.__getitem__, reverse=query.descending))
+        pairs = [unsorted[at] for at in order[: query.limit]]
+    else:
+        pairs = (await run(partial(query.matching, rows)))[: query.limit]
+    keys, records = await run(lambda: ([key for key, _ in pairs], [each for _, each in pairs]))
+    return replace(found, keys=keys, records=records)

@@ -1,11 +1,12 @@
 """Schedules a node's watchers, reports their progress, and ends them when the node falls behind.
 
 A watcher is a cursor into the history (`kv/history.py`). It holds no changes, so a slow reader costs nothing
-here; it gets Compacted once the history's window has passed it. A watcher is in one of three states:
+here; it gets Compacted once the history's window has passed it. A watcher is in one of four states:
 
     waiting     It has caught up. It has no position of its own, or every write would have to move it.
     due         It has something to take, and is queued for its turn.
-    (neither)   Its client is not reading. It calls `resume` when that changes.
+    blocked     Its next message needs cold values, which are being fetched. If that fails, the watch ends.
+    (none)      Its client is not reading. It calls `resume` when that changes.
 
 **Progress.** While there are watchers, the node runs a read barrier every second. Each barrier that succeeds
 proves that the node is up to date, and a share of the waiting watchers then report their progress. If none
@@ -16,15 +17,19 @@ node. This covers partitions, deposed leaders and followers whose disk hangs ali
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
 from typing import Final
 
-from raftkv.errors import Compacted, NoLeader, RaftkvError
+from raftkv.errors import Compacted, InternalError, NoLeader, RaftkvError
 from raftkv.kv.history import Change, History
 from raftkv.kv.machine import Machine
 from raftkv.service.feeds import Feed, FeedIndex, Form, Range, Revision, Watcher
+from raftkv.values.resolver import Resolver
+
+log = logging.getLogger("raftkv.service")
 
 # Work is counted as in `feeds.py`.
 TURN_WORK: Final = 125  # then other tasks on the loop may run
@@ -52,6 +57,7 @@ class Watches:
         soon: Callable[[Callback], object],
         later: Callable[[float, Callback], object],
         read_barrier: Barrier,
+        resolver: Resolver | None = None,
     ) -> None:
         self.closing = False
         self.count = 0
@@ -59,6 +65,8 @@ class Watches:
         self._soon = soon
         self._later = later
         self._read_barrier = read_barrier
+        self._resolver = resolver or Resolver()
+        self._fetches: set[asyncio.Task[None]] = set()  # each ends within `STALE_S`
         self._feeds: dict[tuple[tuple[Range, ...], Hashable], Feed] = {}
         self._index = FeedIndex()
         self._announced = 0  # feeds have been woken for all changes up to this revision
@@ -93,6 +101,8 @@ class Watches:
         self.count -= 1
         feed.watchers -= 1
         feed.waiting.pop(watcher, None)
+        for blocked in feed.blocked.values():
+            blocked.pop(watcher, None)
         for group in self._groups:
             group.pop(watcher, None)
         if not feed.watchers:
@@ -247,7 +257,9 @@ class Watches:
             before = feed.work
             more = watcher.take(last=self.closing)
             work += 1 + feed.work - before
-            if more:
+            if more and watcher.position in feed.needs:
+                self._block(feed, watcher)
+            elif more:
                 due.append((feed, watcher))
             elif more is not None:
                 feed.waiting[watcher] = None
@@ -259,6 +271,34 @@ class Watches:
             feed.forget()
         read.clear()
 
+    # --- cold values -------------------------------------------------------------------------------
+
+    def _block(self, feed: Feed, watcher: Watcher) -> None:
+        position = watcher.position
+        if position not in feed.blocked:
+            feed.blocked[position] = {}
+            task = asyncio.create_task(self._fetch(feed, position))
+            self._fetches.add(task)
+            task.add_done_callback(self._fetches.discard)
+        feed.blocked[position][watcher] = None
+
+    async def _fetch(self, feed: Feed, position: int) -> None:
+        try:
+            values = await self._resolver.fetch(feed.needs[position], STALE_S, keep=False)
+        except Exception as error:  # the edge: a blocked watcher must not wait forever
+            if not isinstance(error, RaftkvError):
+                log.exception("watch_failed position=%d", position)
+            failure = error if isinstance(error, RaftkvError) else InternalError("see this node's log")
+            feed.supply(position, None)
+            for watcher in feed.blocked.pop(position):
+                watcher.fail(failure)
+        else:
+            feed.supply(position, values)
+            self._read[feed] = None  # so that it drops the values even if no watcher is left at the position
+            self._turn_soon()
+            for watcher in feed.blocked.pop(position):
+                self.resume(feed, watcher)
+
 
 @dataclass(frozen=True, slots=True)
 class _AnyChange:
@@ -266,6 +306,9 @@ class _AnyChange:
 
     def encode(self, changes: Sequence[Change]) -> bytes:
         return b"x"
+
+    def records(self, change: Change) -> tuple[()]:
+        return ()
 
     def changes(self, revisions: Sequence[Revision]) -> bytes:
         return b"x"

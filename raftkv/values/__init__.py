@@ -7,4 +7,7 @@ its value or a reference to it, and the node that responds to a client resolves 
 
     objects.py    the format of an object, and blocking reads and writes that verify it
     store.py      runs those calls in bounded thread pools, for the event loop
+    cache.py      this node's cache of cold values
+    resolver.py   replaces references with values in records, changes and results, for every read path
+    status.py     the status document and the metrics
 """

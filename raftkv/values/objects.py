@@ -23,11 +23,12 @@ import hashlib
 import re
 import struct
 import zlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Final
 
 from raftkv.backup.bucket import Bucket
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, ValueLost
+from raftkv.model import Reference
 
 BLOCK_BYTES: Final = 64 << 10
 PART_BYTES: Final = 4 << 20
@@ -47,9 +48,10 @@ class Objects:
     def __init__(self, bucket: Bucket, cluster: str) -> None:
         self.bucket = bucket
         self.cluster = cluster
+        self.prefix = f"values.{cluster}."  # of the names of all parts
 
     def part_name(self, number: int, part: int) -> str:
-        return f"values.{self.cluster}.{number:016x}.{part}"
+        return f"{self.prefix}{number:016x}.{part}"
 
     def part_names(self, number: int, size: int) -> list[str]:
         """Returns the names of all parts of an object of `size` bytes."""
@@ -87,14 +89,18 @@ class Objects:
 
     def read_value(self, number: int, offset: int, length: int, digest: bytes) -> bytes:
         """Returns the value at this range, whose SHA-256 must be `digest`."""
-        value = b"".join(piece for span in _spans(offset, length) for piece in self._exact(number, *span))
-        self.check_digest(number, offset, value, digest)
-        return value
+        return self.read_values([Reference(number, offset, length, digest)])[0]
 
-    def check_digest(self, number: int, offset: int, value: bytes, digest: bytes) -> None:
-        """Raises ValueLost unless the value, which was read at `offset`, has this SHA-256."""
-        if hashlib.sha256(value).digest() != digest:
-            raise self._lost(number, offset // PART_BYTES, "damaged", "does not match the value's digest")
+    def read_values(self, references: Sequence[Reference]) -> list[bytes]:
+        """Returns values of one object, by reading the one range that covers them all."""
+        number, start = references[0].object, min(each.offset for each in references)
+        length = max(each.offset + each.length for each in references) - start
+        data = b"".join([piece for span in _spans(start, length) for piece in self._exact(number, *span)])
+        values = [data[each.offset - start : each.offset - start + each.length] for each in references]
+        for each, value in zip(references, values, strict=True):
+            if hashlib.sha256(value).digest() != each.digest:
+                raise self._lost(number, each.offset // PART_BYTES, "damaged", "has a damaged value")
+        return values
 
     def _verified(self, number: int, part: int, start: int, end: int) -> Iterator[memoryview]:
         """Yields bytes `start` to `end` of a part, after checking the CRC of each block."""
@@ -129,6 +135,7 @@ class Objects:
             f"the object {self.part_name(number, part)} in {self.bucket.url} {problem}: restore it from a "
             "mirror of the store, or write the key again",
             reason=reason,
+            number=number,
         )
 
 

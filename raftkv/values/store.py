@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import asyncio
 from collections import OrderedDict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any, Final, TypeVar
 
 from raftkv.backup.store import BackupStore
 from raftkv.errors import NotReady, StoreUnavailable, ValueLost
-from raftkv.model import Membership
+from raftkv.model import Membership, Reference
 from raftkv.system.futures import callback_for
+from raftkv.values.cache import Cache
 from raftkv.values.objects import Objects
 
 T = TypeVar("T")
@@ -42,13 +43,17 @@ class ValueStore:
         membership: Callable[[], Membership | None],
         *,
         enabled: bool = False,
+        cache_bytes_max: int = 256 << 20,
     ) -> None:
         self.enabled = enabled
+        self.suspects: set[int] = set()  # objects that a read found missing or damaged, for the scrub
         self._store = store
         self._membership = membership
-        self.reads = Pool("values-read", READ_THREADS, run, self._call)
-        self.transfers = Pool("values-transfer", TRANSFER_THREADS, run, self._call)
-        self.background = Pool("values-background", BACKGROUND_THREADS, run, self._call)
+        self.reads = Pool("values-read", READ_THREADS, run, self._bind)
+        self.transfers = Pool("values-transfer", TRANSFER_THREADS, run, self._bind)
+        self.background = Pool("values-background", BACKGROUND_THREADS, run, self._bind)
+        self.cache = Cache(self.reads.submit, cache_bytes_max)
+        self._known: Membership | None = None  # for the threads, which must not read the engine's state
 
     @property
     def url(self) -> str:
@@ -64,16 +69,28 @@ class ValueStore:
 
     def check_identity(self, objects: Objects) -> None:
         """A job for a pool. Raises StoreUnavailable unless the store is the one that the cluster recorded."""
-        membership = self._membership()
+        membership = self._known
         if membership is None or membership.store is None:
             raise StoreUnavailable(
                 f"the cluster has not recorded the store {self.url} yet", reason="not_ready"
             )
         self._store.check(objects.cluster, membership.store)
 
+    async def fetch(self, reference: Reference) -> bytes:
+        """Returns a cold value through the cache. Raises StoreUnavailable or ValueLost."""
+        return (await self.fetch_all([reference]))[0]
+
+    async def fetch_all(self, references: Sequence[Reference]) -> list[bytes]:
+        values = await self.cache.fetch(references, timeout_s=CALL_S)
+        return [values[each.digest] for each in references]
+
+    def _bind(self, job: Callable[[Objects], T]) -> Callable[[], T]:
+        self._known = self._membership()
+        return partial(self._call, job)
+
     def _call(self, job: Callable[[Objects], T]) -> T:
         """Runs in a pool's thread."""
-        membership = self._membership()
+        membership = self._known
         if membership is None:
             raise NotReady("the cluster has not formed yet")
         objects = Objects(self._store.bucket, membership.cluster)
@@ -82,6 +99,7 @@ class ValueStore:
         except ValueLost as error:
             if error.reason == "missing":  # In a directory that is not mounted, everything seems missing.
                 self.check_identity(objects)
+            self.suspects.add(error.number)
             raise
 
 
@@ -89,11 +107,11 @@ class Pool:
     """A fixed number of threads, which start on demand. Jobs start in the order of their submission. Callers
     bound the queue, since each of them waits for its jobs."""
 
-    def __init__(self, name: str, threads: int, run: Run, call: Callable[[Any], Any]) -> None:
+    def __init__(self, name: str, threads: int, run: Run, bind: Callable[[Any], Callable[[], Any]]) -> None:
         self._idle = [f"{name}-{number}" for number in reversed(range(threads))]
         self._queue: OrderedDict[asyncio.Future[Any], Callable[[], Any]] = OrderedDict()
         self._run = run
-        self._call = call
+        self._bind = bind
 
     def submit(self, job: Callable[[Objects], T], *, timeout_s: float = CALL_S) -> asyncio.Future[T]:
         """Returns the future result of `job`, which fails with StoreUnavailable after `timeout_s`. A job that
@@ -102,7 +120,7 @@ class Pool:
         future: asyncio.Future[T] = loop.create_future()
         timer = loop.call_later(timeout_s, _time_out, future, timeout_s)
         future.add_done_callback(partial(self._forget, timer))
-        self._queue[future] = partial(self._call, job)
+        self._queue[future] = self._bind(job)
         self._start_jobs()
         return future
 

@@ -33,9 +33,13 @@ def key_lists(keys: Iterable[bytes], name: str) -> dict[str, list[str]]:
 
 
 def envelope(item: Item, *, keys_only: bool = False) -> dict[str, Any]:
-    """Renders an item, with `value` if it is UTF-8 and `base64` otherwise. `keys_only` omits both."""
+    """Renders an item, with `value` if it is UTF-8 and `base64` otherwise. `keys_only` omits both. A large
+    value has `size` and `sha256` instead. A cold one must have been resolved."""
     made: dict[str, Any] = {**key_fields(item.key)}
-    if not keys_only:
+    if item.reference is not None and not keys_only:
+        assert item.reference.large, "the cold value was not resolved"
+        made["size"], made["sha256"] = item.reference.length, item.reference.digest.hex()
+    elif not keys_only:
         try:
             made["value"] = item.value.decode()
         except UnicodeDecodeError:

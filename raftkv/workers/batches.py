@@ -7,6 +7,7 @@ caller go to the service together, like the lines of a batch. Their responses ar
 from __future__ import annotations
 
 import asyncio
+import logging
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
@@ -17,11 +18,11 @@ from time import monotonic
 import msgspec
 
 from raftkv.access.guard import Guard
-from raftkv.errors import Overloaded, RaftkvError
+from raftkv.errors import InternalError, Overloaded, RaftkvError
 from raftkv.http.app import ApiServer
 from raftkv.kv.operations import Command, Get
 from raftkv.kv.operations.put import Written
-from raftkv.kv.record import lease
+from raftkv.kv.record import is_reference, lease
 from raftkv.kv.tokens import RECORDS_MAX
 from raftkv.raft.status import Leadership
 from raftkv.service.kv_service import LONG_BYTES
@@ -53,6 +54,8 @@ from raftkv.workers.frames import (
     encode_result,
     frame,
 )
+
+log = logging.getLogger("raftkv.http")
 
 RECORD_BYTES_MAX = 4 << 10  # for a record that is queued behind other pipelined responses
 FOUND_BYTES_MAX = 1 << 20  # of records in one message
@@ -144,7 +147,7 @@ class Link:
             commands = [each[3] for each in group]
             self._service.writes.write_all(
                 commands,
-                partial(self._written_together, group[0][0]),
+                self._service.resolving(partial(self._written_together, group[0][0]), timeout_s),
                 timeout_s=timeout_s,
                 size_bytes=sum([command.size_bytes for command in commands]),
                 owner=caller,
@@ -200,6 +203,12 @@ class Link:
         for number, timeout_s, caller, key, _, _, whole in self._reached:
             taken += 1
             record = lookup(key)
+            if record is not None and is_reference(record):
+                cached = self._service.resolver.cached(record, LONG_BYTES)
+                if cached is None and whole:
+                    self._server.start(self._send_cold(number, key, caller, timeout_s))
+                    continue
+                record = cached or b""
             if record is not None:
                 if len(record) > RECORD_BYTES_MAX and not whole:
                     record = b""
@@ -242,14 +251,34 @@ class Link:
             if reads:
                 self._long[caller] = reads  # moves the caller to the back of the queue
             if monotonic() < until:
-                found = [(number, self._service.machine.lookup(key))]
-                self.send(Responses(self._service.machine.revision, [], [], [], found, self._left(found)))
-                self._flush()
+                record = self._service.machine.lookup(key)
+                if record is None or not is_reference(record):
+                    self._send_found(number, record)
+                else:
+                    self._server.start(self._send_cold(number, key, caller, until - monotonic()))
             else:
                 self._fail(
                     number,
                     Overloaded("other long values were before this one for too long; try again shortly"),
                 )
+
+    async def _send_cold(self, number: int, key: bytes, caller: str, timeout_s: float) -> None:
+        """Other reads do not queue behind this one, which may wait for the store."""
+        try:
+            if self._service.has_long_value(key):
+                await self._server.pipeline.turns.take(caller)
+            await self._has_room.wait()
+            self._send_found(number, await self._service.lookup(key, timeout_s))
+        except RaftkvError as error:
+            self._fail(number, error)
+        except Exception:  # the edge: the worker's client gets a response in any case
+            log.exception("internal_error read=cold")
+            self._fail(number, InternalError("the read hit a bug; the node's log has the details"))
+
+    def _send_found(self, number: int, record: bytes | None) -> None:
+        found = [(number, record)]
+        self.send(Responses(self._service.machine.revision, [], [], [], found, self._left(found)))
+        self._flush()
 
     # --- watches -----------------------------------------------------------------------------------
 

@@ -21,6 +21,7 @@ from raftkv.client import SyncClient
 from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
 from raftkv.service.kv_service import KVService
+from raftkv.values.store import ValueStore
 from tests.contract.front import Fronted
 from tests.contract.local import LocalConsensus
 from tests.contract.places import place
@@ -63,6 +64,7 @@ async def start_node(
     *,
     fronted: bool = False,
     ops: tuple[str, int] | None = None,
+    values: ValueStore | None = None,
     **options: Any,
 ) -> Node:
     consensus = LocalConsensus(name)
@@ -75,6 +77,7 @@ async def start_node(
         idempotency_bytes_max=limits.idempotency_bytes_max,
         list_bytes_max=limits.list_bytes_max,
         exports_max=limits.exports_max,
+        values=values,
     )
     front = Fronted(name, limits=limits, **options) if fronted else None
     listen = None if front is None else front.listen

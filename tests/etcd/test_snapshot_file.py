@@ -19,6 +19,7 @@ from raftkv.kv.history import Window
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Delete, Put, users
 from raftkv.kv.tokens import User
+from raftkv.values.resolver import Resolver
 from tests.etcd.peers import ETCD, Caller, real_etcd
 
 KV, LEASE = "/etcdserverpb.KV/", "/etcdserverpb.Lease/"
@@ -41,11 +42,15 @@ def machine_of(commands):
     return machine
 
 
+async def collect(chunks):
+    return [chunk async for chunk in chunks]
+
+
 def saved(machine, meanwhile=lambda: None):
     with closing(SnapshotFile(machine)) as file:
         meanwhile()
         list(file.prepare())
-        data = b"".join(file.chunks())
+        data = b"".join(asyncio.run(collect(file.chunks(Resolver()))))
     assert len(data) == file.database_bytes + 32
     return data
 

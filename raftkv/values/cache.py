@@ -1,0 +1,131 @@
+"""This node's cache of cold values, and the reads that fill it.
+
+Values are cached by their digest. So an entry can never be stale, nothing has to be invalidated, and a value
+stays cached when it moves to another object. Concurrent misses of one value share one read, and values that
+lie close together in an object, as those of a list do, are fetched with one read.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import OrderedDict
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import nullcontext
+from functools import partial
+from operator import attrgetter
+from typing import Final
+
+from raftkv.errors import StoreUnavailable
+from raftkv.model import Reference
+from raftkv.values.objects import Objects
+
+Values = dict[bytes, bytes]  # by digest
+Submit = Callable[[Callable[[Objects], Values]], "asyncio.Future[Values]"]
+
+ENTRY_BYTES: Final = 200  # the digest, the headers of two bytes objects, and a slot of the OrderedDict
+GAP_BYTES_MAX: Final = 32 << 10  # Reading past a smaller gap is cheaper than another call to the store.
+READ_BYTES_MAX: Final = 1 << 20  # of several values that are read together
+READS_AT_ONCE: Final = 16  # of one request, so that the reads of others queue behind only a few
+# Requests that need more reads than that take turns, since each holds its first values until it has the last.
+LONG_FETCHES_MAX: Final = 4
+PENDING_MAX: Final = 50_000  # values; reached only while the store hangs
+
+
+class Cache:
+    """A least-recently-used cache. `submit` runs a job in a thread. `hits` and `misses` count values."""
+
+    def __init__(self, submit: Submit, bytes_max: int) -> None:
+        self.bytes_max = bytes_max
+        self.bytes = 0
+        self.hits = 0
+        self.misses = 0
+        self._submit = submit
+        self._values: OrderedDict[bytes, bytes] = OrderedDict()
+        self._pending: dict[bytes, asyncio.Future[Values]] = {}
+        self._long_fetches = asyncio.Semaphore(LONG_FETCHES_MAX)
+
+    def get(self, digest: bytes) -> bytes | None:
+        """Returns a cached value. A miss is counted only once the value is fetched."""
+        value = self._values.get(digest)
+        if value is not None:
+            self._values.move_to_end(digest)
+            self.hits += 1
+        return value
+
+    async def fetch(self, references: Iterable[Reference], *, timeout_s: float, keep: bool = True) -> Values:
+        """Returns the values. A scan passes `keep=False`, so that it does not evict the working set.
+
+        Raises StoreUnavailable or ValueLost."""
+        values: Values = {}
+        missing: list[Reference] = []
+        for digest, reference in {each.digest: each for each in references}.items():
+            if (value := self.get(digest)) is not None:
+                values[digest] = value
+            else:
+                missing.append(reference)
+        if not missing:
+            return values
+        self.misses += len(missing)
+        runs = list(_runs(missing))
+        try:
+            async with asyncio.timeout(timeout_s):
+                async with self._long_fetches if len(runs) > READS_AT_ONCE else nullcontext():
+                    for at in range(0, len(runs), READS_AT_ONCE):
+                        await self._read_into(values, runs[at : at + READS_AT_ONCE], keep)
+        except TimeoutError:
+            raise StoreUnavailable(
+                f"the value is in the store, which has not responded for {timeout_s:g} s", reason="timed_out"
+            ) from None
+        return values
+
+    async def _read_into(self, values: Values, runs: Sequence[Sequence[Reference]], keep: bool) -> None:
+        pending = self._pending
+        if len(pending) >= PENDING_MAX:
+            raise StoreUnavailable(f"{len(pending)} values are waiting for the store", reason="overloaded")
+        reads: dict[bytes, asyncio.Future[Values]] = {}
+        for run in runs:
+            if new := [each for each in run if each.digest not in pending]:
+                self._start(new, keep)
+            reads.update((each.digest, pending[each.digest]) for each in run)
+        for digest, read in reads.items():
+            values[digest] = (await asyncio.shield(read))[digest]  # other requests may wait for it too
+
+    def _start(self, run: Sequence[Reference], keep: bool) -> None:
+        read = self._submit(partial(_read_run, run))
+        read.add_done_callback(partial(self._finished, run, keep))
+        for each in run:
+            self._pending[each.digest] = read
+
+    def _finished(self, run: Sequence[Reference], keep: bool, read: asyncio.Future[Values]) -> None:
+        for each in run:
+            del self._pending[each.digest]
+        if not read.cancelled() and read.exception() is None and keep:
+            for digest, value in read.result().items():
+                self._add(digest, value)
+
+    def _add(self, digest: bytes, value: bytes) -> None:
+        size = len(value) + ENTRY_BYTES
+        if size > self.bytes_max or digest in self._values:
+            return
+        self._values[digest] = value
+        self.bytes += size
+        while self.bytes > self.bytes_max:
+            self.bytes -= len(self._values.popitem(last=False)[1]) + ENTRY_BYTES
+
+
+def _runs(references: list[Reference]) -> Iterator[list[Reference]]:
+    """Groups the references that one ranged read can fetch."""
+    first, *others = sorted(references, key=attrgetter("object", "offset"))
+    run = [first]
+    for each in others:
+        last = run[-1]
+        is_near = each.object == last.object and each.offset - last.offset - last.length <= GAP_BYTES_MAX
+        if not is_near or each.offset + each.length - run[0].offset > READ_BYTES_MAX:
+            yield run
+            run = []
+        run.append(each)
+    yield run
+
+
+def _read_run(run: Sequence[Reference], objects: Objects) -> Values:
+    return dict(zip((each.digest for each in run), objects.read_values(run), strict=True))

@@ -1,0 +1,233 @@
+"""Replaces references with their values, in whatever a node is about to send to a client.
+
+Every read path of both APIs goes through here. A *cold* reference is always resolved, so that no client can
+tell it from a value in memory. A *large* one is never resolved: a protocol shows its size and digest, streams
+it (`transfer.py`), or rejects the request. The encoders raise on a cold reference, so a path that forgets to
+resolve one fails instead of returning an empty value.
+
+Every method returns its argument itself if there is nothing to resolve, and then never suspends.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import dataclasses
+import logging
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from itertools import groupby
+from typing import Any, Final, TypeVar
+
+import msgspec
+
+from raftkv.errors import (
+    InternalErrorOnWrite,
+    RaftkvError,
+    ResultUnavailable,
+    StoreUnavailable,
+    ValueLost,
+    ValueNotInline,
+)
+from raftkv.kv import record
+from raftkv.kv.history import Change
+from raftkv.kv.operations.put import Written
+from raftkv.kv.record import Record
+from raftkv.model import Applied, Item, Reference, Result
+from raftkv.values.cache import Cache, Values
+
+log = logging.getLogger("raftkv.service")
+
+T = TypeVar("T")
+Done = Callable[[Sequence[Applied] | RaftkvError], None]
+
+STREAM_FETCH_S: Final = 20.0  # for one batch of a response that has begun, and so has no deadline
+BATCH_BYTES: Final = 1 << 20  # of the values that a scan fetches at a time
+SORT_BYTES_MAX: Final = 32 << 20  # of the values that a sort holds
+SORT_WIDTH_MIN: Final = 32
+_CONTAINERS: Final = (Result, tuple, list)
+
+
+class Resolver:
+    """`cache` is None on a node without a store. The coroutines raise StoreUnavailable after `timeout_s`, and
+    ValueLost. For `keep`, see `Cache.fetch`."""
+
+    def __init__(self, cache: Cache | None = None) -> None:
+        self.cache = cache
+        self._tasks: set[asyncio.Task[Applied]] = set()  # each ends by its timeout
+
+    async def fetch(self, references: Sequence[Reference], timeout_s: float, *, keep: bool = True) -> Values:
+        if not references:
+            return {}
+        if self.cache is None:
+            raise StoreUnavailable(
+                "the value is in the cluster's store, and this node has none: start it with --snapshots",
+                reason="no_store",
+            )
+        return await self.cache.fetch(references, timeout_s=timeout_s, keep=keep)
+
+    def cached(self, found: Record, bytes_max: int) -> Record | None:
+        """Resolves a record without waiting. Returns None if its value is not cached, or is longer."""
+        reference = record.reference(found)
+        if reference is None or reference.large:
+            return found
+        if self.cache is None or reference.length > bytes_max:
+            return None
+        value = self.cache.get(reference.digest)
+        return None if value is None else record.with_value(found, value)
+
+    async def records(self, records: list[Record], timeout_s: float, *, keep: bool = True) -> list[Record]:
+        """Entries that are too short to be records, such as the marker of a deletion, are passed through."""
+        references = cold_references(records)
+        if not references:
+            return records
+        values = await self.fetch(references, timeout_s, keep=keep)
+        return [filled(each, values) for each in records]
+
+    async def changes(self, changes: list[Change], timeout_s: float, *, previous: bool) -> list[Change]:
+        """Resolves the new values, and with `previous` also the old ones."""
+        shown = (each for change in changes for each in records_of(change, previous=previous))
+        values = await self.fetch(cold_references(shown), timeout_s)
+        return [filled_change(each, values) for each in changes] if values else changes
+
+    async def items(self, found: T, timeout_s: float) -> T:
+        """Resolves an item, or all items in a result or a sequence."""
+        references = list(_cold_items(found))
+        if not references:
+            return found
+        resolved: T = _with_values(found, await self.fetch(references, timeout_s))
+        return resolved
+
+    async def committed(self, applied: Applied, timeout_s: float) -> Applied:
+        """Resolves the result of a write. Raises ResultUnavailable, since the write has been applied."""
+        try:
+            return msgspec.structs.replace(applied, result=await self.items(applied.result, timeout_s))
+        except (StoreUnavailable, ValueLost) as error:
+            raise ResultUnavailable(
+                f"the write was committed, but a value in its result can't be read: {error}"
+            ) from error
+
+    def committed_soon(self, applied: Applied, done: Done, timeout_s: float) -> None:
+        """Like `committed`, for callers without a task. `done` is called once, with the result or an
+        error."""
+
+        def finished(task: asyncio.Task[Applied]) -> None:
+            self._tasks.discard(task)
+            if task.cancelled():  # the loop is shutting down
+                return
+            error = task.exception()
+            if error is not None and not isinstance(error, RaftkvError):
+                log.error("internal_error resolving=%s", type(applied.result).__name__, exc_info=error)
+                error = InternalErrorOnWrite("the write hit a bug; the node's log has the details")
+            done((task.result(),) if error is None else error)
+
+        task = asyncio.create_task(self.committed(applied, timeout_s))
+        self._tasks.add(task)
+        task.add_done_callback(finished)
+
+    async def ranks(self, records: Sequence[Record], timeout_s: float) -> list[int]:
+        """Returns numbers that sort as the values of the records do. Raises ValueNotInline for a large one.
+
+        The values may not fit into memory. So they are compared by as long a beginning as does fit, and those
+        that are equal so far are read again for their next bytes."""
+        ranks = [0] * len(records)
+        ties = [(list(range(len(records))), 0, 0)]  # indexes, the length that they share, and their rank
+        while ties:
+            indexes, shared, rank = ties.pop()
+            width = max(SORT_WIDTH_MIN, SORT_BYTES_MAX // max(1, len(indexes)))
+            pieces: list[bytes] = []
+            for batch in batches([records[index] for index in indexes]):
+                resolved = await self.records(batch, timeout_s, keep=False)
+                if references(resolved):
+                    raise ValueNotInline("a range that has a large value can't be sorted by value")
+                pieces += [record.value(each)[shared : shared + width] for each in resolved]
+                await asyncio.sleep(0)
+            for piece, pairs in groupby(sorted(zip(pieces, indexes, strict=True)), lambda pair: pair[0]):
+                equal = [index for _, index in pairs]
+                if len(equal) > 1 and len(piece) == width:
+                    ties.append((equal, shared + width, rank))
+                for index in equal:
+                    ranks[index] = rank
+                rank += len(equal)
+        return ranks
+
+
+# --- records -----------------------------------------------------------------------------------------------
+
+
+def references(records: Iterable[Record]) -> list[Reference]:
+    """Returns the cold and the large references."""
+    found = (record.reference(each) for each in records if len(each) >= record.HEAD_BYTES)
+    return [each for each in found if each is not None]
+
+
+def cold_references(records: Iterable[Record]) -> list[Reference]:
+    return [each for each in references(records) if not each.large]
+
+
+def filled(found: Record, values: Values) -> Record:
+    """Returns the record with its value, if it is cold and `values` has that."""
+    reference = record.reference(found) if len(found) >= record.HEAD_BYTES else None
+    if reference is None or reference.large or reference.digest not in values:
+        return found
+    return record.with_value(found, values[reference.digest])
+
+
+def records_of(change: Change, *, previous: bool) -> tuple[Record, ...]:
+    return (change.new, change.old) if previous and change.old is not None else (change.new,)
+
+
+def filled_change(change: Change, values: Values) -> Change:
+    return change._replace(old=change.old and filled(change.old, values), new=filled(change.new, values))
+
+
+def blank(found: Record) -> Record:
+    """Returns the record with zeros in place of a cold value, to measure a response without reading it."""
+    reference = record.reference(found)
+    return (
+        found if reference is None or reference.large else record.with_value(found, bytes(reference.length))
+    )
+
+
+def batches(records: Iterable[Record]) -> Iterator[list[Record]]:
+    """Splits the records into runs that have about `BATCH_BYTES` once they are resolved."""
+    batch: list[Record] = []
+    size = 0
+    for each in records:
+        batch.append(each)
+        size += len(each) + record.cold_bytes(each)
+        if size >= BATCH_BYTES:
+            yield batch
+            batch, size = [], 0
+    if batch:
+        yield batch
+
+
+# --- results -----------------------------------------------------------------------------------------------
+
+
+def has_cold_value(result: Result) -> bool:
+    if type(result) is Written and result.previous is None:  # nearly every write
+        return False
+    return next(_cold_items(result), None) is not None
+
+
+def _cold_items(found: Any) -> Iterator[Reference]:
+    """Walks the fields of any result, so that a new operation needs no change here."""
+    if type(found) is Item:
+        if found.reference is not None and not found.reference.large:
+            yield found.reference
+    elif isinstance(found, _CONTAINERS):
+        for each in msgspec.structs.astuple(found) if isinstance(found, Result) else found:
+            if each.reference is not None if type(each) is Item else isinstance(each, _CONTAINERS):
+                yield from _cold_items(each)
+
+
+def _with_values(found: Any, values: Values) -> Any:
+    if type(found) is Item:
+        if found.reference is None or found.reference.large:
+            return found
+        return dataclasses.replace(found, value=values[found.reference.digest], reference=None)
+    if isinstance(found, Result):
+        return type(found)(*(_with_values(each, values) for each in msgspec.structs.astuple(found)))
+    if type(found) in (tuple, list):
+        return type(found)(_with_values(each, values) for each in found)
+    return found

@@ -1,0 +1,72 @@
+"""What the status document and the metrics say about values in the store."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+
+from raftkv.kv.machine import Machine
+from raftkv.kv.objects import Mode
+from raftkv.metrics import Sample
+from raftkv.values.cache import Cache
+
+
+@dataclass(frozen=True, slots=True)
+class CacheStatus:
+    """This node's cache of cold values. `hits` and `misses` count values since the node started."""
+
+    bytes: int
+    bytes_max: int
+    hits: int
+    misses: int
+
+
+@dataclass(frozen=True, slots=True)
+class ValuesStatus:
+    """Where the cluster's data is. `store_bytes` counts the values that keys refer to, and `garbage_bytes`
+    what the store holds besides, for the history and for backups."""
+
+    enabled: bool
+    mode: Mode
+    memory_bytes: int
+    store_bytes: int
+    garbage_bytes: int
+    objects: int
+    cache: CacheStatus
+
+
+def values_status(machine: Machine, cache: Cache | None) -> ValuesStatus | None:
+    """Returns None if the cluster has never kept values in the store."""
+    objects = machine.objects
+    if not objects.is_configured:
+        return None
+    counts = (0, 0, 0, 0) if cache is None else (cache.bytes, cache.bytes_max, cache.hits, cache.misses)
+    return ValuesStatus(
+        enabled=objects.mode == "on",
+        mode=objects.mode,
+        memory_bytes=machine.bytes,
+        store_bytes=objects.live_bytes,
+        garbage_bytes=objects.garbage_bytes,
+        objects=objects.count,
+        cache=CacheStatus(*counts),
+    )
+
+
+def values_samples(status: ValuesStatus) -> Iterator[Sample]:
+    cache = status.cache
+    for name, help, value in (
+        (
+            "values_memory_bytes",
+            "Bytes of keys and values in memory, without the cache.",
+            status.memory_bytes,
+        ),
+        ("values_store_bytes", "Bytes of values that are in the store.", status.store_bytes),
+        ("values_garbage_bytes", "Bytes in the store that no key refers to.", status.garbage_bytes),
+        ("values_objects", "Objects of values in the store.", status.objects),
+        ("values_cache_bytes", "Memory that the cache of cold values takes.", cache.bytes),
+    ):
+        yield Sample(name, help, float(value), {})
+    yield Sample(
+        "values_cache_hits", "Cold values that were read from the cache.", cache.hits, {}, counter=True
+    )
+    yield Sample("values_cache_misses", "Cold values that were not cached.", cache.misses, {}, counter=True)

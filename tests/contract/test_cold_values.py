@@ -1,0 +1,445 @@
+"""No client can tell a cold value from one in memory, on either API, and a failing store is never misread.
+
+Two nodes get the same writes. One then moves its values into the store, and both get the same requests.
+"""
+
+import asyncio
+import hashlib
+import json
+import random
+from contextlib import asynccontextmanager
+
+import pytest
+
+from raftkv.backup.store import BackupStore
+from raftkv.config.limits import Limits
+from raftkv.errors import RaftkvError, StoreUnavailable
+from raftkv.etcd import messages_pb2 as etcd
+from raftkv.etcd import ranges
+from raftkv.etcd.api import etcd_api
+from raftkv.etcd.errors import Code
+from raftkv.kv.operations import Delete, DeletePrefix, GrantLease, LeasedPut, Put
+from raftkv.kv.operations.values import (
+    Move,
+    MoveValues,
+    PutReference,
+    ReserveObject,
+    SetValueMode,
+    TrimHistory,
+)
+from raftkv.model import Membership, Reference
+from raftkv.values import cache, resolver
+from raftkv.values.objects import Objects
+from raftkv.values.store import ValueStore
+from tests.contract.conftest import start_node
+from tests.contract.plain import request
+from tests.contract.test_http_watch import watching
+from tests.etcd.peers import Caller
+from tests.sim.bucket import MemoryBucket
+from tests.waiting import until
+
+CLUSTER = "c" * 32
+KV, MAINTENANCE = "/etcdserverpb.KV", "/etcdserverpb.Maintenance"
+LIMITS = Limits(list_bytes_max=150_000)
+ALL = {"key": b"\0", "range_end": b"\0"}
+
+rng = random.Random(1)
+VALUES = {b"k/%02d" % number: b"shared " * 200 + rng.randbytes(900).hex().encode() for number in range(40)}
+VALUES |= {b"k/same": VALUES[b"k/07"], b"k/dir/binary": rng.randbytes(3000), b"long": rng.randbytes(300_000)}
+WRITES = [
+    *(Put(key, value) for key, value in VALUES.items()),
+    Put(b"typed", b"text " * 400, "text/plain"),
+    Put(b"small", b"stays in memory"),
+    GrantLease(600_000, 7),
+    LeasedPut(b"lock/7", b"holder " * 300, lease=7),
+]
+FLOOR = len(WRITES)  # the revision after them
+
+
+class Store:
+    """Runs jobs on the loop. While it is `paused` they wait, and while it is `down` they fail."""
+
+    def __init__(self, cache_bytes_max):
+        self.bucket = MemoryBucket("file:///store")
+        self.objects = Objects(self.bucket, CLUSTER)
+        self.down = self.paused = False
+        self.held = []
+        self.reads = 0
+        backups = BackupStore(self.bucket)
+        membership = Membership(CLUSTER, (), (), level=5, store=backups.identify(CLUSTER, None))
+        self.values = ValueStore(backups, self.run, lambda: membership, cache_bytes_max=cache_bytes_max)
+
+    def run(self, thread, job, done):
+        if self.paused:
+            self.held.append((thread, job, done))
+            return
+        self.reads += 1
+        try:
+            result = StoreUnavailable("the store is down", reason="io") if self.down else job()
+        except RaftkvError as error:
+            result = error
+        asyncio.get_running_loop().call_soon(done, result)
+
+    def resume(self):
+        self.paused = False
+        while self.held:
+            self.run(*self.held.pop(0))
+
+
+async def write(node, command):
+    return (await node.service.write(command, timeout_s=20)).result
+
+
+async def move_out(node, store):
+    await write(node, SetValueMode("on"))
+    items = [item for item in node.service.machine.scan_page(b"", None, 1000).items() if item.size >= 1024]
+    pack, moves = b"", []
+    for item in items:
+        digest = hashlib.sha256(item.value).digest()
+        moves.append(Move(item.key, item.mod_revision, len(pack), item.size, digest))
+        pack += item.value
+    number = (await write(node, ReserveObject(len(pack), 60_000))).object
+    store.objects.write(number, pack)
+    assert (await write(node, MoveValues(number, len(pack), tuple(moves)))).count == len(VALUES) + 2
+
+
+@asynccontextmanager
+async def started(*, cold=True, fronted=False, cache_bytes_max=1 << 20):
+    store = Store(cache_bytes_max)
+    other = {} if fronted else {"other": etcd_api()}
+    node = await start_node(LIMITS, fronted=fronted, values=store.values, **other)
+    node.store, node.etcd = store, Caller(node.api.port)
+    try:
+        node.consensus.keep_history(8 << 20, level=5)
+        for command in (*WRITES, TrimHistory(FLOOR)):
+            await write(node, command)
+        if cold:
+            await move_out(node, store)
+        for _ in range(0 if cold else 3):  # the ids of leases derive from the log index
+            await write(node, TrimHistory(FLOOR))
+        yield node
+    finally:
+        await node.etcd.close()
+        await node.close()
+
+
+@pytest.fixture
+async def node():
+    async with started() as made:
+        yield made
+
+
+def txn(*operations, compare=()):
+    return json.dumps({"compare": list(compare), "success": list(operations)}).encode()
+
+
+def lines(*operations):
+    return b"".join(json.dumps(each).encode() + b"\n" for each in operations)
+
+
+REST = [
+    ("PUT", "/v1/kv/k/00?prev=true", b"new"),
+    ("PUT", "/v1/kv/k/01?prev=true", b"new", {"Idempotency-Key": "once"}),
+    ("PUT", "/v1/kv/k/01?prev=true", b"new", {"Idempotency-Key": "once"}),
+    ("DELETE", "/v1/kv/k/02?prev=true"),
+    ("POST", "/v1/kv/k/03?op=touch&ttl=1h"),
+    ("POST", "/v1/txn", txn({"get": {"key": "k/04"}}, {"put": {"key": "k/05", "value": "", "prev": True}})),
+    ("POST", "/v1/txn", txn({"txn": {"success": [{"delete": {"prefix": "k/1", "prev": True}}]}})),
+    ("POST", "/v1/txn", txn({"get": {"prefix": "k/"}}, {"get": {"key": "typed"}})),
+    ("POST", "/v1/txn", txn({"get": {"prefix": "k/", "order": "value", "limit": 5}})),
+    ("POST", "/v1/txn", txn(compare=[{"key": "typed", "target": "value", "op": ">", "value": "text s"}])),
+    (
+        "POST",
+        "/v1/batch",
+        lines(
+            {"key": "a", "value": "1"},
+            {"key": "k/06", "value": "2", "prev": True},
+            {"op": "delete", "key": "k/08", "prev": True},
+            {"key": "b", "value": "3"},
+            {"op": "get", "key": "k/09"},
+        ),
+    ),
+    *(
+        (method, f"/v1/kv/{key}{query}")
+        for method in ("GET", "HEAD")
+        for key in ("k/20", "k/dir/binary", "typed", "long")
+        for query in ("", "?format=json", "?consistency=stale", f"?revision={FLOOR}")
+    ),
+    ("GET", "/v1/kv/k/21", None, {"Range": "bytes=1500-1599"}),
+    ("GET", "/v1/kv/k/22", None, {"If-None-Match": '"23"'}),
+    ("GET", f"/v1/kv/k/00?revision={FLOOR}"),
+    ("GET", f"/v1/kv/k/03?after={FLOOR}"),
+    *(
+        ("GET", f"/v1/kv?{query}", None, {"Accept": accept})
+        for query in ("", "prefix=long", "keys_only=true", "prefix=k/&delimiter=/", f"revision={FLOOR}")
+        for accept in ("application/json", "application/x-ndjson")
+    ),
+    ("GET", "/v1/history"),
+    ("GET", "/v1/history?previous=true"),
+    ("GET", "/v1/export"),
+    ("GET", "/v1/locks/lock"),
+    ("POST", "/v1/locks/lock", b'{"ttl": "10s", "wait": "0s"}'),
+]
+
+
+async def rest_transcript(node):
+    transcript = []
+    for method, target, *rest in REST:
+        reply = await node.http(method, target, *rest)
+        assert reply.ended
+        assert reply.status < 400 or (target, reply.status) == ("/v1/locks/lock", 409), (target, reply.body)
+        headers = {name: text for name, text in reply.headers.items() if name not in ("date", "request-id")}
+        body = reply.body if reply.status < 400 else reply.json["holder"]
+        transcript.append((method, target, reply.status, headers if reply.status < 400 else None, body))
+    changes = node.service.machine.revision - FLOOR
+    for query in ("", "&previous=true", "&previous=true&types=delete"):
+        async with watching(node.http, f"after={FLOOR}&prefix=k/{query}") as stream:
+            transcript.append(await stream.lines(3 if "types" in query else changes - 4))
+    async with watching(node.http, "initial=true") as stream:
+        transcript.append(await stream.lines(3))
+    async with node.http.connect() as connection:
+        keys = ("k/30", "small", "long", "k/31", "k/30")
+        connection.send(b"".join(request("GET", f"/v1/kv/{key}") for key in keys))
+        transcript.append([(await connection.reply()).body for _ in keys])
+    return transcript
+
+
+@pytest.mark.parametrize("cache_bytes_max", [0, 1 << 20], ids=["uncached", "cached"])
+@pytest.mark.parametrize("fronted", [False, True], ids=["by the node", "by a worker"])
+async def test_every_read_of_our_api_is_the_same_for_cold_values(fronted, cache_bytes_max):
+    async with (
+        started(cold=False, fronted=fronted) as warm,
+        started(fronted=fronted, cache_bytes_max=cache_bytes_max) as cold,
+    ):
+        for expected, found in zip(await rest_transcript(warm), await rest_transcript(cold), strict=True):
+            assert found == expected
+        assert cold.store.reads
+        assert cold.store.values.cache.bytes <= cache_bytes_max
+
+
+def range_op(**fields):
+    return etcd.RequestOp(request_range=etcd.RangeRequest(**fields))
+
+
+ETCD = [
+    ("Put", etcd.PutRequest(key=b"k/00", value=b"new", prev_kv=True)),
+    ("Put", etcd.PutRequest(key=b"k/01", ignore_value=True, lease=7, prev_kv=True)),
+    ("DeleteRange", etcd.DeleteRangeRequest(key=b"k/02", prev_kv=True)),
+    ("DeleteRange", etcd.DeleteRangeRequest(key=b"k/1", range_end=b"k/2", prev_kv=True)),
+    (
+        "Txn",
+        etcd.TxnRequest(
+            compare=[etcd.Compare(key=b"k/03", target="VALUE", value=VALUES[b"k/03"])],
+            success=[
+                etcd.RequestOp(request_put=etcd.PutRequest(key=b"k/03", ignore_value=True, prev_kv=True)),
+                range_op(key=b"k/04"),
+                range_op(key=b"k/00", revision=FLOOR + 1),
+                range_op(**ALL, revision=FLOOR + 1, sort_target="VALUE", limit=9),
+                range_op(key=b"k/", range_end=b"k0"),
+            ],
+        ),
+    ),
+    ("Txn", etcd.TxnRequest(success=[range_op(key=b"k/", range_end=b"k0", sort_target="VALUE")])),
+    *(
+        ("Range", etcd.RangeRequest(**fields))
+        for fields in (
+            {"key": b"k/20"},
+            {"key": b"long", "serializable": True},
+            {"key": b"k/20", "keys_only": True},
+            {"key": b"k/", "range_end": b"k0", "limit": 7},
+            ALL,
+            {**ALL, "keys_only": True},
+            {**ALL, "count_only": True},
+            {**ALL, "revision": FLOOR + 1},
+            {**ALL, "sort_target": "VALUE"},
+            {**ALL, "sort_target": "VALUE", "sort_order": "DESCEND", "limit": 30, "min_mod_revision": 5},
+            {**ALL, "sort_target": "VALUE", "keys_only": True},
+            {**ALL, "sort_target": "MOD", "sort_order": "DESCEND"},
+        )
+    ),
+]
+
+
+async def etcd_transcript(node):
+    client, transcript = node.etcd, []
+    for method, message in ETCD:
+        response = await client.ask(f"{KV}/{method}", message, getattr(etcd, f"{method}Response"))
+        assert not isinstance(response, tuple), (message, response)
+        transcript.append(response)
+    transcript.append(await client.ask_json("/v3/kv/range", etcd.RangeRequest(**ALL)))
+    for revision in (0, FLOOR + 1):
+        message = etcd.HashKVRequest(revision=revision)
+        transcript.append((await client.ask(f"{MAINTENANCE}/HashKV", message, etcd.HashKVResponse)).hash)
+    leader = etcd.LeaderRequest(name=b"lock")
+    transcript.append(await client.ask("/v3electionpb.Election/Leader", leader, etcd.LeaderResponse))
+    transcript.append(await client.first("/v3electionpb.Election/Observe", leader, etcd.LeaderResponse))
+    transcript.append(await streamed(node, f"{KV}/RangeStream", etcd.RangeRequest(**ALL)))
+    transcript.append(await streamed(node, f"{MAINTENANCE}/Snapshot", etcd.SnapshotRequest()))
+    async with watch(node, start_revision=FLOOR + 1, prev_kv=True) as stream:
+        events = []
+        while len(events) < 14:
+            events += (await stream.read()).events
+    return [*transcript, events]
+
+
+async def streamed(node, path, message):
+    return [each async for each in node.etcd._channel.unary_stream(path)(message.SerializeToString())]
+
+
+@asynccontextmanager
+async def watch(node, **fields):
+    stream = node.etcd.stream("/etcdserverpb.Watch/Watch", etcd.WatchRequest, etcd.WatchResponse)
+    await stream.write(etcd.WatchRequest(create_request=ALL | fields))
+    assert (await stream.read()).created
+    try:
+        yield stream
+    finally:
+        stream.cancel()
+
+
+@pytest.mark.parametrize("small_steps", [False, True], ids=["defaults", "small steps"])
+async def test_every_read_of_etcds_api_is_the_same_for_cold_values(monkeypatch, small_steps):
+    if small_steps:
+        monkeypatch.setattr(ranges, "PART_BYTES", 8000)
+        monkeypatch.setattr(resolver, "BATCH_BYTES", 1)
+        monkeypatch.setattr(resolver, "SORT_BYTES_MAX", 20_000)
+        monkeypatch.setattr(cache, "READ_BYTES_MAX", 1)
+    async with started(cold=False) as warm, started(cache_bytes_max=0 if small_steps else 1 << 20) as cold:
+        for expected, found in zip(await etcd_transcript(warm), await etcd_transcript(cold), strict=True):
+            assert found == expected
+
+
+# --- a store that fails ------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("fronted", [False, True], ids=["by the node", "by a worker"])
+async def test_while_the_store_is_down_only_requests_for_uncached_values_fail(fronted):
+    async with started(fronted=fronted) as node:
+        http = node.http
+        assert (await http("GET", "/v1/kv/k/00")).body == VALUES[b"k/00"]
+        node.store.down = True
+        assert (await http("GET", "/v1/kv/k/00")).body == VALUES[b"k/00"]
+        for target in ("/v1/kv/small", "/v1/kv?keys_only=true", "/readyz"):
+            assert (await http("GET", target)).status == 200
+        assert (await http("PUT", "/v1/kv/k/01", b"new")).status == 200
+        assert (await http("POST", "/v1/locks/lock", b'{"ttl": "10s", "wait": "0s"}')).status == 409
+        for target in ("/v1/kv/k/02", "/v1/kv/long", "/v1/kv?start=long", "/v1/history?previous=true"):
+            reply = await http("GET", target)
+            assert (reply.status, reply.json["code"]) == (503, "store_unavailable")
+        assert not (await http("GET", "/v1/export")).ended
+        async with watching(http, f"after={FLOOR}&previous=true") as stream:
+            assert (await stream.lines(1))[0]["code"] == "store_unavailable"
+
+
+async def test_a_result_that_cannot_be_read_after_the_commit_has_an_unknown_outcome(node):
+    node.store.down = True
+    put = ("PUT", "/v1/kv/k/00?prev=true", b"new", {"Idempotency-Key": "once"})
+    reply = await node.http(*put)
+    assert (reply.status, reply.json["code"], reply.json["outcome"]) == (504, "result_unavailable", "unknown")
+    batch = lines(
+        {"key": "a", "value": ""}, {"key": "k/01", "value": "", "prev": True}, {"key": "b", "value": ""}
+    )
+    assert [each["status"] for each in (await node.http("POST", "/v1/batch", batch)).lines] == [201, 504, 201]
+    node.store.down = False
+    reply = await node.http(*put)
+    assert (reply.headers["raftkv-replayed"], reply.json["prev"]["value"]) == (
+        "true",
+        VALUES[b"k/00"].decode(),
+    )
+
+
+@pytest.mark.parametrize("damage", ["missing", "damaged"])
+async def test_a_lost_value_is_an_error_on_both_apis(node, damage):
+    bucket, name = node.store.bucket, node.store.objects.part_name(1, 0)
+    if damage == "missing":
+        bucket.remove([name])
+    else:
+        bucket.write([(name, bytes(len(bucket.read(name))))])
+    for target in ("/v1/kv/k/00", "/v1/kv"):
+        reply = await node.http("GET", target)
+        assert (reply.status, reply.json["code"]) == (500, "value_lost")
+        assert name in reply.json["detail"]
+    assert (await node.etcd.ask(f"{KV}/Range", etcd.RangeRequest(**ALL), etcd.RangeResponse))[
+        0
+    ] == Code.DATA_LOSS
+    async with watch(node, prev_kv=True) as stream:
+        await write(node, Delete(b"k/00"))
+        response = await stream.read()
+        assert (response.canceled, name in response.cancel_reason) == (True, True)
+    assert node.store.values.suspects == {1}
+
+
+async def test_concurrent_misses_share_one_read_and_each_has_its_own_deadline(node):
+    node.store.paused = True
+    reads = [asyncio.create_task(node.http("GET", "/v1/kv/k/00?timeout=60")) for _ in range(5)]
+    await until(lambda: node.store.values.cache.misses == 5)
+    assert (await node.http("GET", "/v1/kv/k/00?timeout=10ms")).status == 503
+    node.store.resume()
+    assert [(await each).body for each in reads] == [VALUES[b"k/00"]] * 5
+    assert node.store.reads == 1
+
+
+async def test_a_list_reads_neighbouring_values_together(node):
+    assert len((await node.http("GET", "/v1/kv?prefix=k/")).json["items"]) == 42
+    assert node.store.reads == 1
+
+
+async def test_a_key_that_changes_while_its_value_is_fetched_is_read_at_the_reported_revision(node):
+    node.store.paused = True
+    read = asyncio.create_task(node.http("GET", "/v1/kv/k/00?timeout=60"))
+    await until(lambda: node.store.held)
+    revision = (await write(node, Put(b"k/00", b"new"))).revision
+    node.store.resume()
+    reply = await read
+    assert (reply.body, reply.headers["raftkv-revision"]) == (b"new", str(revision))
+
+
+async def test_a_watch_that_waits_for_the_store_delays_no_other_and_misses_nothing(node):
+    node.store.paused = True
+    async with (
+        watching(node.http, "previous=true") as blocked,
+        watching(node.http, "previous=true") as also_blocked,
+        watching(node.http, "") as other,
+    ):
+        for command in (Put(b"k/00", b"new"), Put(b"small", b""), DeletePrefix(b"k/", 100)):
+            await write(node, command)
+        expected = await other.revisions(3)
+        assert len(node.store.held) == 1
+        node.store.resume()
+        assert await blocked.revisions(3) == await also_blocked.revisions(3) == expected
+
+
+# --- large values, and metrics -----------------------------------------------------------------------------
+
+
+async def test_a_large_value_is_shown_by_size_and_digest_and_is_an_error_in_etcds_api(node):
+    size, digest = 5 << 30, bytes(range(32))
+    number = (await write(node, ReserveObject(size, 60_000))).object
+    async with watching(node.http, "") as stream, watch(node) as etcd_stream:
+        await write(node, PutReference.of_put(Put(b"large", b""), Reference(number, 0, size, digest)))
+        shown = [
+            (await stream.lines(1))[0]["changes"][0],
+            (await node.http("GET", "/v1/kv?prefix=large")).json["items"][0],
+            (await node.http("GET", "/v1/history")).json["changes"][0],
+            (await node.http("POST", "/v1/txn", txn({"get": {"key": "large"}}))).json["responses"][0],
+        ]
+        assert "too large for etcd's API" in (await etcd_stream.read()).cancel_reason
+    for item in shown:
+        assert (item["size"], item["sha256"], item.keys() & {"value", "base64"}) == (
+            size,
+            digest.hex(),
+            set(),
+        )
+    for method, message in (
+        ("Range", etcd.RangeRequest(key=b"large")),
+        ("Range", etcd.RangeRequest(**ALL)),
+        ("Range", etcd.RangeRequest(**ALL, keys_only=True, sort_target="VALUE")),
+        ("Txn", etcd.TxnRequest(success=[range_op(key=b"large")])),
+        ("Put", etcd.PutRequest(key=b"large", ignore_value=True)),
+    ):
+        code, text = await node.etcd.ask(f"{KV}/{method}", message, getattr(etcd, f"{method}Response"))
+        assert (code, "large" in text) == (Code.FAILED_PRECONDITION, True)
+    code, _ = await node.etcd.first(f"{MAINTENANCE}/Snapshot", etcd.SnapshotRequest(), etcd.SnapshotResponse)
+    assert code == Code.FAILED_PRECONDITION
+    keys = await node.etcd.ask(f"{KV}/Range", etcd.RangeRequest(**ALL, keys_only=True), etcd.RangeResponse)
+    assert b"large" in [each.key for each in keys.kvs]
