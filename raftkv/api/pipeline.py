@@ -171,7 +171,7 @@ class Pipeline:
             )
             return
         try:
-            plan: Write = request.plan  # type: ignore[assignment]
+            plan: Write = request.plan  # type: ignore[assignment]  # only writes come here
             response = plan.encode(request, writes.result_of(request, outcome[0]))
         except Exception as error:  # noqa: BLE001  # the edge, as in `start`
             response = self.refusal(request, error)
@@ -197,7 +197,7 @@ class Pipeline:
             request.deferred = self._look_up
 
     def _look_up(self, request: Request) -> None:
-        plan: Lookup = request.plan  # type: ignore[assignment]
+        plan: Lookup = request.plan  # type: ignore[assignment]  # only lookups come here
         record = self.service.machine.lookup(plan.key)
         resolved = (
             self.service.resolver.cached(record, LONG_BYTES) if record and is_reference(record) else record
@@ -209,7 +209,7 @@ class Pipeline:
 
     def _found(self, request: Request, record: Record | None) -> None:
         try:
-            response = self._encode_record(request, request.plan, record)  # type: ignore[arg-type]
+            response = self._encode_record(request, request.plan, record)  # type: ignore[arg-type]  # a Lookup
         except Exception as error:  # noqa: BLE001  # the edge, as in `start`
             response = self.refusal(request, error)
         self._finish(request, response)

@@ -288,7 +288,7 @@ class Request(msgspec.Struct, eq=False, gc=False):
         relayed whole, so that the leader audits them. So are tokens that this node doesn't check."""
         return (
             self.routing == "forward"
-            and self.endpoint.route.access not in ADMINISTRATION  # type: ignore[union-attr]
+            and self.endpoint.route.access not in ADMINISTRATION  # type: ignore[union-attr]  # it is routed
             and ("Authorization" not in self.head.headers or self.pipeline.admission.guard is not None)
         )
 

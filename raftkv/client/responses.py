@@ -132,7 +132,7 @@ def _also_with_settled_sixth(cls: type[_T]) -> type[_T]:
             args, kwargs["settled"] = (*args[:5], *args[6:]), args[5]
         construct(self, *args, **kwargs)
 
-    cls.__init__ = init  # type: ignore[method-assign,assignment]
+    cls.__init__ = init  # type: ignore[method-assign,assignment]  # wraps the generated method
     return cls
 
 

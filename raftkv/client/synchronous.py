@@ -263,6 +263,7 @@ def _described_as(method: Callable[..., Any], call: Callable[P, T]) -> Callable[
     call = wraps(method)(call)
     signature = inspect.signature(method)
     returned = str(signature.return_annotation).removeprefix("Async")
+    # `inspect` reads this attribute, which functions do not declare.
     call.__signature__ = signature.replace(return_annotation=returned)  # type: ignore[attr-defined]
     text = re.sub(r"(?<!\w)\(await (.*?\))\)", r"\1", method.__doc__ or "")
     call.__doc__ = text.replace("await ", "").replace("async ", "")

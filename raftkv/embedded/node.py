@@ -105,7 +105,7 @@ class Node(Generic[ClientT]):
             run.stop()
             run.join()
             raise
-        return self  # type: ignore[return-value]
+        return self  # type: ignore[return-value]  # `with` or `async with` decides the client type
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -129,7 +129,7 @@ class Node(Generic[ClientT]):
             raise
         self._block = ExitStack()
         self._block.enter_context(raising_in_block(run.stopped))
-        return self  # type: ignore[return-value]
+        return self  # type: ignore[return-value]  # `with` or `async with` decides the client type
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None

@@ -30,7 +30,7 @@ DEPTH_MAX: Final = 100
 
 _PLAIN: Final = (bool, int, float, str, bytes, list, tuple, dict, set, frozenset)
 _COLLECTIONS: Final = (deque, OrderedDict, defaultdict, Counter)
-_NEW_OBJECT: Final = copyreg.__newobj__  # type: ignore[attr-defined]
+_NEW_OBJECT: Final = copyreg.__newobj__  # type: ignore[attr-defined]  # typeshed omits it
 
 
 class Codec:

@@ -35,7 +35,7 @@ UNKNOWN_OUTCOME: Final[int] = FAIL_REASON.UNKNOWN_OUTCOME
 TIMEOUT: Final = "Timeout"  # PySyncObj's code for a call with sync=True
 
 
-class CallFailed(SyncObjException):  # type: ignore[misc]
+class CallFailed(SyncObjException):  # type: ignore[misc]  # PySyncObj has no type annotations
     """A call has no result. `errorCode` is PySyncObj's FAIL_REASON. `outcome` is `not_applied` if the call
     will never be applied, and `unknown` if it may have been, or may still be. It is never applied twice."""
 

@@ -135,11 +135,6 @@ def is_snapshot_id(text: str) -> bool:
     return SNAPSHOT_ID.fullmatch(text) is not None
 
 
-def index_of(snapshot: str) -> int:
-    """The log index in a snapshot's id."""
-    return int(snapshot.partition("-")[0])
-
-
 def term_of(snapshot: str) -> int:
     """The term in a snapshot's id."""
     return int(snapshot.split("-")[1])

@@ -306,6 +306,6 @@ def _compares(compare: Compare | RangeCompare, found: Record | None, machine: Ma
         case "<":
             return actual < expected  # type: ignore[operator]  # of one type, as checked above
         case ">":
-            return actual > expected  # type: ignore[operator]
+            return actual > expected  # type: ignore[operator]  # likewise
         case _:
             assert_never(operator)
