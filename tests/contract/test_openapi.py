@@ -13,7 +13,7 @@ from raftkv.wire.parsing import IN_BASE64
 from raftkv.wire.problems import TABLE
 from tests.contract.conftest import Node
 from tests.contract.plain import Http
-from tests.contract.test_bad_requests import ALL, Bad
+from tests.contract.test_bad_requests import ALL
 
 DOCUMENT = document("1.0")
 OPERATIONS = [
@@ -47,18 +47,20 @@ def test_every_route_is_described_with_all_it_takes_and_answers(route: Route) ->
     assert statuses <= described["responses"].keys()
 
 
-@pytest.mark.parametrize(("path", "method", "described"), OPERATIONS, ids=lambda each: str(each)[:40])
-def test_every_operation_described_is_dispatched(path: str, method: str, described: dict[str, Any]) -> None:
+def test_every_operation_described_is_dispatched() -> None:
     """Nothing is described that the server would not take: path, method, query parameters."""
-    query = names(described, "query")
-    for key_given in {True, False} if path == "/v1/kv" else {False}:
-        if path == "/v1/kv" and not key_given and method in ("put", "post"):
-            continue
-        found = match(method.upper(), path.replace("{", "").replace("}", "").encode(), [b"key"] * key_given)
-        assert found.route.template == path
-        query -= {each.name for each in found.route.parameters}
-        query -= {name for name, plain in IN_BASE64.items() if plain in found.route.by_name}
-    assert not query
+    for path, method, described in OPERATIONS:
+        query = names(described, "query")
+        for key_given in {True, False} if path == "/v1/kv" else {False}:
+            if path == "/v1/kv" and not key_given and method in ("put", "post"):
+                continue
+            found = match(
+                method.upper(), path.replace("{", "").replace("}", "").encode(), [b"key"] * key_given
+            )
+            assert found.route.template == path
+            query -= {each.name for each in found.route.parameters}
+            query -= {name for name, plain in IN_BASE64.items() if plain in found.route.by_name}
+        assert not query, (method, path)
 
 
 def test_operation_ids_are_unique() -> None:
@@ -85,19 +87,19 @@ def test_one_code_has_one_status() -> None:
     assert all(len(found) == 1 for found in statuses.values()), statuses
 
 
-@pytest.mark.parametrize("case", ALL, ids=lambda case: case.what)
-def test_every_refusal_that_the_tests_provoke_is_described(case: Bad) -> None:
+def test_every_refusal_that_the_tests_provoke_is_described() -> None:
     """The table of broken requests against the document: status and code, where the route is known."""
-    if case.raw.count(b" ") < 2:
-        return
-    raw_method, target = case.raw.split(b" ")[:2]
-    method, path = raw_method.decode("latin-1"), target.partition(b"?")[0]
-    try:
-        route = match(method, path, [b"key"] if b"key=" in target else []).route
-    except Exception:  # noqa: BLE001  # it has no route, which is what the case is about
-        return
-    described = DOCUMENT["paths"][route.template][method.lower()]["responses"]
-    assert case.code in described[str(case.status)]["x-codes"]
+    for case in ALL:
+        if case.raw.count(b" ") < 2:
+            continue
+        raw_method, target = case.raw.split(b" ")[:2]
+        method, path = raw_method.decode("latin-1"), target.partition(b"?")[0]
+        try:
+            route = match(method, path, [b"key"] if b"key=" in target else []).route
+        except Exception:  # noqa: BLE001  # it has no route, which is what the case is about
+            continue
+        described = DOCUMENT["paths"][route.template][method.lower()]["responses"]
+        assert case.code in described[str(case.status)]["x-codes"], case.what
 
 
 def resolve(reference: str) -> Any:

@@ -68,12 +68,12 @@ def commands() -> Iterator[tuple[str, ...]]:
             yield (name, sub)
 
 
-@pytest.mark.parametrize("path", list(commands()), ids=" ".join)
-def test_every_command_has_help_with_an_example(path: tuple[str, ...]) -> None:
-    shown = run(*path, "--help")
-    assert shown.exit_code == 0
-    if path[0] != "journal":
-        assert "Example" in shown.output
+def test_every_command_has_help_with_an_example() -> None:
+    for path in commands():
+        shown = run(*path, "--help")
+        assert shown.exit_code == 0, path
+        if path[0] != "journal":
+            assert "Example" in shown.output, path
 
 
 def test_get_prints_the_bytes_and_nothing_else() -> None:

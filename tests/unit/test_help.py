@@ -24,24 +24,23 @@ def commands(command: click.Command = cli, *path: str) -> Iterator[tuple[str, cl
 
 
 ALL = dict(commands())
-by_command = pytest.mark.parametrize("name", ALL)
 
 
-@by_command
-def test_it_says_what_it_does(name: str) -> None:
-    help_text = ALL[name].help
-    assert help_text is not None, name
-    assert re.match(r"[A-Z].+", help_text.strip())
+def test_every_command_has_a_description() -> None:
+    for name in ALL:
+        help_text = ALL[name].help
+        assert help_text is not None, name
+        assert re.match(r"[A-Z].+", help_text.strip()), name
 
 
-@by_command
-def test_every_option_says_what_it_is_for(name: str) -> None:
-    silent = [
-        option.opts[-1]
-        for option in ALL[name].params
-        if isinstance(option, click.Option) and not (option.help or "").strip()
-    ]
-    assert silent == []
+def test_every_option_has_help() -> None:
+    for name in ALL:
+        silent = [
+            option.opts[-1]
+            for option in ALL[name].params
+            if isinstance(option, click.Option) and not (option.help or "").strip()
+        ]
+        assert silent == [], name
 
 
 def examples(command: click.Command) -> list[str]:
@@ -53,19 +52,19 @@ def examples(command: click.Command) -> list[str]:
     return [(one or other).strip() for one, other in found]
 
 
-@by_command
-def test_it_shows_an_example_of_itself(name: str) -> None:
-    assert any(f"{each} ".startswith(f"{name} ") for each in examples(ALL[name])), ALL[name].epilog
+def test_every_command_has_an_example() -> None:
+    for name in ALL:
+        assert any(f"{each} ".startswith(f"{name} ") for each in examples(ALL[name])), name
 
 
-@by_command
-def test_its_examples_parse(name: str) -> None:
-    for example in examples(ALL[name]):
-        parse(
-            cli,
-            [word for word in shlex.split(example)[1:] if word != "…"],
-            elided="…" in shlex.split(example),
-        )
+def test_examples_parse() -> None:
+    for name in ALL:
+        for example in examples(ALL[name]):
+            parse(
+                cli,
+                [word for word in shlex.split(example)[1:] if word != "…"],
+                elided="…" in shlex.split(example),
+            )
 
 
 def parse(command: click.Command, words: list[str], *, elided: bool = False) -> None:
@@ -110,8 +109,8 @@ def test_a_planted_wrong_example_is_found(words: list[str]) -> None:
         parse(cli, words)
 
 
-@by_command
-def test_help_is_shown_on_demand(name: str) -> None:
-    shown = CliRunner().invoke(cli, [*name.split()[1:], "--help"], prog_name="raftkv")
-    assert shown.exit_code == 0
-    assert shown.output.startswith(f"Usage: {name} ")
+def test_help_flag_prints_usage() -> None:
+    for name in ALL:
+        shown = CliRunner().invoke(cli, [*name.split()[1:], "--help"], prog_name="raftkv")
+        assert shown.exit_code == 0, name
+        assert shown.output.startswith(f"Usage: {name} ")

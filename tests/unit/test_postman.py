@@ -9,8 +9,6 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
-import pytest
-
 from raftkv.api.routes import BY_QUERY, ROUTES, match
 from raftkv.rest.openapi import document
 
@@ -50,12 +48,12 @@ def test_every_documented_operation_is_asked_for() -> None:
     assert described - asked <= {("PUT", "/v1/kv"), ("POST", "/v1/kv")}  # which are those of ?key=
 
 
-@pytest.mark.parametrize("each", ALL, ids=lambda each: str(each["name"]))
-def test_every_request_looks_at_the_status_of_its_answer(each: dict[str, Any]) -> None:
-    script = "\n".join(
-        line for event in each["event"] if event["listen"] == "test" for line in event["script"]["exec"]
-    )
-    assert re.search(r"pm\.test\(.*pm\.response\.to\.have\.status\(\d{3}\)", script)
+def test_every_request_checks_its_response_status() -> None:
+    for each in ALL:
+        script = "\n".join(
+            line for event in each["event"] if event["listen"] == "test" for line in event["script"]["exec"]
+        )
+        assert re.search(r"pm\.test\(.*pm\.response\.to\.have\.status\(\d{3}\)", script), each["name"]
 
 
 def test_no_two_requests_have_one_name() -> None:
