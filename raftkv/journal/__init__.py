@@ -16,6 +16,7 @@ failed write is never retried: the node stops and reads the disk again.
     kernel_sync.py  syncs without a thread, where the kernel can
     record.py       every byte of the format; `docs/journal-format.md` describes it for people
     recovery.py     what a start decides, as a table over every case
+    reader.py       reads entries that have left memory, for a follower that is behind
     disk.py         the only access to the file system; the tests replace it by one that fails
 
 **Concepts.**

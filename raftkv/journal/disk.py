@@ -47,8 +47,8 @@ class Disk(Protocol):
 
     def names(self) -> list[str]: ...
 
-    def read(self, name: str, size: int = -1) -> bytes:
-        """The file from its start: `size` bytes, or all."""
+    def read(self, name: str, size: int = -1, offset: int = 0) -> bytes:
+        """Returns up to `size` bytes from `offset` on, or all of them if `size` is -1."""
 
     def create(self, name: str) -> File:
         """A new, empty file. Raises OSError if the name is taken."""
@@ -141,8 +141,9 @@ class OsDisk:
     def names(self) -> list[str]:
         return sorted(os.listdir(self._path))
 
-    def read(self, name: str, size: int = -1) -> bytes:
+    def read(self, name: str, size: int = -1, offset: int = 0) -> bytes:
         with (self._path / name).open("rb") as file:
+            file.seek(offset)
             return file.read(size)
 
     def create(self, name: str) -> OsFile:

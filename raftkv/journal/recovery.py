@@ -179,7 +179,7 @@ def recover(
         data = read(name, -1)
         if on_segment is not None:
             on_segment(name, header, len(data))
-        scan = _Scan(name, data, header, _cipher_of(name, header, keys), last=header is chain[-1])
+        scan = _Scan(name, data, header, cipher_of(name, header, keys), last=header is chain[-1])
         for found in scan.frames():
             if on_frame is not None:
                 on_frame(found)
@@ -245,7 +245,7 @@ def _chain(numbers: Sequence[int], read: Callable[[str, int], bytes]) -> list[Se
 # --- one segment: frame by frame -------------------------------------------------------------------------
 
 
-def _cipher_of(name: str, header: SegmentHeader, keys: DiskKeys) -> BodyCipher | None:
+def cipher_of(name: str, header: SegmentHeader, keys: DiskKeys) -> BodyCipher | None:
     if header.encryption is None:
         return None
     return BodyCipher(keys.find(header.encryption.key, f"the journal's segment {name}"), header)

@@ -21,7 +21,7 @@ would add a second way to start. Only the end of a long log is copied; the rest 
 (`recovery.Overflow`).
 
 The log in memory can be shorter than the one on disk: `evict` forgets applied entries that no snapshot covers
-yet. Only a restart reads them again.
+yet. A restart reads them again, and so does a leader whose follower lacks them (`evicted_reader`).
 
 The methods in mixedCase are PySyncObj's journal interface. Log entries are `(payload, index, term)`.
 """
@@ -32,14 +32,17 @@ import os
 import time
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass
+from functools import partial
+from operator import itemgetter
 from typing import overload
 
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import JournalFailed
 from raftkv.journal.disk import Disk
+from raftkv.journal.reader import Cursor, EntriesRead, Reader
 from raftkv.journal.record import (
     KIND_COMPACT,
     KIND_ENTRY,
@@ -126,12 +129,13 @@ class Wal:
             writer.begin(list(_image(recovered)), recovered.entries[-1][1] if recovered.entries else 0)
             writer.remove([name for name in recovered.ours if not name.endswith(".new")])
             on_failure.pop_all()
-        return cls(disk, writer, recovered)
+        return cls(disk, writer, Reader(disk, keys), recovered)
 
     def __init__(
         self,
         disk: Disk,
         writer: Writer,
+        reader: Reader,
         recovered: Recovered,
     ) -> None:
         self.recovery = Recovery(
@@ -147,6 +151,7 @@ class Wal:
         self.on_sync: Callable[[float, int], None] = lambda seconds, size: None  # for every group commit
         self._disk = disk
         self._writer = writer
+        self._reader = reader
         self._term = recovered.term
         self._voted_for = recovered.voted_for
         self._commit_index = self._commit_index_written = recovered.commit_index
@@ -157,6 +162,7 @@ class Wal:
         for payload, _, _ in self.entries:
             self._ends.append(self._total_bytes + len(payload))
         self._evicted_base: LogEntry | None = None  # the first entry on disk, once it has been evicted
+        self._evicted_terms: list[tuple[int, int]] = []  # (first evicted index, term) for each term
         self._parts: list[bytes] = []
         self._record_count = 0
         self._cut_below: int | None = None
@@ -235,6 +241,7 @@ class Wal:
         if at == 0:
             return
         self._evicted_base = self._evicted_base or self.entries[0]
+        self._record_terms(at)
         self._bytes_before = self._ends[at - 1]
         # Copy the entries that stay. They are far fewer than the dropped ones, which the worker frees.
         self._released.append(self.entries)
@@ -254,6 +261,7 @@ class Wal:
         else:
             self.evict(index)
             base, self._evicted_base = self.entries[0], None
+            self.forget_evicted()
             assert base[2] == term, (index, base[2], term)
         self._stage(payload_head(KIND_COMPACT, index, term, len(base[0])), base[0])
 
@@ -262,10 +270,48 @@ class Wal:
         self._stage(payload_head(KIND_RESET, index, term, len(payload)), payload)
         self._forget_from(1)
         self._evicted_base = None
+        self.forget_evicted()
         self._released.append(self.entries)
         self._bytes_before = self._total_bytes
         self.entries, self._positions, self._ends = [], array("Q"), array("Q")
         self._keep((payload, index, term))
+
+    # --- evicted entries ---------------------------------------------------------------------------------
+
+    @property
+    def readable_index(self) -> int:
+        """The index after which every entry is in memory or can be read from disk."""
+        return max(self.base_index, self._evicted_terms[0][0]) if self._evicted_terms else self.entries[0][1]
+
+    def evicted_term(self, index: int) -> int | None:
+        """Returns the term of an entry that is readable but not in memory, or None for any other."""
+        if not self.readable_index <= index < self.entries[0][1]:
+            return None
+        return _term_at(self._evicted_terms, index)
+
+    def evicted_reader(self, index: int, bytes_max: int, cursor: Cursor | None) -> Callable[[], EntriesRead]:
+        """Returns a job for an executor thread that reads entries from `index` on; see `Reader.read`.
+
+        The entry before `index` must have an `evicted_term`. `cursor` is the result of an earlier read.
+        """
+        segment = next(each.number for each in self._writer.segments.copy() if each.needed_index >= index)
+        if cursor is None or (cursor.index, cursor.segment) != (index, segment):
+            cursor = Cursor(index, segment)
+        term_at = partial(_term_at, tuple(self._evicted_terms))
+        return partial(self._reader.read, cursor, self.entries[0][1], term_at, bytes_max)
+
+    def forget_evicted(self) -> None:
+        """Makes the entries that were evicted so far unreadable."""
+        self._evicted_terms = []
+
+    def _record_terms(self, last: int) -> None:
+        """Remembers the terms of the entries up to list position `last`."""
+        terms, at = self._evicted_terms, 0
+        while at <= last:
+            _, index, term = self.entries[at]
+            if not terms or terms[-1][1] != term:
+                terms.append((index, term))
+            at = bisect_right(self.entries, term, key=itemgetter(2))
 
     # --- group commit ------------------------------------------------------------------------------------
 
@@ -434,6 +480,10 @@ def read_all(disk: Disk, keys: DiskKeys, overflow: Overflow | None = None) -> Re
         return recover(disk.names(), disk.read, keys=keys, overflow=overflow)
     except OSError as error:
         raise journal_failure(error, disk.directory, "reading the journal", 0) from error
+
+
+def _term_at(terms: Sequence[tuple[int, int]], index: int) -> int:
+    return terms[bisect_right(terms, index, key=itemgetter(0)) - 1][1]
 
 
 def _image(recovered: Recovered) -> Iterator[Group]:

@@ -23,6 +23,7 @@ simulation replays any failure from its seed.
     read_lease.py         linearizable reads without a message, if clocks can be trusted
     lease_deadlines.py    the timers that end leases
     long_entries.py       applies entries with very many keys without blocking the loop
+    log_catch_up.py       entries from the journal, for a follower that is behind the log in memory
     catch_up.py           snapshot transfer to a follower that is too far behind
 
 **Concepts.**

@@ -6,9 +6,8 @@ records, and an executor thread encodes, compresses and writes one page at a tim
 and memory stays bounded.
 
 A snapshot rewrites the whole state. So that a write costs the same at any size of data, the journal grows
-about as large as the state before the next snapshot is due. Only its end stays in memory. A follower that
-needs more gets a fresh snapshot, and a restart reads the rest from disk (`node/checkpoint.py`). If more than
-`backlog_bytes_max` is written while that snapshot is taken and sent, the follower needs another one.
+about as large as the state before the next snapshot is due. Only its end stays in memory. The rest is read
+from disk for a follower that lacks it (`raft/log_catch_up.py`), and at a restart (`node/checkpoint.py`).
 """
 
 from __future__ import annotations
@@ -212,8 +211,8 @@ class Compaction:
             self._drop_entries()
 
     def manifest_to_offer(self) -> bytes | None:
-        """Returns the latest snapshot if the log in memory continues it. Otherwise starts a newer one."""
-        if self.manifest is not None and self.manifest.index >= self._core.first_index:
+        """Returns the latest snapshot if the log continues it. Otherwise starts a newer one."""
+        if self.manifest is not None and self.manifest.index >= self._wal.readable_index:
             return self.manifest_bytes
         if not self.running and self._clock() >= self._not_before:
             self.start()

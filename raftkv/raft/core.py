@@ -54,6 +54,9 @@ RESPONSES = frozenset((AppendReply, Echo, PreVoteReply, SnapshotInstalled, VoteR
 
 # Without a leader, each voter sends a pre-vote per election timeout. One that misses this many is silent.
 SILENT_ELECTIONS = 3
+# A follower that is catching up receives entries faster than it applies them. Beyond this backlog, it
+# acknowledges only what it has applied, so that the leader's flow control bounds its memory.
+UNAPPLIED_BYTES_MAX = 2 << 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -71,7 +74,7 @@ class Core(MembershipTracker):
 
     `send(peer, message, position)` may send the message once the journal is durable up to `position`.
     `apply(index, term, payload)` receives each committed entry in order.
-    `offer_snapshot(peer, sequence)` is called when a peer needs entries that have been compacted.
+    `offer_snapshot(peer, sequence)` is called when a peer needs entries that are no longer in memory.
 
     After each input, the owner calls `broadcast` if `broadcast_due` is set, or else `broadcast_commit` if
     `commit_due` is. So one message serves all the reasons that the input produced.
@@ -353,6 +356,11 @@ class Core(MembershipTracker):
         if message.echo:
             self.send(peer, Echo(term, sequence, self.promise_ms), 0)
         if success:
+            if (
+                index < message.commit_index
+                and self.log.bytes_behind(self.last_applied) > UNAPPLIED_BYTES_MAX
+            ):
+                index = min(index, self.last_applied)
             self.send(peer, AppendReply(term, sequence, True, index), guards.after_sync(self))
         elif message.acknowledged:
             raise self._lost_entry_error(peer, prev_index)
@@ -442,6 +450,11 @@ class Core(MembershipTracker):
             self.pysyncobj_send_entries(peer)
         else:
             self._send_append(peer, prev_index, prev_term, [])
+
+    def send_entries(self, peer: str, prev_term: int, entries: list[LogEntry]) -> None:
+        """Sends `peer` entries that start at its `next_index` and are no longer in memory."""
+        self._send_append(peer, self.next_index[peer] - 1, prev_term, entries)
+        self.next_index[peer] += len(entries)
 
     def _restart_replication(self, peer: str, next_index: int) -> None:
         self.sequence += 1

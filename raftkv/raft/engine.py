@@ -35,6 +35,7 @@ from raftkv.raft.entries import COMMANDS, MEMBERSHIP, NO_OP
 from raftkv.raft.first_commands import FirstCommands
 from raftkv.raft.forwarding import Forwarder, Receiver
 from raftkv.raft.lease_deadlines import Deadlines
+from raftkv.raft.log_catch_up import LogCatchUp
 from raftkv.raft.long_entries import LongEntries
 from raftkv.raft.membership import Change
 from raftkv.raft.membership_changes import MembershipChanges
@@ -147,7 +148,7 @@ class Engine:
             timing=timing,
             send=self._gate.send,
             apply=self._apply_entry,
-            offer_snapshot=lambda peer, sequence: self.catch_up.offer(peer, sequence),
+            offer_snapshot=self._catch_up_peer,
             on_role=self._on_role,
             on_membership=self._on_membership,
         )
@@ -166,6 +167,7 @@ class Engine:
         )
         self.agreement = Agreement(self.core, lambda: self.machine, clock)
         self.catch_up = CatchUp(self, self.core, self.compaction, store, ports, clock, backup_store)
+        self._log_catch_up = LogCatchUp(self.core, wal, ports, self.handle)
         self.deadlines = Deadlines(lambda: self.machine, self._propose_for_leases, clock)
         self._first_commands = FirstCommands(lambda: self.machine, self.membership.cluster)
         self._long_entries = LongEntries(lambda: self.machine, ports, self.handle)
@@ -585,6 +587,10 @@ class Engine:
         for entry in self._first_commands.entries(self._history, self._lasting_history, level, time_ms):
             self.proposals.append_commands(list(map(encode, entry)))
         self.core.broadcast_due = True
+
+    def _catch_up_peer(self, peer: str, sequence: int) -> None:
+        if not self._log_catch_up.replicate(peer):
+            self.catch_up.offer(peer, sequence)
 
     def discard_state(self, then: Callable[[], None]) -> None:
         """Stops applying entries until `replace_state`, frees the keys and values, and calls `then`."""

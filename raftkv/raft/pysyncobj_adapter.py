@@ -49,6 +49,9 @@ class Log(Protocol):
     def position(self) -> int:
         """The position of the latest change. The change is durable once a sync has reached it."""
 
+    def bytes_behind(self, index: int) -> int:
+        """Returns the size of the payloads after the entry at `index`."""
+
     @property
     def durable_index(self) -> int:
         """The index of the last entry that is on disk."""

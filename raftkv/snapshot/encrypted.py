@@ -70,14 +70,14 @@ class EncryptedDisk:
     def names(self) -> list[str]:
         return self._disk.names()
 
-    def read(self, name: str, size: int = -1) -> bytes:
+    def read(self, name: str, size: int = -1, offset: int = 0) -> bytes:
         """Raises SnapshotDamaged, ConfigError if a key is missing."""
-        whole = size < 0
-        stored_bytes = -1 if whole else FILE_HEADER.size + pieces_in(size) * STORED_PIECE_BYTES
+        whole, end = size < 0, offset + size
+        stored_bytes = -1 if whole else FILE_HEADER.size + pieces_in(end) * STORED_PIECE_BYTES
         stored = self._disk.read(name, stored_bytes)
         if stored.startswith(MAGIC):
-            stored = self._decrypted(name, stored, None if whole else pieces_in(size))
-        return stored if whole else stored[:size]
+            stored = self._decrypted(name, stored, None if whole else pieces_in(end))
+        return stored[offset : None if whole else end]
 
     def create(self, name: str) -> File:
         file = self._disk.create(name)

@@ -169,12 +169,12 @@ class MemoryDisk:
     def names(self) -> list[str]:
         return sorted(self._names)
 
-    def read(self, name: str, size: int = -1) -> bytes:
+    def read(self, name: str, size: int = -1, offset: int = 0) -> bytes:
         inode = self._names.get(name)
         if inode is None:
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), name)
-        end = inode.size if size < 0 else min(size, inode.size)
-        return bytes(inode.cached[:end]).ljust(end, b"\0")
+        end = inode.size if size < 0 else min(offset + size, inode.size)
+        return bytes(inode.cached[offset:end]).ljust(end - offset, b"\0")
 
     def create(self, name: str) -> MemoryFile:
         self.operate("create", name)

@@ -1,7 +1,7 @@
 """Runs in which the state is many times larger than the limits of the log, as gigabytes are in production.
 
-So nodes evict entries that no snapshot covers, take snapshots on demand and at startup, and discard their
-state before they load the leader's.
+So nodes evict entries that no snapshot covers, read them back for followers, take snapshots at startup,
+and discard their state before they load the leader's.
 """
 
 from __future__ import annotations
@@ -10,7 +10,8 @@ from collections.abc import Callable
 from dataclasses import replace
 from unittest import mock
 
-from raftkv.raft import catch_up
+from raftkv.journal.reader import Reader
+from raftkv.raft import catch_up, core
 from raftkv.raft.engine import Engine
 from tests.sim.node import NodeHost, run_node
 from tests.sim.world import Result, World
@@ -35,6 +36,13 @@ class LargeStateHost(NodeHost):
 
 def run_large_state(seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> Result:
     discard = mock.patch.object(Engine, "discard_state", autospec=True, side_effect=Engine.discard_state)
-    with mock.patch.object(catch_up, "DISCARD_FIRST_BYTES", 0), discard as discarded:
+    read = mock.patch.object(Reader, "read", autospec=True, side_effect=Reader.read)
+    with (
+        mock.patch.object(catch_up, "DISCARD_FIRST_BYTES", 0),
+        mock.patch.object(core, "UNAPPLIED_BYTES_MAX", 200),
+        discard as discarded,
+        read as reads,
+    ):
         result = run_node(seed, nodes, transcript, host_of=LargeStateHost)
-    return replace(result, counts={**result.counts, "states discarded": discarded.call_count})
+    counts = {"states discarded": discarded.call_count, "journal reads": reads.call_count}
+    return replace(result, counts={**result.counts, **counts})

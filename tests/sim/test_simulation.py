@@ -57,7 +57,7 @@ def test_no_seed_violates_an_invariant_when_the_state_outgrows_the_log() -> None
     done = simulate("--large-state", "--seeds", "15")
 
     assert done.returncode == 0, done.stdout + done.stderr
-    for what in ("snapshots at startup", "states discarded"):
+    for what in ("snapshots at startup", "states discarded", "journal reads"):
         assert re.search(rf"[1-9]\d* {what}", done.stdout), f"{what}: never in {done.stdout}"
 
 

@@ -61,6 +61,9 @@ class MemoryLog(MemoryJournal):  # type: ignore[misc]
     def durable_index(self) -> int:
         return self._durable_index
 
+    def bytes_behind(self, index: int) -> int:
+        return sum(len(payload) for payload, at, _ in self.entries if at > index)
+
     def add(self, command: bytes, idx: int, term: int) -> None:
         super().add(command, idx, term)
         self._staged()

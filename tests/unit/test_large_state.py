@@ -5,15 +5,17 @@ from __future__ import annotations
 import copy
 import itertools
 import random
+from unittest import mock
 
 import pytest
 
 from raftkv.errors import DiskFull, JournalDamaged, NotReady
+from raftkv.journal.reader import Reader
 from raftkv.journal.wal import Wal
 from raftkv.kv.command import encode, encode_entry
 from raftkv.kv.operations import Put
 from raftkv.node.startup import found, open_state, sync
-from raftkv.raft import catch_up
+from raftkv.raft import catch_up, core, log_catch_up, progress
 from raftkv.raft.compaction import CompactionLimits
 from raftkv.raft.entries import COMMANDS
 from raftkv.raft.membership import encode_membership
@@ -63,27 +65,74 @@ def test_the_older_snapshot_makes_room_before_a_new_one_is_written() -> None:
     assert len(leader.store.list()) == 1
 
 
-def left_behind() -> tuple[Trio, Node, Node]:
-    """A follower with old values, and a leader that has evicted entries after its latest snapshot."""
+def left_behind(*, snapshot: bool = True) -> tuple[Trio, Node, Node]:
+    """A follower with old values, and a leader that has evicted entries that the follower lacks. With
+    `snapshot`, the leader's journal no longer has the first of them either."""
     trio = Trio(LIMITS)
     leader = trio.elect()
     write(trio, leader, range(100))
     behind = trio.follower_of(leader)
+    leader.engine.compaction.request(lambda _: None)
+    trio.wait(1)
     trio.cut = {behind.name}
     trio.wait(2)
-    leader.engine.compaction.request(lambda _: None)
+    if snapshot:
+        write(trio, leader, range(5))
+        leader.engine.compaction.request(lambda _: None)
     write(trio, leader, range(30), VALUE.upper())
-    assert behind.engine.core.last_index <= leader.engine.compaction.manifest.index
+    assert (behind.engine.core.last_index < leader.engine.wal.base_index) == snapshot
     assert leader.engine.compaction.manifest.index < leader.engine.core.first_index
     return trio, leader, behind
 
 
-def test_a_follower_that_needs_evicted_entries_gets_one_fresh_snapshot() -> None:
-    trio, leader, behind = left_behind()
+@pytest.mark.parametrize("snapshot", [False, True])
+def test_a_follower_gets_evicted_entries_from_the_journal(snapshot: bool) -> None:
+    trio, leader, behind = left_behind(snapshot=snapshot)
+    made = leader.engine.compaction.made
     trio.reconnect()
     trio.wait(2)
 
+    assert (behind.engine.catch_up.installed, leader.engine.compaction.made) == (snapshot, made)
+    assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
+
+
+def test_writes_beyond_the_backlog_during_a_transfer_do_not_require_another_snapshot() -> None:
+    trio, leader, behind = left_behind()
+    behind.held_lanes = {"snapshot"}
+    trio.reconnect()
+    trio.wait(1)
+    assert behind.engine.catch_up.running
+    write(trio, leader, range(25))
+    behind.held_lanes = set()
+    trio.wait(2)
+
     assert behind.engine.catch_up.installed == 1
+    assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
+
+
+def test_a_follower_gets_a_fresh_snapshot_if_the_journal_is_unreadable(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    trio, leader, behind = left_behind(snapshot=False)
+    monkeypatch.setattr(Reader, "read", mock.Mock(side_effect=OSError("bad sector")))
+    trio.reconnect()
+    trio.wait(2)
+
+    assert (behind.engine.catch_up.installed, leader.fatals) == (1, [])
+    assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
+
+
+def test_a_follower_is_not_sent_entries_faster_than_it_applies_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    trio, leader, behind = left_behind(snapshot=False)
+    monkeypatch.setattr(log_catch_up, "APPEND_BYTES_MAX", 1)
+    monkeypatch.setattr(progress, "IN_FLIGHT_BYTES_MAX", 3_000)
+    monkeypatch.setattr(core, "UNAPPLIED_BYTES_MAX", 3_000)
+    with mock.patch.object(behind.engine.core, "apply_committed"):
+        trio.reconnect()
+        trio.wait(2)
+        assert 3 <= behind.engine.core.last_index - behind.engine.core.last_applied <= 6
+    trio.wait(2)
+
     assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
 
 
