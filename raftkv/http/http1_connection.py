@@ -390,7 +390,8 @@ class Connection(ClientSocket):
             body.cut()
         request.stream = self._body = body
         self._enter(TASK)
-        self._task = self._pipeline.spawn(self._respond(request, line, body))
+        # The task must not keep `line`, which refers to all of `data`. No budget would account for that.
+        self._task = self._pipeline.spawn(self._respond(request, line[1], body, chunked=line[5] == b"1"))
         return len(data) - len(rest) - at
 
     def _take_unfinished(self, data: bytes, at: int) -> int:
@@ -602,15 +603,15 @@ class Connection(ClientSocket):
 
     # --- responses made by tasks -------------------------------------------------------------------
 
-    async def _respond(self, request: Request, line: re.Match[bytes], body: Body) -> None:
+    async def _respond(self, request: Request, method: bytes, body: Body, *, chunked: bool) -> None:
         try:
-            made = await self._pipeline.serve(request, line[1], ops=self._ops)
+            made = await self._pipeline.serve(request, method, ops=self._ops)
             if body.failed or body.is_awaited:
                 request.ending = CLOSES  # the rest of the body would look like the next request
             if isinstance(made, Response):
                 request.reply(made)
             else:
-                await self._stream(request, made, chunked=line[5] == b"1")
+                await self._stream(request, made, chunked=chunked)
         except ConnectionError:  # the client is gone
             if self.state is not CLOSED:
                 self.abort()

@@ -789,6 +789,16 @@ async def test_a_large_body_leaves_memory_with_its_request(
         await until(lambda: not node.api.connections_open and not node.api._tasks)
 
 
+async def test_a_running_request_does_not_keep_the_input_that_its_head_came_with(node: Node) -> None:
+    """No budget would account for it."""
+    async with node.http.connect() as connection:
+        connection.send(request("POST", "/v1/batch", [("Content-Length", str(3 * LARGE))]) + b"f" * LARGE)
+        await until(lambda: node.api.memory.taken >= LARGE)
+        matches = (each for each in gc.get_objects() if type(each) is re.Match)
+
+        assert not any(isinstance(each.string, bytes) and b"f" * 1000 in each.string for each in matches)
+
+
 async def test_a_batch_whose_client_left_takes_up_no_memory_afterwards(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
