@@ -85,7 +85,13 @@ def arguments() -> argparse.Namespace:
         action="store_true",
         help="instead: how long nobody takes writes after a kill; outage.json",
     )
-    parser.add_argument("--flat-cost", action="store_true", help="instead: cost and memory as data grows")
+    parser.add_argument(
+        "--flat-cost",
+        nargs="*",
+        choices=flat_cost.PARTS,
+        metavar="PART",
+        help=f"instead: cost and memory as data grows; all parts, or some of {', '.join(flat_cost.PARTS)}",
+    )
     parser.add_argument("--install", action="store_true", help=f"first: apt-get install {' '.join(PACKAGES)}")
     chosen = parser.parse_args()
     chosen.bars = chosen.bars or chosen.quick
@@ -112,8 +118,8 @@ def main() -> int:
         return probe(chosen.probe, chosen.rounds, chosen.seconds, chosen.directory)
     if chosen.matrix is not None:
         return matrix.run(chosen.rounds, chosen.seconds, chosen.directory, chosen.matrix)
-    if chosen.flat_cost:
-        return flat_cost.run(chosen.directory)
+    if chosen.flat_cost is not None:
+        return flat_cost.run(chosen.directory, chosen.flat_cost or flat_cost.PARTS, quick=chosen.quick)
     if chosen.watch:
         return watching.run(chosen.rounds, chosen.seconds, chosen.directory)
     if chosen.outage:

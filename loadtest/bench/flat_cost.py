@@ -1,6 +1,8 @@
 """Checks that a write's cost does not grow with the data, and that a node stays within its memory limit.
 
-Run it with `scripts/bench.py --flat-cost`. It needs Linux, 1 GB of memory, 2 GB of disk and about 3 minutes.
+Run it with `scripts/bench.py --flat-cost`, or name some of the `PARTS` after that flag. All of them need
+Linux, 1 GB of memory, 2 GB of disk and about 5 minutes. `--quick` writes and restarts with a quarter of the
+data. The other parts always fill their limit.
 """
 
 from __future__ import annotations
@@ -9,13 +11,14 @@ import base64
 import http.client
 import json
 import os
+import socket
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 from cluster.local import LocalCluster, find_base_port
 from loadtest.bench.processes import cpu_seconds
@@ -31,28 +34,49 @@ BATCH_BYTES = 256 << 10
 BATCH_LINES = 2_000
 WAIT_SECONDS_MAX = 120
 
+BUFFERED_BYTES_MAX = 256 << 20
+UNFINISHED_LINES, UNFINISHED_LINE_BYTES = 100, 4_000_000
+RESTART_KEYS = {100: 1_000_000, VALUE_BYTES: 20_000}  # by the size of a value
+JOURNAL_SHARE = 0.8  # of the keys that can be overwritten before the next snapshot is due
+
 AMPLIFICATION_MAX = 3.5
 CPU_RATIO_MAX = 1.2
 MEMORY_RATIO_MAX = 1.1
+RESTART_RATIO_MAX = 8.0
+
+PARTS = ("writes", "restart", "small-values", "large-values", "batch-lines")
 
 
-def run(directory: Path) -> int:
+class Row(NamedTuple):
+    title: str
+    measured: float
+    most: float
+
+
+def run(directory: Path, parts: Sequence[str], *, quick: bool) -> int:
     """Prints the results, and returns 1 if a target was missed."""
-    rows: list[tuple[str, float, float]] = []
+    divisor = 4 if quick else 1
+    measurements = {
+        "writes": write_costs(directory, divisor),
+        "restart": restart_costs(directory, divisor),
+        "small-values": memory_peaks(directory, 10),  # memory runs out before the quota does
+        "large-values": memory_peaks(directory, VALUE_BYTES),
+        "batch-lines": unfinished_lines(directory),
+    }
+    rows = [row for part in parts for row in measurements[part]]
+    print(markdown(("", "measured", "at most"), [(title, f"{x:.2f}", f"{most}") for title, x, most in rows]))
+    return int(any(row.measured > row.most for row in rows))
+
+
+def write_costs(directory: Path, divisor: int) -> Iterator[Row]:
     cpu_us = []
     for keys in KEY_COUNTS:
-        amplification, microseconds = write_cost(directory, keys)
-        size = f"{keys * VALUE_BYTES // 10**6} MB"
+        amplification, microseconds = write_cost(directory, keys // divisor)
+        size = f"{keys // divisor * VALUE_BYTES // 10**6} MB"
         print(f"{size}: {microseconds:.0f} µs of CPU time per overwrite", flush=True)
-        rows.append((f"bytes written per byte put, with {size}", amplification, AMPLIFICATION_MAX))
+        yield Row(f"bytes written per byte put, with {size}", amplification, AMPLIFICATION_MAX)
         cpu_us.append(microseconds)
-    rows.append(("CPU time of a write at ten times the data", cpu_us[1] / cpu_us[0], CPU_RATIO_MAX))
-    for value_bytes in (10, VALUE_BYTES):  # with tiny values, memory runs out before the quota
-        for phase, peak in memory_peaks(directory, value_bytes):
-            title = f"peak memory / limit, {value_bytes}-byte values, {phase}"
-            rows.append((title, peak / MEMORY_BYTES_MAX, MEMORY_RATIO_MAX))
-    print(markdown(("", "measured", "at most"), [(title, f"{x:.2f}", f"{most}") for title, x, most in rows]))
-    return int(any(measured > most for _, measured, most in rows))
+    yield Row("CPU time of a write at ten times the data", cpu_us[1] / cpu_us[0], CPU_RATIO_MAX)
 
 
 def write_cost(directory: Path, keys: int) -> tuple[float, float]:
@@ -77,8 +101,8 @@ def write_cost(directory: Path, keys: int) -> tuple[float, float]:
                 written = numbers.stop
 
         def write_until_next_snapshot() -> None:
-            latest = status(cluster, name)["snapshot"]["id"]
-            write_until(lambda: status(cluster, name)["snapshot"]["id"] != latest)
+            latest = snapshot_id(cluster, name)
+            write_until(lambda: snapshot_id(cluster, name) != latest)
 
         write_until(lambda: written >= keys)
         write_until_next_snapshot()
@@ -90,36 +114,93 @@ def write_cost(directory: Path, keys: int) -> tuple[float, float]:
         return amplification, (cpu_seconds([pid]) - cpu_s) / writes * 1e6
 
 
-def memory_peaks(directory: Path, value_bytes: int) -> Iterator[tuple[str, int]]:
-    """Takes three limited nodes through each phase, and yields the highest resident memory of any so far."""
+def restart_costs(directory: Path, divisor: int) -> Iterator[Row]:
+    """Compares a restart just before a snapshot is due with one just after a snapshot."""
+    for value_bytes, keys in RESTART_KEYS.items():
+        with running(directory, nodes=1) as cluster:
+            (name,) = cluster.names
+            written = put_batches(cluster, name, value_bytes, keys // divisor)
+            with closing(connect(cluster, name)) as connection:
+                request(connection, "POST", "/v1/snapshots", b"")
+            shortest_s = restart_cpu_seconds(cluster, name)
+            latest = snapshot_id(cluster, name)
+            put_batches(cluster, name, value_bytes, int(written * JOURNAL_SHARE))
+            if snapshot_id(cluster, name) != latest:
+                raise RuntimeError("the node took a snapshot before its journal was long")
+            longest_s = restart_cpu_seconds(cluster, name)
+        data = f"{written:,} values of {value_bytes} bytes"
+        print(f"{data}: a restart takes {shortest_s:.1f} to {longest_s:.1f} s of CPU time", flush=True)
+        yield Row(f"restart with a long journal / without, {data}", longest_s / shortest_s, RESTART_RATIO_MAX)
+
+
+def restart_cpu_seconds(cluster: LocalCluster, name: str) -> float:
+    cluster.kill(name)
+    cluster.start(name)
+    cluster.wait_ready([name], WAIT_SECONDS_MAX)
+    return cpu_seconds([pid_of(cluster, name)])
+
+
+def memory_peaks(directory: Path, value_bytes: int) -> Iterator[Row]:
+    """Takes three limited nodes through each phase, and yields the highest resident memory during it."""
     with running(directory, "--memory-bytes-max", str(MEMORY_BYTES_MAX), nodes=3) as cluster:
         leader = cluster.wait_leader()
         follower = next(name for name in cluster.names if name != leader)
 
-        def peak() -> int:
-            return max(proc_field(pid_of(cluster, name), "status", "VmHWM") for name in cluster.names) << 10
+        def peak_during(phase: str) -> Row:
+            peaks = {name: take_peak_bytes(pid_of(cluster, name)) for name in cluster.names}
+            listed = ", ".join(f"{name} {peak >> 20} MiB" for name, peak in peaks.items())
+            print(f"{value_bytes}-byte values, {phase}: {listed}", flush=True)
+            title = f"peak memory / limit, {value_bytes}-byte values, {phase}"
+            return Row(title, max(peaks.values()) / MEMORY_BYTES_MAX, MEMORY_RATIO_MAX)
 
         keys = put_batches(cluster, leader, value_bytes, keys_max=10**9)
-        print(f"{value_bytes}-byte values: full at {keys:,} keys", flush=True)
-        yield "filling", peak()
+        print(f"{value_bytes}-byte values: {leader} is full at {keys:,} keys", flush=True)
+        yield peak_during("filling")
 
         cluster.kill(follower)
-        put_batches(cluster, leader, value_bytes, keys_max=keys)
+        for _ in range(2):  # the first snapshot may have begun before the kill
+            latest = snapshot_id(cluster, leader)
+            while snapshot_id(cluster, leader) == latest:
+                put_batches(cluster, leader, value_bytes, keys_max=keys // 2)
         cluster.start(follower)
         cluster.wait_ready([follower], WAIT_SECONDS_MAX)
         if "snapshot_installed" not in cluster.log_path(follower).read_text():
             raise RuntimeError("the follower caught up without a snapshot")
-        yield "catching up", peak()
+        yield peak_during("catching up")
 
         with SyncClient(cluster.api_url(leader)) as client:
             while client.delete_prefix("k").more:
                 pass
-        deadline = time.monotonic() + WAIT_SECONDS_MAX
-        while put_batches(cluster, leader, value_bytes, keys_max=keys // 2) < keys // 2:
+        time.sleep(2)  # for the node to return free memory, and to notice that
+        print(f"emptied: {proc_field(pid_of(cluster, leader), 'status', 'VmRSS') >> 10} MiB", flush=True)
+        deadline, wanted = time.monotonic() + WAIT_SECONDS_MAX, keys // 2
+        while (written := put_batches(cluster, leader, value_bytes, keys_max=wanted)) < wanted:
             if time.monotonic() > deadline:
-                raise RuntimeError("the emptied cluster still rejects writes")
+                raise RuntimeError(f"the emptied cluster rejects writes after {written:,} keys")
             time.sleep(1)
-        yield "deleting and refilling", peak()
+        yield peak_during("deleting and refilling")
+
+
+def unfinished_lines(directory: Path) -> Iterator[Row]:
+    """Sends more unfinished lines of batches than the budget for request bodies can hold."""
+    head = b"POST /v1/batch HTTP/1.1\r\nHost: raftkv\r\nContent-Length: 100000000\r\n\r\n"
+    with (
+        running(directory, "--buffered-body-bytes-max", str(BUFFERED_BYTES_MAX), nodes=1) as cluster,
+        ExitStack() as connections,
+    ):
+        (name,) = cluster.names
+        pid, address = pid_of(cluster, name), (cluster.host(name), cluster.api_port(name))
+        before = take_peak_bytes(pid)
+        for _ in range(UNFINISHED_LINES):
+            connection = connections.enter_context(socket.create_connection(address, WAIT_SECONDS_MAX))
+            with suppress(ConnectionError):  # the node has evicted it
+                connection.sendall(head + b"x" * UNFINISHED_LINE_BYTES)
+        time.sleep(1)  # for the node to read the rest
+        yield Row(
+            "memory of unfinished batch lines / budget",
+            (take_peak_bytes(pid) - before) / BUFFERED_BYTES_MAX,
+            1.0,
+        )
 
 
 def put_batches(cluster: LocalCluster, name: str, value_bytes: int, keys_max: int) -> int:
@@ -166,6 +247,10 @@ def request(connection: http.client.HTTPConnection, method: str, path: str, body
     return content
 
 
+def snapshot_id(cluster: LocalCluster, name: str) -> object:
+    return status(cluster, name)["snapshot"]["id"]
+
+
 def status(cluster: LocalCluster, name: str) -> dict[str, Any]:
     found = cluster.status(name)
     if found is None:
@@ -178,6 +263,13 @@ def pid_of(cluster: LocalCluster, name: str) -> int:
     if pid is None:
         raise RuntimeError(f"{name} has stopped: {cluster.last_log_lines(name)}")
     return pid
+
+
+def take_peak_bytes(pid: int) -> int:
+    """Returns the process's peak of resident memory, and resets it."""
+    peak_bytes = proc_field(pid, "status", "VmHWM") << 10
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+    return peak_bytes
 
 
 def proc_field(pid: int, file: str, field: str) -> int:
