@@ -17,6 +17,7 @@ requested point, or it fails and names the points that it can restore.** Absence
     backup.py        runs all of this on the leader
     recovery.py      restores the state at a point in time
     restorable.py    decides which objects of values the backups still need
+    mirror.py        copies the backups into a second store
     changes.py       finds the revisions that changed given keys
 
 **Concepts.**

@@ -63,6 +63,7 @@ class Backup:
         self._clock = clock
         self._remembered: StoreIdentity | None = None
         self._level_1 = False
+        self._has_values = False
         self._level_due_at = clock() + LEVEL_WAIT_S
         self._uses_format_1 = False
         self.identity: StoreIdentity | None = None
@@ -115,14 +116,15 @@ class Backup:
         *,
         level_1: bool = False,
         retired_index: int = 0,
+        has_values: bool = False,
     ) -> bool:
         """Call this on every tick. Returns True if a new local snapshot is needed. `remembered` and `level_1`
         describe the committed membership: its store, and whether its protocol level is 1. See `ShipperInput`
-        for `retired_index`."""
+        for `retired_index`. A cluster that `has_values` in its store does not move to one without them."""
         if self._uses_format_1 and not level_1:
             self._uses_format_1 = False
             self._archiver.check_again()
-        self._remembered, self._level_1 = remembered, level_1
+        self._remembered, self._level_1, self._has_values = remembered, level_1, has_values
         gap = 0
         if self._log is not None:
             if remembered is None:  # Followers only read, to learn what their journals may drop.
@@ -151,6 +153,8 @@ class Backup:
             self._uses_format_1 = self._store.has_format_1()
             if self._uses_format_1:
                 return True
+        if self._has_values and (remembered is None or remembered.url != self._store.url):
+            self._store.check_has_values(self._cluster, remembered)
         self.identity = self._store.identify(self._cluster, remembered)
         return self.identity == remembered
 

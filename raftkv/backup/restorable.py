@@ -47,3 +47,9 @@ class Restorable:
 
 def raise_floor(catalogue: Catalogue, index: int) -> Catalogue:
     return replace(catalogue, values_floor=max(catalogue.values_floor, index))
+
+
+def oldest_index(catalogue: Catalogue) -> int:
+    """Returns the log index before which the store has no state. Without any state, it is very large."""
+    starts = [stretch.first - 1 for stretch in catalogue.log]
+    return min([*starts, *(each.index for each in catalogue.snapshots)], default=1 << 62)

@@ -55,3 +55,26 @@ class DrillStatus:
     successes: int = 0
     failures: int = 0
     error: str = ""
+
+
+@dataclass(frozen=True, slots=True)
+class ScrubStatus:
+    """The scrub of the values in the store, which the leader runs. `bytes` and `repaired` count since this
+    node started. `lost` objects are damaged beyond repair, and `damage` describes one of them. `error` says
+    why the scrub can't run, or is ""."""
+
+    bytes: int
+    repaired: int
+    lost: int
+    damage: str
+    error: str
+
+
+@dataclass(frozen=True, slots=True)
+class MirrorStatus:
+    """The mirror has what the store had `lag_s` ago. That is None on a follower, and until the leader's first
+    round has ended. `error` says why the last round failed, or is ""."""
+
+    store: str
+    lag_s: float | None
+    error: str

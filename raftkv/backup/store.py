@@ -2,6 +2,9 @@
 
     store            register: {"id": <32 hex digits>, "clusters": [<cluster id>, …], "format": 3}
     <cluster>.catalogue    see `catalogue.py`
+    <cluster>.mirror       see `mirror.py`
+    <cluster>.scrub        see `values/scrub.py`
+    <cluster>.copied       register: a restore has copied the values that the cluster starts with
 
 Clusters can't disturb each other, because each has its own catalogue. A lost or damaged catalogue is rebuilt
 from the objects, and lacks nothing that was durable.
@@ -107,6 +110,30 @@ class BackupStore:
                 f"one in its place: raftkv backup create --from {self.url} --store-id {remembered.id}{key}",
                 reason="other_store",
             )
+
+    def check_has_values(self, cluster: str, remembered: StoreIdentity | None) -> None:
+        """Raises StoreUnavailable unless a cluster whose values are in a store may start to use this one. It
+        must be the old store at a new URL, its mirror, or the target of the cluster's restore."""
+        record, _ = self._record()
+        if record is not None and remembered is not None and record.id == remembered.id:
+            return
+        if record is not None and cluster in record.clusters:
+            catalogue = self.catalogue(cluster)
+            if catalogue.snapshots or catalogue.log:
+                return
+        if not self.has_copied_values(cluster):
+            where = "the store that `raftkv restore` copied them to" if remembered is None else remembered.url
+            raise StoreUnavailable(
+                f"{self.url} does not have this cluster's values, so nothing is sent there. They are in "
+                f"{where}: set --snapshots to that store or to its mirror",
+                reason="other_store",
+            )
+
+    def has_copied_values(self, cluster: str) -> bool:
+        return self.bucket.load(f"{cluster}.copied") is not None
+
+    def mark_copied_values(self, cluster: str) -> None:
+        self.bucket.swap(f"{cluster}.copied", b"{}", None)
 
     def create(self, store: str) -> StoreRecord:
         """Creates a store with the id `store`, or returns the existing one."""
@@ -219,7 +246,7 @@ class BackupStore:
         still listed, and the next call deletes the rest."""
         catalogue = f"{cluster}.catalogue"
         self.bucket.remove(name for name in names if name != catalogue)
-        self.bucket.remove([catalogue])
+        self.bucket.remove([f"{cluster}.copied", catalogue])
         self._list(lambda clusters: tuple(each for each in clusters if each != cluster))
 
     def _list(self, decide: Callable[[tuple[str, ...]], tuple[str, ...]]) -> bool:
@@ -361,6 +388,12 @@ class BackupStore:
             return described(upload, self.bucket.read(upload.manifest_object))
         except SnapshotMissing:
             return replace(upload, damage="its manifest is gone")
+
+
+def snapshot_of_object(name: str) -> str | None:
+    """Returns the id of the snapshot that uploaded this chunk, manifest or pin, or None for other names."""
+    match = _OF_UPLOAD.fullmatch(re.sub(r"\.pin$", ".manifest", name))
+    return None if match is None else match["snapshot"]
 
 
 def described(upload: Upload, data: bytes) -> Upload:

@@ -313,6 +313,8 @@ def _check_together(config: Config) -> None:
         )
     if config.values_in_store and config.snapshots is None:
         raise ConfigError("--values-in-store needs a store for the values: set --snapshots")
+    if config.mirror is not None and config.snapshots in (None, config.mirror):
+        raise ConfigError("--mirror copies the store of --snapshots, so set --snapshots to another store")
     if config.drill_interval and (config.snapshots is None or not config.archive_interval):
         raise ConfigError(
             "--drill-interval needs --snapshots, and an --archive-interval above 0: a drill restores "

@@ -196,6 +196,17 @@ class _Backups:
         "Keep large and cold values in the --snapshots store, and use memory as their cache. The store then "
         "holds their only copy.",
     )
+    mirror: str | None = _setting(
+        kinds.STORE,
+        None,
+        "A second store, which the leader keeps as a copy of the backups and values. Damaged values are "
+        "repaired from it.",
+    )
+    scrub_interval: float = _setting(
+        duration(1, 365 * _DAY, or_zero=True),
+        7.0 * _DAY,
+        "Read all values in the store once in this time, and raise an alarm if one is lost. 0 disables that.",
+    )
     snapshot_interval_seconds: int = _setting(
         whole_duration(0, 365 * _DAY),
         600,

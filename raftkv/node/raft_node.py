@@ -50,6 +50,7 @@ from raftkv.raft.status import AgreementStatus, Leadership, NodeStatus
 from raftkv.snapshot.store import Store
 from raftkv.system.clock import now_s
 from raftkv.system.futures import callback_for
+from raftkv.values.maintenance import Maintenance, MaintenanceSettings
 from raftkv.values.store import ValueStore
 
 log = logging.getLogger("raftkv.node")
@@ -81,6 +82,7 @@ class NodeSettings:
     joining: bool = False  # wait to be added to a cluster instead of bootstrapping one
     legacy_secret: bytes | None = None  # see `Transport`
     values_in_store: bool = False
+    maintenance: MaintenanceSettings = MaintenanceSettings()  # noqa: RUF009 (frozen)
     value_cache_bytes_max: int = 256 << 20
 
 
@@ -125,11 +127,16 @@ class RaftNode:
             else ValueStore(
                 remote,
                 self._workers.run,
-                self._membership,
+                self.committed_membership,
                 enabled=settings.values_in_store,
                 cache_bytes_max=settings.value_cache_bytes_max,
             )
         )
+        self._maintenance: Maintenance | None = None
+        if remote is not None and self.values is not None:
+            self._maintenance = Maintenance(
+                settings.maintenance, remote, self.values, self, self._workers.run
+            )
         self._drills: Drills | None = None
         self._disk: DataDirectory | None = None
         self._kernel_sync: KernelSync | None = None
@@ -217,6 +224,8 @@ class RaftNode:
             interval_s=settings.archive_interval_s,
             lease_s=settings.timing.election_timeout_s_max,
         )
+        if self._maintenance is not None:
+            self._maintenance.start()
         if settings.drill is not None:
             self._drills = Drills(settings.drill, engine)
             self._drills.start()
@@ -265,8 +274,13 @@ class RaftNode:
                 store=None if backup is None else backup.identity,
             )
 
-    def _membership(self) -> Membership | None:
+    def committed_membership(self) -> Membership | None:
         return None if self.engine is None else self.engine.core.committed_membership
+
+    def leading_term(self) -> int | None:
+        """Returns the term if this node is the leader and has applied all entries of earlier terms."""
+        engine = self.engine
+        return engine.core.term if engine is not None and engine.core.leading else None
 
     def _check_wall_clock(self, engine: Engine) -> None:
         """Log time is monotonic, so its mapping to wall time goes wrong when the system clock is set."""
@@ -365,10 +379,14 @@ class RaftNode:
         self._measures.forget_collector()
         if self._drills is not None:
             await self._drills.stop()
+        if self._maintenance is not None:
+            await self._maintenance.stop()
         if self._client_urls is not None:
             await self._client_urls.close()
         await self._exit.aclose()
         self.threads_left = not await self.snapshots.close()
+        if self._settings.maintenance.mirror is not None and not self.threads_left:
+            await asyncio.to_thread(self._settings.maintenance.mirror.bucket.close)
         await self._workers.close()
         if self._kernel_sync is not None:
             self._kernel_sync.close()
@@ -557,6 +575,8 @@ class RaftNode:
             archive=None if backup is None else backup.status(),
             log_archive=None if backup is None else backup.log_status(),
             drill=None if self._drills is None else self._drills.status(),
+            scrub=None if self._maintenance is None else self._maintenance.scrub_status(),
+            mirror=None if self._maintenance is None else self._maintenance.mirror_status(),
             started=self._was_ready,
             draining=self._draining,
             protocol_level=0 if engine is None else engine.core.committed_membership.level,

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Literal
 
-from raftkv.backup.status import ArchiveStatus, DrillStatus, LogArchiveStatus
+from raftkv.backup.status import ArchiveStatus, DrillStatus, LogArchiveStatus, MirrorStatus, ScrubStatus
 from raftkv.raft.quorum import Quorum
 
 Role = Literal["leader", "follower", "candidate", "learner"]
@@ -142,5 +142,7 @@ class NodeStatus:
     archive: ArchiveStatus | None = None  # None: no store is configured
     log_archive: LogArchiveStatus | None = None  # None: no store, or an interval of 0
     drill: DrillStatus | None = None  # None: without --drill-interval
+    scrub: ScrubStatus | None = None  # None without values in the store
+    mirror: MirrorStatus | None = None  # None without --mirror
     cluster_secrets: int = 1
     disk_key: str | None = None

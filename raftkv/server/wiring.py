@@ -28,6 +28,7 @@ from raftkv.service import resources
 from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.system.watched_files import Keys
+from raftkv.values.maintenance import MaintenanceSettings
 
 if TYPE_CHECKING:
     from raftkv.access.issuers import Issuers
@@ -44,6 +45,7 @@ def node_settings(config: Config) -> NodeSettings:
         secrets=config.secrets,
         legacy_secret=config.legacy_secret,
         values_in_store=config.values_in_store,
+        maintenance=MaintenanceSettings(config.scrub_interval, _open(config.mirror, config)),
         value_cache_bytes_max=config.limits.value_cache_bytes_max,
         listen=config.raft,
         timing=Timing(
@@ -125,9 +127,13 @@ def open_store(config: Config) -> BackupStore | None:
 
     Compaction always uses local snapshots, so that an unreachable store can't block it.
     """
-    if config.snapshots is None:
+    return _open(config.snapshots, config)
+
+
+def _open(url: str | None, config: Config) -> BackupStore | None:
+    if url is None:
         return None
-    return BackupStore(open_bucket(config.snapshots, store_environment(config), config.backup_keys))
+    return BackupStore(open_bucket(url, store_environment(config), config.backup_keys))
 
 
 def store_environment(config: Config) -> dict[str, str]:

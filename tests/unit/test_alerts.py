@@ -277,6 +277,20 @@ CASES = [
         },
     ),
     Case(
+        "RaftkvValuesLost",
+        bad=on_all("raftkv_alarm", steady(0), steady(1), alarm="values_lost"),
+        good=on_all("raftkv_alarm", steady(0), steady(0), alarm="values_lost"),
+    ),
+    *(
+        Case(
+            "RaftkvValuesUnprotected",
+            bad=on_all("raftkv_alarm", steady(0), steady(1), alarm=alarm),
+            good=on_all("raftkv_alarm", steady(0), steady(0), alarm=alarm),
+            minutes=20,
+        )
+        for alarm in ("scrub_failing", "mirror_failing")
+    ),
+    Case(
         "RaftkvNoRoom",
         bad={
             **on_all("raftkv_room_refusing", steady(0), steady(1), what="disk"),

@@ -232,6 +232,27 @@ groups:
             The last drill failed, or none has succeeded for two intervals. /v1/status says why, under `alarms`.
           runbook: docs/operations.md#alert-raftkvdrillfailing
 
+      - alert: RaftkvValuesLost
+        expr: >-
+          raftkv_alarm{alarm="values_lost"} == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.job }} has lost values"
+          description: Objects in the store are missing or damaged, and could not be repaired from a mirror.
+          runbook: docs/operations.md#alert-raftkvvalueslost
+
+      - alert: RaftkvValuesUnprotected
+        expr: >-
+          raftkv_alarm{alarm=~"scrub_failing|mirror_failing"} == 1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: The scrub or the mirror of {{ $labels.job }} is failing
+          description: The leader {{ $labels.instance }} raises {{ $labels.alarm }}. /v1/status gives the reason.
+          runbook: docs/operations.md#alert-raftkvvaluesunprotected
+
       - alert: RaftkvNoRoom
         expr: >-
           raftkv_room_refusing == 1 and on (namespace, job, instance) raftkv_is_leader == 1

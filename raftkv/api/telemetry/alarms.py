@@ -31,6 +31,9 @@ ALARMS = (
     "log_archive_failing",
     "log_archive_gap",
     "drill_failing",
+    "values_lost",
+    "scrub_failing",
+    "mirror_failing",
     "certificate_expiring",
     "certificate_reload_failing",
     "issuer_failing",
@@ -60,6 +63,7 @@ def alarms(
     audit file can't be written."""
     return (
         *_raised(known, state_bytes),
+        *_of_values(known),
         *_of_room(state_bytes, refusing or {}, quota_bytes),
         *_of_history(machine),
         *_of_security(security),
@@ -69,6 +73,16 @@ def alarms(
             else ()
         ),
     )
+
+
+def _of_values(known: NodeStatus) -> Iterator[Alarm]:
+    if known.scrub is not None and known.scrub.lost:
+        count = f"{known.scrub.lost} objects are" if known.scrub.lost > 1 else "an object is"
+        yield Alarm("values_lost", f"{count} missing or damaged in the store: {known.scrub.damage}")
+    if known.scrub is not None and known.scrub.error:
+        yield Alarm("scrub_failing", known.scrub.error)
+    if known.mirror is not None and known.mirror.error:
+        yield Alarm("mirror_failing", known.mirror.error)
 
 
 def _of_history(machine: Machine | None) -> Iterator[Alarm]:

@@ -13,7 +13,7 @@ from typing import Protocol
 from raftkv.access.audit import Audit
 from raftkv.api.telemetry.alarms import ALARMS, alarms
 from raftkv.api.telemetry.request_log import RequestLog
-from raftkv.backup.status import ArchiveStatus, DrillStatus, LogArchiveStatus
+from raftkv.backup.status import ArchiveStatus, DrillStatus, LogArchiveStatus, ScrubStatus
 from raftkv.metrics import Sample
 from raftkv.net.tls.credentials import Security
 from raftkv.raft.status import NodeStatus
@@ -97,6 +97,10 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
         yield from _archive_samples(known.archive)
     if known.drill is not None:
         yield from _drill_samples(known.drill)
+    if known.scrub is not None:
+        yield from _scrub_samples(known.scrub)
+    if known.mirror is not None and known.mirror.lag_s is not None:
+        yield Sample("mirror_lag_seconds", "How far the mirror is behind the store.", known.mirror.lag_s, {})
     yield Sample("info", "Who this is, and of which release.", 1.0, info_labels(known, version))
     for what in ("tls", "peer_tls", "auth"):
         help = "1 where it is on: TLS for clients, between members, and tokens."
@@ -240,6 +244,13 @@ def _drill_samples(known: DrillStatus) -> Iterable[Sample]:
         yield Sample("drill_seconds", "What the last drill took.", known.seconds_last, {})
     yield Sample("drills", "Drills that restored the backup.", known.successes, {}, counter=True)
     yield Sample("drill_failures", "Drills that failed.", known.failures, {}, counter=True)
+
+
+def _scrub_samples(known: ScrubStatus) -> Iterable[Sample]:
+    yield Sample("scrub_bytes", "Bytes of values that the scrub has verified.", known.bytes, {}, counter=True)
+    help = "Objects that the scrub has repaired, in the store or in the mirror."
+    yield Sample("scrub_repaired_objects", help, known.repaired, {}, counter=True)
+    yield Sample("scrub_lost_objects", "Objects that are damaged beyond repair.", known.lost, {})
 
 
 def capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterable[Sample]:
