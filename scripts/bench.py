@@ -8,6 +8,7 @@
     scripts/bench.py --matrix        etcd's API beside etcd, followers, transactions: about 4 minutes
     scripts/bench.py --watch         watches beside etcd's: about 15 minutes
     scripts/bench.py --flat-cost     cost and memory as the data grows: about 3 minutes
+    scripts/bench.py --values-in-store GIB   so many GiB of values in a real Ceph
     scripts/bench.py --outage        without a leader, beside others: about 5 minutes
     scripts/bench.py --probe NAME    raftkv alone: knee, follower, hop, growth, instruments,
                                      history
@@ -36,7 +37,7 @@ from typing import Any
 
 from installed import ROOT
 
-from loadtest.bench import chart, flat_cost, matrix, outage, results, watching
+from loadtest.bench import chart, flat_cost, matrix, outage, results, values_in_store, watching
 from loadtest.bench.campaign import play_round, sync_ms
 from loadtest.bench.probes import PROBES, probe
 from loadtest.bench.requests import Case
@@ -92,6 +93,7 @@ def arguments() -> argparse.Namespace:
         metavar="PART",
         help=f"instead: cost and memory as data grows; all parts, or some of {', '.join(flat_cost.PARTS)}",
     )
+    parser.add_argument("--values-in-store", type=float, metavar="GIB", help="instead: values in a real Ceph")
     parser.add_argument("--install", action="store_true", help=f"first: apt-get install {' '.join(PACKAGES)}")
     chosen = parser.parse_args()
     chosen.bars = chosen.bars or chosen.quick
@@ -120,6 +122,8 @@ def main() -> int:
         return matrix.run(chosen.rounds, chosen.seconds, chosen.directory, chosen.matrix)
     if chosen.flat_cost is not None:
         return flat_cost.run(chosen.directory, chosen.flat_cost or flat_cost.PARTS, quick=chosen.quick)
+    if chosen.values_in_store:
+        return values_in_store.run(chosen.directory, chosen.values_in_store)
     if chosen.watch:
         return watching.run(chosen.rounds, chosen.seconds, chosen.directory)
     if chosen.outage:

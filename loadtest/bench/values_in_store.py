@@ -1,0 +1,428 @@
+"""Measures `--values-in-store` on a real Ceph, and prints each result beside its target.
+
+Run it with `scripts/bench.py --values-in-store GIB`. It starts its own Ceph with one OSD under /tmp, and
+needs about three times GIB of disk there. The large value has a fifth of that size.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import http.client
+import os
+import random
+import shutil
+import socket
+import statistics
+import subprocess
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from cluster.local import LocalCluster, find_base_port
+from loadtest.bench import requests
+from loadtest.bench.flat_cost import connect, pid_of, proc_field, request, status
+from loadtest.bench.load import wrk
+from loadtest.bench.processes import cpu_seconds, with_children
+from loadtest.bench.requests import Case
+from loadtest.bench.results import markdown
+from raftkv.backup.rados import load_binding
+from raftkv.client import LineResult, SyncClient
+from raftkv.values.objects import BLOCK_BYTES
+
+CEPH_SCRIPT = Path(__file__).parents[2] / "scripts" / "ceph-dev.sh"
+MIB, GIB = 1 << 20, 1 << 30
+MEMORY_BYTES_MAX = 512 * MIB
+VALUE_BYTES = 50_000
+COLD_BYTES = 4096
+CLIENTS = 12
+ROUNDS = 5
+ROUND_SECONDS = 2
+PAUSE_SECONDS = 60
+FULL_SECONDS_MAX = 120  # for which a write may be rejected while values move to the store
+
+_RANDOM = random.Random(1).randbytes(64 * MIB)
+
+
+@dataclass(frozen=True, slots=True)
+class Result:
+    title: str
+    measured: float
+    target: float
+    detail: str = ""
+    at_least: bool = False
+
+    @property
+    def is_met(self) -> bool:
+        return self.measured >= self.target if self.at_least else self.measured <= self.target
+
+    def row(self) -> tuple[str, ...]:
+        target = f"at {'least' if self.at_least else 'most'} {self.target:g}"
+        return self.title, f"{self.measured:.3g}", target, "ok" if self.is_met else "MISSED", self.detail
+
+
+def run(directory: Path, gib: float) -> int:
+    """Prints the results, and returns 1 if a target was missed."""
+    results, began = [], time.monotonic()
+    try:
+        for result in measure(directory, int(gib * GIB)):
+            print(f"{time.monotonic() - began:4.0f} s  {'  '.join(result.row())}", flush=True)
+            results.append(result)
+    finally:
+        print(markdown(("", "measured", "target", "", "detail"), [each.row() for each in results]))
+    return int(not all(each.is_met for each in results))
+
+
+def measure(directory: Path, size_bytes: int) -> Iterator[Result]:
+    keys = size_bytes // VALUE_BYTES
+    with (
+        running_ceph(3 * size_bytes + 8 * GIB) as ceph,
+        running(directory, ceph.url("values"), "--values-in-store") as cluster,
+        running(directory, ceph.url("plain")) as plain,
+    ):
+        yield cpu_ratio("small PUT", cluster, plain, Case("put", 128, 64), 1.03)
+        yield cpu_ratio("small GET", cluster, plain, Case("get", 128, 64), 1.03)
+        yield from large_value(cluster, ceph, directory, size_bytes // 5)
+        for each in (cluster, plain):
+            put_small_values(each)
+        yield from fill(cluster, keys)
+        yield read_back("wrong values", cluster, keys)
+        peak = max(proc_field(pid, "status", "VmHWM") << 10 for pid in pids(cluster))
+        yield Result("peak memory / limit", peak / MEMORY_BYTES_MAX, 1.1, f"{peak // MIB} MiB")
+        cluster.kill_all()
+        cluster.start_all()
+        cluster.wait_ready()
+        yield from cold_get(cluster, ceph)
+        yield read_back("wrong values after kill -9 of all nodes", cluster, keys)
+        yield cached_get(cluster, plain)
+        yield from paused_osd(cluster, ceph)
+
+
+# --- small and cached values -------------------------------------------------------------------------------
+
+
+def cpu_ratio(title: str, cluster: LocalCluster, plain: LocalCluster, case: Case, target: float) -> Result:
+    """Loads the two clusters in turns, and compares the CPU time of all their nodes for a request."""
+
+    def microseconds(nodes: LocalCluster, seconds: int) -> float:
+        url, before = nodes.api_url(nodes.wait_leader()), cpu_seconds(pids(nodes))
+        load = wrk(url, requests.requests("raftkv", case, "small"), case, seconds)
+        if load.errors:
+            raise RuntimeError(f"{title}: {load.errors} requests failed")
+        return (cpu_seconds(pids(nodes)) - before) / load.requests * 1e6
+
+    for each in (cluster, plain):
+        microseconds(each, 1)
+    rounds = [
+        (microseconds(cluster, ROUND_SECONDS), microseconds(plain, ROUND_SECONDS)) for _ in range(ROUNDS)
+    ]
+    ratios = [flag / without for flag, without in rounds]
+    flag, without = map(statistics.median, zip(*rounds, strict=True))
+    detail = f"{flag:.1f} µs / {without:.1f} µs; rounds from {min(ratios):.2f} to {max(ratios):.2f}"
+    return Result(f"CPU time of a {title} / without the flag", statistics.median(ratios), target, detail)
+
+
+def put_small_values(cluster: LocalCluster) -> None:
+    """These are older than the values of `fill`, so they leave memory."""
+    with SyncClient(cluster.api_urls()) as client:
+        lines = ({"key": requests.key(n), "value": value_of(n, COLD_BYTES)} for n in range(requests.KEYS))
+        client.batch(({"op": "put", **line} for line in lines), check_line)
+
+
+def check_line(result: LineResult) -> None:
+    if result.error is not None:
+        raise result.error
+
+
+def cold_get(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
+    """The cache must be empty. Each GET alternates with a RADOS read at a random place of the values."""
+    leader, rng = cluster.wait_leader(), random.Random(2)
+    address, misses = (cluster.host(leader), cluster.api_port(leader)), cache(cluster, leader, "misses")
+    with socket.create_connection(address) as connection, ceph.pool("values") as pool:
+        parts = [each.key for each in pool.list_objects() if each.key.startswith("values.")]
+        sizes = {name: size for name in parts if (size := pool.stat(name)[0]) > BLOCK_BYTES}
+        names = list(sizes)
+        for first, stale in enumerate((False, True)):
+            ours, bare = [], []
+            for number in range(first, requests.KEYS, 2):
+                message, expected = requests.get("raftkv", number, stale=stale), value_of(number, COLD_BYTES)
+                name = rng.choice(names)
+                offset, response = rng.randrange(sizes[name] - COLD_BYTES), b""
+                began = time.perf_counter()
+                connection.sendall(message)
+                while not response.endswith(expected):
+                    response += (received := connection.recv(1 << 16))
+                    if not received or not response.startswith(b"HTTP/1.1 200"):
+                        raise RuntimeError(f"a cold GET failed: {response[:500]!r}")
+                middle = time.perf_counter()
+                pool.read(name, COLD_BYTES, offset)
+                ours.append(middle - began)
+                bare.append(time.perf_counter() - middle)
+            ours_ms, bare_ms = statistics.median(ours) * 1000, statistics.median(bare) * 1000
+            title = f"cold {'stale' if stale else 'linearizable'} GET of 4 KB / bare RADOS read"
+            yield Result(title, ours_ms / bare_ms, 2, f"medians {ours_ms:.2f} ms / {bare_ms:.2f} ms")
+    if cache(cluster, leader, "misses") - misses < requests.KEYS:
+        raise RuntimeError("some of the values were still in memory: measure with a larger size")
+
+
+def cached_get(cluster: LocalCluster, plain: LocalCluster) -> Result:
+    leader = cluster.wait_leader()
+    hits = cache(cluster, leader, "hits")
+    result = cpu_ratio("cached GET of 4 KB", cluster, plain, Case("get", COLD_BYTES, 64), 1.15)
+    if cache(cluster, leader, "hits") - hits < requests.KEYS:
+        raise RuntimeError("the values did not come from the cache")
+    return result
+
+
+# --- a large value -----------------------------------------------------------------------------------------
+
+
+def large_value(cluster: LocalCluster, ceph: Ceph, directory: Path, size_bytes: int) -> Iterator[Result]:
+    leader = cluster.wait_leader()
+    curl = ("curl", "--silent", "--show-error", "--fail", "--output", os.devnull)
+    url = f"{cluster.api_url(leader)}/v1/kv/large"
+    before = {pid: proc_field(pid, "status", "VmRSS") for pid in pids(cluster)}
+    for pid in before:
+        Path(f"/proc/{pid}/clear_refs").write_text("5")  # resets VmHWM
+    with tempfile.NamedTemporaryFile(dir=directory) as file:
+        for at in range(0, size_bytes, len(_RANDOM)):
+            file.write(_RANDOM[: size_bytes - at])
+        file.flush()
+        os.fsync(file.fileno())
+        for what, ours, bare in (
+            ("put", (*curl, "--upload-file", file.name, url), ceph.rados("put", "large", file.name)),
+            ("get", (*curl, url), ceph.rados("get", "large", os.devnull)),
+        ):
+            bare_rate, rate = (size_bytes / seconds_of(command) / 1e6 for command in (bare, ours))
+            title = f"rate of {what.upper()} of {size_bytes / GIB:.2g} GiB / rados {what}"
+            yield Result(title, rate / bare_rate, 0.5, f"{rate:.0f} / {bare_rate:.0f} MB/s", at_least=True)
+        extra_kib = max(proc_field(pid, "status", "VmHWM") - rss for pid, rss in before.items())
+        yield Result("extra memory for the large value, MiB", extra_kib / 1024, 64)
+        subprocess.run(ceph.rados("rm", "large"), check=True)
+        file.seek(0)
+        expected = hashlib.file_digest(file, "sha256").digest()
+    with closing(connect(cluster, leader)) as connection:
+        connection.request("GET", "/v1/kv/large")
+        response, digest = connection.getresponse(), hashlib.sha256()
+        while block := response.read(MIB):
+            digest.update(block)
+    if digest.digest() != expected:
+        raise RuntimeError("the large value came back with other content")
+
+
+def seconds_of(command: Sequence[str]) -> float:
+    began = time.monotonic()
+    subprocess.run(command, check=True)
+    return time.monotonic() - began
+
+
+# --- more data than memory ---------------------------------------------------------------------------------
+
+
+def fill(cluster: LocalCluster, keys: int) -> Iterator[Result]:
+    """Creates all keys with empty values, and then gives a fifth and finally all of them their values. So the
+    two restarts and the two new members have the same number of keys, and five times the bytes."""
+    with SyncClient(cluster.api_urls()) as client:
+        client.batch(({"op": "put", "key": key_of(n), "value": b""} for n in range(keys)), check_line)
+    seconds = []
+    for numbers, member in zip((range(keys // 5), range(keys // 5, keys)), ("n4", "n5"), strict=True):
+        began = time.monotonic()
+        rejected = in_parallel(cluster, [cluster.wait_leader()], numbers, put_value)
+        rate = len(numbers) * VALUE_BYTES / (time.monotonic() - began) / 1e6
+        print(f"{numbers.stop:,} values: {rate:.0f} MB/s, {rejected} writes had to be retried", flush=True)
+        seconds.append(restart_and_join(cluster, member))
+    for title, fifth, whole in zip(("restart", "new member"), *seconds, strict=True):
+        detail = f"{whole:.1f} s / {fifth:.1f} s, for {keys:,} keys"
+        yield Result(f"time of a {title} / with a fifth of the values", whole / fifth, 1.5, detail)
+
+
+def put_value(connection: http.client.HTTPConnection, number: int) -> int:
+    """Returns how often the write was rejected."""
+    deadline, rejected = time.monotonic() + FULL_SECONDS_MAX, 0
+    while True:
+        connection.request("PUT", f"/v1/kv/{key_of(number)}", value_of(number, VALUE_BYTES))
+        response = connection.getresponse()
+        body = response.read()
+        if response.status < 300:
+            return rejected
+        if response.status not in (429, 503, 507) or time.monotonic() > deadline:
+            raise RuntimeError(f"a PUT failed with {response.status}: {body.decode()}")
+        rejected += 1
+        time.sleep(0.1)
+
+
+def restart_and_join(cluster: LocalCluster, member: str) -> tuple[float, float]:
+    """Returns the seconds until a killed follower is ready again, and until the new `member` is."""
+
+    def start(name: str) -> float:
+        began = time.monotonic()
+        cluster.start(name)
+        cluster.wait_ready([name])
+        return time.monotonic() - began
+
+    leader = cluster.wait_leader()
+    follower = next(name for name in cluster.founders if name != leader)
+    cluster.kill(follower)
+    restart_s = start(follower)
+    with SyncClient(cluster.api_url(leader)) as client:
+        client.add_member(member, peer=cluster.raft_address(member), client_url=cluster.api_url(member))
+        join_s = start(member)
+        client.remove_member(member)
+    cluster.kill(member)
+    return restart_s, join_s
+
+
+def read_back(title: str, cluster: LocalCluster, keys: int) -> Result:
+    def is_wrong(connection: http.client.HTTPConnection, number: int) -> int:
+        return request(connection, "GET", f"/v1/kv/{key_of(number)}", b"") != value_of(number, VALUE_BYTES)
+
+    began = time.monotonic()
+    wrong = in_parallel(cluster, cluster.founders, range(keys), is_wrong)
+    size_bytes = keys * VALUE_BYTES
+    rate = size_bytes / (time.monotonic() - began) / 1e6
+    detail = f"{size_bytes / GIB:.3g} GiB in {keys:,} values, {rate:.0f} MB/s"
+    return Result(title, wrong, 0, detail)
+
+
+def in_parallel(
+    cluster: LocalCluster,
+    names: Sequence[str],
+    numbers: range,
+    work: Callable[[http.client.HTTPConnection, int], int],
+) -> int:
+    """Spreads the numbers over connections to these nodes, and returns the sum of the results."""
+
+    def client(first: int) -> int:
+        with closing(connect(cluster, names[first % len(names)])) as connection:
+            return sum(work(connection, number) for number in numbers[first::CLIENTS])
+
+    with ThreadPoolExecutor(CLIENTS) as pool:
+        return sum(pool.map(client, range(CLIENTS)))
+
+
+def key_of(number: int) -> str:
+    return f"data/{number:08}"
+
+
+def value_of(number: int, size: int) -> bytes:
+    """Returns incompressible bytes that differ for each number."""
+    start = number * 2_654_435_761 % (len(_RANDOM) - size)
+    return number.to_bytes(8) + _RANDOM[start : start + size - 8]
+
+
+# --- a store that hangs ------------------------------------------------------------------------------------
+
+
+def paused_osd(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
+    """Writes small values and reads cached ones, while cold reads on every node wait for the store."""
+    leader, latencies, failed = cluster.wait_leader(), list[float](), 0
+    term = status(cluster, leader)["term"]
+
+    def read_cold(name: str) -> None:
+        for number in range(requests.KEYS):
+            if time.monotonic() < deadline:
+                cluster.get(name, f"/v1/kv/{key_of(number)}")
+
+    ceph.run("pause-osd")
+    deadline = time.monotonic() + PAUSE_SECONDS
+    try:
+        with (
+            closing(connect(cluster, leader)) as connection,
+            ThreadPoolExecutor(len(cluster.founders)) as pool,
+        ):
+            cold = pool.map(read_cold, cluster.founders)
+            while (began := time.monotonic()) < deadline:
+                number = len(latencies) % requests.KEYS
+                try:
+                    request(connection, "PUT", f"/v1/kv/small/{number}", b"value")
+                    found = request(connection, "GET", f"/v1/kv/{requests.key(number)}", b"")
+                    failed += found != value_of(number, COLD_BYTES)
+                except RuntimeError:
+                    failed += 1
+                latencies.append(time.monotonic() - began)
+                time.sleep(0.01)
+            list(cold)
+    finally:
+        ceph.run("resume-osd")
+    elections = max(status(cluster, name)["term"] for name in cluster.founders) - term
+    yield Result(f"elections while the OSD is paused for {PAUSE_SECONDS} s", elections, 0)
+    detail = f"{len(latencies):,} pairs, the slowest in {max(latencies) * 1000:.0f} ms"
+    yield Result("failed small writes and cached reads in that time", failed, 0, detail)
+
+
+# --- the processes -----------------------------------------------------------------------------------------
+
+
+@dataclass(frozen=True, slots=True)
+class Ceph:
+    directory: Path
+    size_bytes: int
+
+    def run(self, *arguments: str) -> None:
+        environment = {**os.environ, "CEPH_DIR": str(self.directory), "CEPH_OSD_SIZE": str(self.size_bytes)}
+        subprocess.run([CEPH_SCRIPT, *arguments], env=environment, check=True, stdout=subprocess.DEVNULL)
+
+    def url(self, namespace: str) -> str:
+        return f"rados://raftkv/{namespace}?conf={self.directory}/ceph.conf&keyring={self.directory}/client.keyring"
+
+    def rados(self, *arguments: str) -> tuple[str, ...]:
+        """Returns the command line of Ceph's own client."""
+        return "rados", "--conf", f"{self.directory}/ceph.conf", "--pool", "raftkv", *arguments
+
+    @contextmanager
+    def pool(self, namespace: str) -> Iterator[Any]:
+        with (
+            load_binding().Rados(conffile=f"{self.directory}/ceph.conf") as client,
+            client.open_ioctx("raftkv") as pool,
+        ):
+            pool.set_namespace(namespace)
+            yield pool
+
+
+@contextmanager
+def running_ceph(size_bytes: int) -> Iterator[Ceph]:
+    parent = Path(
+        tempfile.mkdtemp(prefix="raftkv-ceph-", dir="/tmp")
+    )  # The paths of its sockets must be short.
+    ceph = Ceph(parent / "c", size_bytes)
+    try:
+        ceph.run("start")
+        # `rados put` writes one object, and the default limit is 128 MiB.
+        ceph.run("ceph", "config", "set", "osd", "osd_max_object_size", str(4 * GIB - MIB))
+        yield ceph
+    finally:
+        ceph.run("reset")
+        shutil.rmtree(parent, ignore_errors=True)
+
+
+@contextmanager
+def running(directory: Path, store: str, *arguments: str) -> Iterator[LocalCluster]:
+    """Runs three nodes, and leaves room for two that join later."""
+    arguments = ("--snapshots", store, "--memory-bytes-max", str(MEMORY_BYTES_MAX), *arguments)
+    with (
+        tempfile.TemporaryDirectory(dir=directory) as data,
+        LocalCluster(
+            Path(data), nodes=5, founders=3, base_port=find_base_port(5), extra_args=arguments
+        ) as cluster,
+    ):
+        cluster.start_all()
+        cluster.wait_ready()
+        try:
+            yield cluster
+        except Exception:
+            for name in cluster.names:
+                print(*cluster.last_log_lines(name), sep="\n")
+            raise
+
+
+def pids(cluster: LocalCluster) -> list[int]:
+    return with_children([pid_of(cluster, name) for name in cluster.founders])
+
+
+def cache(cluster: LocalCluster, name: str, counter: str) -> int:
+    count: int = status(cluster, name)["values"]["cache"][counter]
+    return count
