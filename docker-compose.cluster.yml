@@ -7,11 +7,12 @@
 #
 # Profiles, alone or together:
 #   --profile ceph          a Ceph of one monitor and one OSD. Snapshots and the log go there with
-#                           RAFTKV_SNAPSHOTS=rados://raftkv/cluster in the environment, or in .env
+#                           RAFTKV_SNAPSHOTS=rados://raftkv/cluster in the environment, or in .env.
+#                           With RAFTKV_VALUES_IN_STORE=true it also holds large and cold values
 #   --profile monitoring    Prometheus at http://127.0.0.1:9090, Grafana at http://127.0.0.1:3000
 #
 # Compose reads from the environment, or from .env beside this file: RAFTKV_IMAGE, RAFTKV_SNAPSHOTS,
-# RAFTKV_PORT_N1, _N2, _N3, PROMETHEUS_PORT, GRAFANA_PORT.
+# RAFTKV_VALUES_IN_STORE, RAFTKV_PORT_N1, _N2, _N3, PROMETHEUS_PORT, GRAFANA_PORT.
 #
 # No `version` and no `name`: so that docker-compose 1.29 and docker compose 2 both take this file.
 
@@ -62,6 +63,7 @@ x-environment: &environment
     n3=n3:8401,http://n3:8400
   RAFTKV_SECRET_FILE: /run/raftkv/secret
   RAFTKV_SNAPSHOTS: ${RAFTKV_SNAPSHOTS:-}
+  RAFTKV_VALUES_IN_STORE: ${RAFTKV_VALUES_IN_STORE:-}
   RAFTKV_CEPH_CONF: /run/ceph-client/ceph.conf
   RAFTKV_CEPH_KEYRING: /run/ceph-client/keyring
 

@@ -69,6 +69,8 @@ nav:
       - Status, metrics and logs: reading-a-node.md
       - Backup and restore: backup-and-restore.md
       - Snapshots in Ceph: ceph.md
+      - Values in the store: values-in-store.md
+      - Sizing: sizing.md
   - Security: security.md
   - Performance:
       - Benchmarks: benchmarks.md

@@ -9,17 +9,17 @@ to the clients that keep them alive. Without its lease such a key would never ex
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+import hashlib
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final, Literal, NamedTuple
 
 from raftkv.client import Item as ClientItem
 from raftkv.client.responses import key_bytes, key_text
 from raftkv.kv import record
-from raftkv.kv.machine import Machine
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView
-from raftkv.model import Item
+from raftkv.model import Item, Reference
 
 Kind = Literal["created", "changed", "deleted"]
 PAGE_ITEMS: Final = 1_000
@@ -44,7 +44,9 @@ class Difference(NamedTuple):
 
 
 def stored(item: ClientItem) -> Item:
-    """Converts a client's item to the state machine's representation."""
+    """Converts a client's item to the state machine's representation. Of a large value's reference, only the
+    length and the digest are known."""
+    large = Reference(0, 0, item.size or 0, bytes.fromhex(item.sha256), large=True) if item.sha256 else None
     return Item(
         key_bytes(item.key),
         item.value or b"",
@@ -53,7 +55,21 @@ def stored(item: ClientItem) -> Item:
         item.mod_revision,
         item.version,
         int(item.lease or "0", 16),
+        large,
     )
+
+
+def same_content(one: Item, other: Item) -> bool:
+    """Compares values and content types, without reading the store."""
+    if (one.size, one.content_type) != (other.size, other.content_type):
+        return False
+    if one.reference is None and other.reference is None:
+        return one.value == other.value
+    return _digest(one) == _digest(other)
+
+
+def _digest(item: Item) -> bytes:
+    return hashlib.sha256(item.value).digest() if item.reference is None else item.reference.digest
 
 
 def items_of(view: TableView) -> Iterator[Item]:
@@ -76,7 +92,7 @@ def differences(old: Iterable[Item], new: Iterable[Item]) -> Iterator[Difference
             yield Difference(None, after)
             after = next(news, None)
         else:
-            if (before.value, before.content_type) != (after.value, after.content_type):
+            if not same_content(before, after):
                 yield Difference(before, after)
             before, after = next(olds, None), next(news, None)
 
@@ -106,10 +122,13 @@ class Plan:
                 self.examples.append(each)
 
 
-def operations(writes: Iterable[tuple[Key, int]], then: Machine) -> Iterator[Mapping[str, Any]]:
-    """Yields batch lines, each conditional on the key still having the revision that the plan saw."""
+def operations(
+    writes: Iterable[tuple[Key, int]], then: Callable[[Key], Item | None]
+) -> Iterator[Mapping[str, Any]]:
+    """Yields batch lines, each conditional on the key still having the revision that the plan saw. `then`
+    returns the item to revert to, with its value."""
     for key, revision in writes:
-        item = then.get(key)
+        item = then(key)
         line = {"key": key_text(key), "if_revision": revision}
         if item is None:
             yield {"op": "delete", **line}

@@ -2,7 +2,8 @@
 
 The restored files are checked against the manifest: the state's SHA-256, recomputed from the pages, the
 counts and the state hash. Every node is then compared with the restored state over HTTP: each key, its value,
-its content type and its revisions.
+its content type and its revisions. Values in the store are copied to a scratch store, and the nodes serve
+them from there.
 
 Time passes on the nodes: their first log entry already expires old idempotency records, and keys expire with
 their leases. So a node's hash and key count are compared with the restored state after applying the nodes'
@@ -14,13 +15,15 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import zip_longest
 from pathlib import Path
 
-from cluster.backups.comparison import items_of, stored
+from cluster.backups.comparison import items_of, same_content, stored
 from cluster.backups.restore import local_members, restore_from
+from cluster.backups.values import Destination, has_values
 from cluster.local import LocalCluster, NodeFailed, find_base_port
+from cluster.local.data_directory import own_store
 from raftkv.backup.recovery import Recovered, Target, apply_entry
 from raftkv.client import SyncClient
 from raftkv.config.settings import SETTINGS
@@ -28,6 +31,7 @@ from raftkv.encryption import DiskKeys
 from raftkv.journal.disk import OsDisk
 from raftkv.journal.wal import read_all
 from raftkv.kv.machine import Machine
+from raftkv.model import Item
 from raftkv.node.restore import Restored
 
 READY_SECONDS_MAX = 120.0
@@ -60,17 +64,19 @@ def drill(
     # Clear the settings of any node that this command runs beside: TLS, tokens and the backup store.
     environment = dict.fromkeys(("RAFTKV_CONFIG", *(each.environment for each in SETTINGS)), "")
     environment["RAFTKV_BACKUP_KEY"] = " ".join(key.hex() for key in keys)
-    with LocalCluster(
-        directory,
-        nodes=nodes,
-        base_port=find_base_port(nodes),
-        extra_args=("--encrypt-data-dir",) if keys else (),
-        env=environment,
-    ) as cluster:
+    base_port, values = find_base_port(nodes), Destination(own_store(directory).as_uri())
+    with LocalCluster(directory, nodes=nodes, base_port=base_port) as cluster:
         directories = {name: cluster.node_dir(name) for name in cluster.names}
         members = local_members(cluster)
-        recovered, restored = restore_from(url, target, directories, members, keys=disk_keys, say=say)
-        restored_at = time.monotonic()
+    recovered, restored = restore_from(
+        url, target, directories, members, keys=disk_keys, values=values, say=say
+    )
+    restored_at = time.monotonic()
+    arguments = ["--encrypt-data-dir"] if keys else []
+    arguments += ["--snapshots", values.url] if has_values(recovered.machine) else []
+    with LocalCluster(
+        directory, nodes=nodes, base_port=base_port, extra_args=arguments, env=environment
+    ) as cluster:
         cluster.start_all()
         cluster.wait_ready(timeout_s=READY_SECONDS_MAX)
         ready_at = time.monotonic()
@@ -150,6 +156,11 @@ def _first_difference(machine: Machine, client: SyncClient) -> str:
         for wanted, there in zip_longest(expected, found):
             if wanted is None or there is None:
                 return f"{'more' if wanted is None else 'fewer'} keys"
-            if wanted != there:
+            same_metadata = _without_value(wanted) == _without_value(there)
+            if not same_metadata or not same_content(wanted, there):
                 return f"differs under {wanted.key!r}"
     return ""
+
+
+def _without_value(item: Item) -> Item:
+    return replace(item, value=b"", reference=None)

@@ -14,6 +14,7 @@ from typing import Any
 
 from cluster.backups.etcd_snapshot import read_snapshot, snapshot_path
 from cluster.backups.progress import ProgressBar
+from cluster.backups.values import Destination, copy_to_cluster, has_values
 from cluster.local import LocalCluster
 from raftkv.backup import restore_plan
 from raftkv.backup.bucket_url import open_bucket
@@ -24,7 +25,7 @@ from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import BadRequest, Fatal
 from raftkv.model import Member, Membership
 from raftkv.node.restore import Restored, membership_of, refuse_unless_empty, restore
-from raftkv.peers.identity import unfinished_claimant
+from raftkv.peers.identity import draw_id, unfinished_claimant
 from raftkv.snapshot.codec import time_of
 
 CLUSTER_ID = re.compile(r"[0-9a-f]{32}")
@@ -52,6 +53,7 @@ def restore_from(
     *,
     keys: DiskKeys = NOT_ENCRYPTED,
     new_cluster: str = "",
+    values: Destination | None = None,
     say: Callable[[str], None],
 ) -> tuple[Recovered, Restored]:
     """`keys` decrypt the store, and determine how the directories are encrypted. `say` receives reports of
@@ -59,6 +61,8 @@ def restore_from(
 
     With `new_cluster`, other machines may restore other members of the same cluster. The store therefore
     holds a shared plan, and records which members have been restored (`restore_plan`).
+
+    Values in the store are copied to `values`, by default within the store at `url`.
     """
     for directory in directories.values():  # fail before spending minutes on reading
         refuse_unless_empty(directory, alone=len(directories) == 1)
@@ -70,19 +74,42 @@ def restore_from(
             cluster = new_cluster and _id_for_state(new_cluster, recovered)
             return recovered, _write(recovered, directories, members, bar, cluster=cluster, disk_keys=keys)
     with open_store(url, keys.keys) as remote, ProgressBar(say) as bar:
-        if not new_cluster:
+        if new_cluster:
+            for name, directory in directories.items():
+                claimant = unfinished_claimant(directory)
+                restore_plan.refuse_if_claimed(remote.bucket, new_cluster, name, claimant)
+            recovered = _read_as_planned(remote, target, membership_of(new_cluster, members), bar)
+        else:
             recovered = _read(remote, target, bar)
-            return recovered, _write(recovered, directories, members, bar, disk_keys=keys)
-        for name, directory in directories.items():
-            restore_plan.refuse_if_claimed(remote.bucket, new_cluster, name, unfinished_claimant(directory))
-        recovered = _read_as_planned(remote, target, membership_of(new_cluster, members), bar)
 
         def claim(name: str, claimant: str) -> None:
-            restore_plan.claim_member(remote.bucket, new_cluster, name, claimant, directories[name])
+            if new_cluster:
+                restore_plan.claim_member(remote.bucket, new_cluster, name, claimant, directories[name])
 
+        cluster = prepare_store(recovered, url, values or Destination(url), keys.keys, bar, new_cluster)
         return recovered, _write(
-            recovered, directories, members, bar, cluster=new_cluster, disk_keys=keys, claim=claim
+            recovered, directories, members, bar, cluster=cluster, disk_keys=keys, claim=claim
         )
+
+
+def prepare_store(
+    recovered: Recovered,
+    source_url: str,
+    values: Destination,
+    keys: Sequence[bytes],
+    bar: ProgressBar,
+    new_cluster: str = "",
+) -> str:
+    """Returns the new cluster's id once its store has the values, if there are any. Raises RaftkvError."""
+    cluster, shared = new_cluster or draw_id(), bool(new_cluster)
+    if has_values(recovered.machine):
+        with open_store(source_url, keys) as source, open_store(values.url, keys) as target:
+            if shared and not target.has_copied_values(cluster):
+                _refuse_used_id(target, cluster)
+            copy_to_cluster(
+                recovered, source, target, cluster, bar, skip_lost=values.skip_lost, shared=shared
+            )
+    return cluster
 
 
 def _id_for_state(new_cluster: str, recovered: Recovered) -> str:

@@ -25,12 +25,13 @@ from cluster.commands.output import print_json, print_table
 from cluster.commands.past import changes, diff, export, revert
 from cluster.commands.store import cluster_option, opened, published, store_option
 from raftkv.backup.encrypted import EncryptedBucket
-from raftkv.backup.moments import Moment, text_of
+from raftkv.backup.moments import Moment, NotRestorable, text_of
 from raftkv.backup.ranges import object_name
-from raftkv.backup.recovery import History, choose_cluster
+from raftkv.backup.recovery import History, Target, choose_cluster
 from raftkv.backup.store import RECORD, BackupStore
 from raftkv.client import SyncClient
 from raftkv.errors import BadRequest, SnapshotDamaged, SnapshotMissing
+from raftkv.values.objects import Objects
 
 ENDED_MS = 3_600_000  # a cluster idle this long has stopped, or doesn't archive its log every second
 ID_DIGITS_MIN = 8
@@ -206,7 +207,8 @@ def new_key() -> None:
 def rekey(url: str) -> None:
     """Encrypt everything in the store with the first backup key, so that the older ones can go.
 
-    Restart all nodes with the new first key before that.
+    Restart all nodes with the new first key before that. A mirror is a store of its own, so run this for it
+    too.
     """
     changed, damaged = 0, False
     with opened(url) as store:
@@ -214,7 +216,16 @@ def rekey(url: str) -> None:
             raise click.UsageError("give the new and the old keys with --backup-key-file")
         if not store.clusters():
             raise SnapshotMissing(f"there is no snapshot and no log in {store.url}")
-        for name in sorted(_names(store)):
+        names = _names(store)
+        for cluster in store.clusters():
+            try:
+                names |= _names_of_values(store, cluster, names)
+            except (NotRestorable, SnapshotDamaged, SnapshotMissing) as error:
+                damaged = True
+                click.echo(
+                    f"DAMAGED only the listed values of cluster {cluster} are rekeyed: {error}", err=True
+                )
+        for name in sorted(names):
             try:
                 changed += store.bucket.rekey(name)
             except SnapshotDamaged as error:
@@ -229,9 +240,14 @@ def rekey(url: str) -> None:
     epilog="Example: raftkv backup remove-cluster 7c0ffee1 --from rados://raftkv/prod",
 )
 @click.argument("name", metavar="ID")
+@click.option(
+    "--delete-values",
+    is_flag=True,
+    help="Also delete the values that the cluster keeps in the store. Its nodes' disks have no copy of them.",
+)
 @store_option
 @yes_option
-def remove_cluster(name: str, url: str, yes: bool) -> None:
+def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
     """Delete all backups of a cluster that no longer exists.
 
     ID is the cluster's, or its beginning, as `raftkv backup status` shows it.
@@ -239,7 +255,9 @@ def remove_cluster(name: str, url: str, yes: bool) -> None:
     if len(name) < ID_DIGITS_MIN:  # an empty script variable would match the only cluster
         raise click.UsageError(f"ID {name!r} is too short; give at least {ID_DIGITS_MIN} digits")
     with opened(url) as store:
-        history = History(store, choose_cluster(store, name))
+        # A restored cluster that never ran has only values, and is not listed.
+        unlisted = _STORE_ID.fullmatch(name) and store.bucket.names(Objects(store.bucket, name).prefix)
+        history = History(store, name if unlisted else choose_cluster(store, name))
         cluster, snapshots = history.cluster, history.catalogue.snapshots
         pinned = [each.snapshot for each in snapshots if each.pinned]
         if pinned:
@@ -255,10 +273,18 @@ def remove_cluster(name: str, url: str, yes: bool) -> None:
                 f"the store has no log of cluster {cluster}, so nothing tells whether it still runs: if it "
                 "has ended, add --yes"
             )
+        names = store.bucket.names("")
+        values = [each for each in names if each.startswith(Objects(store.bucket, cluster).prefix)]
+        if values and not delete_values:
+            raise BadRequest(
+                f"cluster {cluster} keeps values in this store, and a stopped cluster still needs them. If "
+                "it will never start again, add --delete-values"
+            )
         newest = text_of(newest_ms) if newest_ms else "an unknown time"
-        confirm(f"Delete all backups of cluster {cluster}, the newest from {newest}?", yes=yes)
-        listed = {each for each in store.bucket.names("") if each.startswith(f"{cluster}.")}
-        store.forget(cluster, listed | _names_of(history))
+        what = "values and backups" if values else "backups"
+        confirm(f"Delete all {what} of cluster {cluster}, the newest from {newest}?", yes=yes)
+        listed = {each for each in names if each.startswith(f"{cluster}.")}
+        store.forget(cluster, [*values, *(listed | _names_of(history))])
 
 
 def _names(store: BackupStore) -> set[str]:
@@ -267,10 +293,20 @@ def _names(store: BackupStore) -> set[str]:
     return {RECORD}.union(store.bucket.names(""), *known)
 
 
+def _names_of_values(store: BackupStore, cluster: str, listed: set[str]) -> set[str]:
+    """Returns the names of the values' parts according to the newest state, if the cluster has any."""
+    objects = Objects(store.bucket, cluster)
+    scrubbed = store.bucket.load(f"{cluster}.scrub") is not None
+    if not scrubbed and not any(name.startswith(objects.prefix) for name in listed):
+        return set()
+    table = History(store, cluster).state(Target()).machine.objects
+    return {name for each in table.scan() for name in objects.part_names(each.number, each.size)}
+
+
 def _names_of(history: History) -> set[str]:
     """Returns the names of the objects in the cluster's catalogue."""
     cluster = history.cluster
-    found = {f"{cluster}.catalogue", f"{cluster}.log"}
+    found = {f"{cluster}.{register}" for register in ("catalogue", "log", "copied", "mirror", "scrub")}
     for upload in history.catalogue.snapshots:
         found.update(upload.objects())
     for stretch in history.catalogue.log:

@@ -9,7 +9,9 @@ from __future__ import annotations
 import asyncio
 import shlex
 import sys
-from collections.abc import Callable
+import tempfile
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial, wraps
 from pathlib import Path
@@ -27,6 +29,7 @@ from cluster.backups.comparison import (
     stored,
 )
 from cluster.backups.progress import ProgressBar
+from cluster.backups.values import with_value
 from cluster.commands.connection import (
     EXIT_NOT_FOUND,
     EXIT_OTHER,
@@ -49,10 +52,13 @@ from raftkv.backup.moments import NotRestorable, text_of
 from raftkv.backup.recovery import History, Recovered, Reporter, Target, read_history
 from raftkv.client import BadRequest, Client, ClientError, LineResult, PreconditionFailed
 from raftkv.client.responses import key_bytes, key_text
+from raftkv.errors import RaftkvError
 from raftkv.kv.machine import Machine, prefix_end
 from raftkv.kv.record import Key
 from raftkv.kv.table import TableView
 from raftkv.model import Item, key_fields
+from raftkv.values.copying import read_pieces
+from raftkv.values.objects import Objects
 from raftkv.wire.responses import encode_json, envelope
 
 KEYS_TOLD_MAX: Final = 10  # the number of skipped keys that are listed
@@ -105,9 +111,13 @@ def _tell_newest(history: History, target: Target, say: Reporter) -> None:
         say(f"the store has what was written up to {text_of(history.as_of_ms)}")
 
 
-def _state(url: str, target: Target) -> Recovered:
-    with opened(url) as store, _bar() as bar:
-        return read_history(store, target.cluster, lambda history: history.state(target), bar.say, bar.show)
+@contextmanager
+def _state(url: str, target: Target) -> Iterator[tuple[Recovered, Objects]]:
+    """Yields the state, and the objects that hold its values."""
+    with opened(url) as store:
+        with _bar() as bar:
+            found = read_history(store, target.cluster, lambda each: each.state(target), bar.say, bar.show)
+        yield found, Objects(store.bucket, found.cluster)
 
 
 # --- the commands ------------------------------------------------------------------------------------------
@@ -130,12 +140,12 @@ def export(keys: Keys, path: Path | None, url: str, target: Target) -> None:
 
     It needs no running cluster. Without KEY and --prefix, it writes all keys.
     """
-    found = _state(url, target)
-    if len(keys.words) == 1 and found.machine.get(keys.start) is None:
-        click.echo(f"raftkv: {escaped(key_text(keys.start))} did not exist at that moment", err=True)
-        sys.exit(EXIT_NOT_FOUND)
-    items = items_of(keys.of(found))
-    save((encode_json(envelope(item)) + b"\n" for item in items), path)
+    with _state(url, target) as (found, objects):
+        if len(keys.words) == 1 and found.machine.get(keys.start) is None:
+            click.echo(f"raftkv: {escaped(key_text(keys.start))} did not exist at that moment", err=True)
+            sys.exit(EXIT_NOT_FOUND)
+        items = (with_value(item, objects) for item in items_of(keys.of(found)))
+        save((encode_json(envelope(item)) + b"\n" for item in items), path)
 
 
 @click.command(
@@ -158,24 +168,29 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
     Keys with the same value at both moments are left out. With -o json, one key a line.
     """
 
-    def read(history: History) -> tuple[TableView, TableView]:
+    def read(history: History) -> tuple[TableView, TableView, str]:
         _tell_newest(history, end, bar.say)
         before = history.state(begin)
         old = keys.of(before)
-        return old, keys.of(history.state(end, before))
+        return old, keys.of(history.state(end, before)), history.cluster
 
-    with opened(url) as store, _bar() as bar:
+    with opened(url) as store:
         try:
-            old, new = read_history(store, cluster, read, bar.say, bar.show)
+            with _bar() as bar:
+                old, new, cluster = read_history(store, cluster, read, bar.say, bar.show)
         except NotRestorable as error:
             click.echo(f"raftkv: {error}".replace("--to-index ", "index:"), err=True)
             sys.exit(EXIT_OTHER)
-    found = differences(items_of(old), items_of(new))
-    if output == "json":
-        for each in found:
-            print_json(_document(each))
-    else:
-        print_table(("change", "key", "old", "new"), map(_row, found))
+        objects = Objects(store.bucket, cluster)
+        found = (
+            Difference(*(None if item is None else with_value(item, objects) for item in each))
+            for each in differences(items_of(old), items_of(new))
+        )
+        if output == "json":
+            for each in found:
+                print_json(_document(each))
+        else:
+            print_table(("change", "key", "old", "new"), map(_row, found))
 
 
 def _document(each: Difference) -> dict[str, Any]:
@@ -184,7 +199,13 @@ def _document(each: Difference) -> dict[str, Any]:
 
 
 def _row(each: Difference) -> tuple[str, ...]:
-    return each.kind, key_text(each.key), *(preview(None if item is None else item.value) for item in each)
+    return each.kind, key_text(each.key), *map(_preview, each)
+
+
+def _preview(item: Item | None) -> str:
+    if item is None:
+        return ""
+    return preview(item.value) if item.reference is None else f"<{item.size} bytes>"
 
 
 @click.command(
@@ -308,8 +329,7 @@ def revert(
     if target == Target(cluster=target.cluster):
         raise click.UsageError("say which moment: --to-time, --to-revision, --to-index or --id")
     connect = partial(Client, endpoints, timeout_s=timeout_s, **client_settings())
-    found = _state(url, target)
-    with exit_on_error():
+    with _state(url, target) as (found, objects), exit_on_error():
         made, cluster = asyncio.run(_compared(connect, keys, found.machine, Plan(only_missing)))
         _show(made)
         done = _Writing(made)
@@ -317,7 +337,7 @@ def revert(
             if cluster != found.cluster:
                 _tell_other_cluster(found.cluster, cluster, yes=yes)
             confirm(f"Write this to the cluster at {', '.join(endpoints)}?", yes=yes)
-            asyncio.run(_write(connect, found.machine, done))
+            asyncio.run(_write(connect, found.machine, objects, done))
     print_done(output, written=done.written, left_alone=done.left_alone, refused=done.refused)
     if done.left_alone or done.refused:
         sys.exit(EXIT_PRECONDITION if done.left_alone else EXIT_USAGE)
@@ -350,14 +370,45 @@ async def _compared(connect: Callable[[], Client], keys: Keys, then: Machine, ma
     return made, cluster
 
 
-async def _write(connect: Callable[[], Client], then: Machine, done: _Writing) -> None:
+async def _write(connect: Callable[[], Client], then: Machine, objects: Objects, done: _Writing) -> None:
+    small: list[tuple[Key, int]] = []
+    large: list[tuple[Item, int]] = []
+    for key, revision in done.plan.writes:
+        item = then.get(key)
+        if item is not None and item.reference is not None and item.reference.large:
+            large.append((item, revision))
+        else:
+            small.append((key, revision))
+
+    def fetched(key: Key) -> Item | None:
+        item = then.get(key)
+        return None if item is None else with_value(item, objects)
+
+    def on_result(result: LineResult) -> None:
+        done.count(small[result.number - 1][0], result.error)
+
     with done.progress:
         async with connect() as client:
             try:
-                await client.batch(operations(done.plan.writes, then), done.on_result)
-            except (ClientError, asyncio.CancelledError):  # Ctrl-C cancels it
+                await client.batch(operations(small, fetched), on_result)
+                for item, revision in large:
+                    done.count(item.key, await _upload(client, item, revision, objects))
+            except (ClientError, RaftkvError, asyncio.CancelledError):  # Ctrl-C cancels it
                 click.echo(f"{done.written} keys were written. Run this again for the others", err=True)
                 raise
+
+
+async def _upload(client: Client, item: Item, revision: int, objects: Objects) -> ClientError | None:
+    """Writes a large value through a temporary file, so that the client can retry the upload."""
+    assert item.reference is not None
+    with tempfile.TemporaryFile() as file:
+        await asyncio.to_thread(file.writelines, read_pieces(objects, item.reference))
+        file.seek(0)
+        try:
+            await client.put(key_text(item.key), file, content_type=item.content_type, if_revision=revision)
+        except ClientError as error:
+            return error
+    return None
 
 
 def _show(made: Plan) -> None:
@@ -380,21 +431,20 @@ class _Writing:
     refused: int = 0
     progress: Progress = field(default_factory=lambda: Progress("revert", "keys"))
 
-    def on_result(self, result: LineResult) -> None:
-        match result.error:
+    def count(self, key: Key, error: ClientError | None) -> None:
+        match error:
             case None:
                 self.written += 1
                 self.progress.show(self.written)
             case PreconditionFailed():
                 self.left_alone += 1
-                self._tell(result, self.left_alone, "left alone: it was written meanwhile")
-            case BadRequest() as error:
+                self._tell(key, self.left_alone, "left alone: it was written meanwhile")
+            case BadRequest():
                 self.refused += 1
-                self._tell(result, self.refused, describe(error))
-            case error:
+                self._tell(key, self.refused, describe(error))
+            case _:
                 raise error
 
-    def _tell(self, result: LineResult, count: int, text: str) -> None:
+    def _tell(self, key: Key, count: int, text: str) -> None:
         if count <= KEYS_TOLD_MAX:
-            key, _ = self.plan.writes[result.number - 1]
             self.progress.tell(f"{escaped(key_text(key))}: {text}")

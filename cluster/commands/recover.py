@@ -6,8 +6,17 @@ from pathlib import Path
 
 import click
 
+from cluster.backups.progress import ProgressBar
+from cluster.backups.restore import prepare_store
+from cluster.backups.values import Destination, has_values, snapshots_argument
 from cluster.commands.restore import members_of
-from cluster.commands.store import backup_key_option, disk_keys, encrypt_option, exit_on_refusal
+from cluster.commands.store import (
+    backup_key_option,
+    disk_keys,
+    encrypt_option,
+    exit_on_refusal,
+    skip_lost_option,
+)
 from raftkv.errors import BadRequest
 from raftkv.node.restore import refuse_unless_empty, restore
 from raftkv.node.salvage import Salvaged, read_salvaged
@@ -56,9 +65,25 @@ Then add two new machines, and start their nodes with --join:
     metavar="NAME=RAFT,URL",
     help="A member of the new cluster, as for `raftkv serve`. One is enough: add others later.",
 )
+@click.option(
+    "--snapshots",
+    default="",
+    envvar="RAFTKV_SNAPSHOTS",
+    show_envvar=True,
+    metavar="URL",
+    help="The cluster's store, if it keeps values there. The new cluster gets its own copy of them there.",
+)
+@skip_lost_option
 @backup_key_option
 @encrypt_option
-def recover(unsafe: bool, sources: tuple[Path, ...], data_dir: Path, member: tuple[str, ...]) -> None:
+def recover(
+    unsafe: bool,
+    sources: tuple[Path, ...],
+    data_dir: Path,
+    member: tuple[str, ...],
+    snapshots: str,
+    skip_lost: bool,
+) -> None:
     """Build a new cluster from the disks that are left after a majority is lost. The old directories are
     kept.
 
@@ -75,16 +100,21 @@ def recover(unsafe: bool, sources: tuple[Path, ...], data_dir: Path, member: tup
             refuse_unless_empty(directory)
         keys = disk_keys()
         best = _best([read_salvaged(source, keys) for source in sources])
-        restored = restore(best.recovered, directories, members, disk_keys=keys)
+        machine, values = best.recovered.machine, Destination(snapshots, skip_lost)
+        if has_values(machine) and not snapshots:
+            raise BadRequest("this cluster keeps values in its store: name that store with --snapshots URL")
+        with ProgressBar(click.echo) as bar:
+            cluster = prepare_store(best.recovered, snapshots, values, keys.keys, bar)
+        restored = restore(best.recovered, directories, members, cluster=cluster, disk_keys=keys)
     click.echo(_WARNING)
-    machine = best.recovered.machine
     click.echo(
         f"taken: {best.directory}, index {best.last[1]} of term {best.last[0]}, revision {machine.revision}, "
         f"{machine.keys} keys; known there to be committed: index {best.committed}"
     )
     click.echo(f"made: cluster {restored.membership.cluster} of {', '.join(directories)}")
+    store = snapshots_argument(machine, values)
     for name, directory in directories.items():
-        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory} …")
+        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store} …")
     click.echo("Keep the old data directories until you have checked the new cluster.")
 
 

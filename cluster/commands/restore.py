@@ -3,25 +3,31 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Callable
 from pathlib import Path
 
 import click
 
 from cluster.backups.restore import CLUSTER_ID, local_members, restore_from
+from cluster.backups.values import Destination, snapshots_argument
 from cluster.commands.store import (
     disk_keys,
     encrypt_option,
     exit_on_refusal,
+    skip_lost_option,
     store_option,
     target_options,
 )
 from cluster.local import LocalCluster
-from cluster.local.data_directory import NODES_MAX, claimed, shape_of
+from cluster.local.data_directory import NODES_MAX, claimed, own_store, shape_of
 from raftkv.backup.recovery import Target
 from raftkv.config.load import load
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.model import Member
+
+# Restores the members' directories, and returns the arguments that their nodes need in addition.
+_Write = Callable[[dict[str, Path], tuple[Member, ...]], str]
 
 
 def _use_config(ctx: click.Context, option: click.Parameter, path: Path | None) -> None:
@@ -35,6 +41,7 @@ def _use_config(ctx: click.Context, option: click.Parameter, path: Path | None) 
     os.environ.update(store_environment(config))
     defaults = {
         "url": config.snapshots,
+        "snapshots": config.snapshots,
         "backup_key_file": config.backup_key_file,
         "encrypt_data_dir": config.encrypt_data_dir,
         "data_dir": config.data_dir,
@@ -96,6 +103,13 @@ store can't be reached, 1 this state can't be restored, or anything else."""
     help="32 new hex digits, the same on every machine, when members are restored one by one. All get the "
     "state that the first one found. [default: random]",
 )
+@click.option(
+    "--snapshots",
+    metavar="URL",
+    help="The new cluster's store, to which values in the store are copied. [default: that of --from; for "
+    "`raftkv up`, DATA_DIR/store]",
+)
+@skip_lost_option
 def restore(
     url: str,
     target: Target,
@@ -105,6 +119,8 @@ def restore(
     base_port: int | None,
     only: str | None,
     new_cluster_id: str,
+    snapshots: str | None,
+    skip_lost: bool,
 ) -> None:
     """Restore a backup into the data directories of a new cluster.
 
@@ -124,11 +140,26 @@ def restore(
         )
     if member and (nodes or base_port):
         raise click.UsageError("--member names the members; --nodes and --base-port are for `raftkv up`")
+    values = Destination(snapshots or (url if member else own_store(data_dir).as_uri()), skip_lost)
+
+    def write(directories: dict[str, Path], members: tuple[Member, ...]) -> str:
+        recovered, _ = restore_from(
+            url,
+            target,
+            directories,
+            members,
+            keys=disk_keys(),
+            new_cluster=new_cluster_id,
+            values=values,
+            say=click.echo,
+        )
+        return snapshots_argument(recovered.machine, values) if member or snapshots else ""
+
     with exit_on_refusal():
         if member:
-            _restore_members(url, target, data_dir, members_of(member), only, new_cluster_id)
+            _restore_members(write, data_dir, members_of(member), only)
         else:
-            _restore_local(url, target, data_dir, nodes, base_port, new_cluster_id)
+            _restore_local(write, data_dir, nodes, base_port)
 
 
 def members_of(texts: tuple[str, ...]) -> tuple[Member, ...]:
@@ -139,34 +170,23 @@ def members_of(texts: tuple[str, ...]) -> tuple[Member, ...]:
     return members
 
 
-def _restore_members(
-    url: str, target: Target, data_dir: Path, members: tuple[Member, ...], only: str | None, new_cluster: str
-) -> None:
+def _restore_members(write: _Write, data_dir: Path, members: tuple[Member, ...], only: str | None) -> None:
     directories = {member.name: data_dir / member.name for member in members}
     if only is not None:
         if only not in directories:
             raise click.UsageError(f"--only {only} is none of {', '.join(directories)}")
         directories = {only: data_dir}
-    _restore(url, target, directories, members, new_cluster)
+    store = write(directories, members)
     for name, directory in directories.items():
-        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory} …")
+        click.echo(f"  {name}: raftkv serve --name {name} --data-dir {directory}{store} …")
     click.echo("Start the members with the same --member list and a secret file as before.")
 
 
-def _restore_local(
-    url: str, target: Target, data_dir: Path, nodes: int | None, base_port: int | None, new_cluster: str
-) -> None:
+def _restore_local(write: _Write, data_dir: Path, nodes: int | None, base_port: int | None) -> None:
     with claimed(data_dir):
         shape = shape_of(data_dir, nodes, base_port)
         with LocalCluster(data_dir, nodes=shape.nodes, base_port=shape.base_port, tls=shape.tls) as local:
             directories = {name: local.node_dir(name) for name in local.names}
             members = local_members(local)
-        _restore(url, target, directories, members, new_cluster)
-    click.echo(f"Start it with: raftkv up --data-dir {data_dir}")
-
-
-def _restore(
-    url: str, target: Target, directories: dict[str, Path], members: tuple[Member, ...], new_cluster: str
-) -> None:
-    keys = disk_keys()
-    restore_from(url, target, directories, members, keys=keys, new_cluster=new_cluster, say=click.echo)
+        store = write(directories, members)
+    click.echo(f"Start it with: raftkv up --data-dir {data_dir}{store}")

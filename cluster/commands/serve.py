@@ -148,9 +148,13 @@ def _check(config: Config) -> int:
     from raftkv.server.wiring import store_environment
 
     findings = check(config)
-    if config.snapshots is not None and tries_this_machine(config):
-        open_store = partial(open_bucket, config.snapshots, store_environment(config), config.backup_keys)
+    for url in filter(None, (config.snapshots, config.mirror) if tries_this_machine(config) else ()):
+        open_store = partial(open_bucket, url, store_environment(config), config.backup_keys)
         findings.errors += (each.detail for each in check_store(open_store) if each.state == "fail")
+    if config.values_in_store and config.mirror is None:
+        findings.warnings.append(
+            "the store will hold the only copy of large and cold values: consider --mirror"
+        )
     for warning in findings.warnings:
         click.echo(f"raftkv serve: warning: {warning}", err=True)
     for error in findings.errors:

@@ -16,9 +16,11 @@ import click
 
 from cluster.backups.drill import drill
 from cluster.backups.node_snapshots import NodeReader
+from cluster.backups.progress import ProgressBar
+from cluster.backups.values import state_with_values
 from cluster.commands.connection import EXIT_OTHER, confirm, output_option, with_client, yes_option
 from cluster.commands.group import Group
-from cluster.commands.output import print_json, print_table
+from cluster.commands.output import escaped, print_json, print_table
 from cluster.commands.store import (
     backup_key_option,
     backup_keys,
@@ -36,11 +38,14 @@ from raftkv.backup.recovery import Target, choose_cluster
 from raftkv.backup.snapshots import PublishedSnapshots
 from raftkv.backup.store import BackupStore
 from raftkv.client import BadRequest, ClientError, NotFound, SyncClient
-from raftkv.errors import SnapshotMissing
+from raftkv.client.responses import key_text
+from raftkv.errors import SnapshotDamaged, SnapshotMissing
 from raftkv.rest.schemas import describe_snapshot, inspect_snapshot
 from raftkv.snapshot.codec import Manifest, cluster_of, time_of
 from raftkv.snapshot.loader import verify as verify_everything
 from raftkv.snapshot.store import Reader
+from raftkv.values.copying import copy_values, describe_lost, lost_keys, verify_values
+from raftkv.values.objects import Objects
 
 _COLUMNS = ("id", "index", "term", "revision", "time", "keys", "bytes")
 _ID = click.argument("name", metavar="ID")
@@ -71,6 +76,9 @@ class _Snapshots(Protocol):
     def inspect(self, name: str) -> Mapping[str, Any]: ...
     def verify(self, name: str) -> Mapping[str, Any]: ...
     def reader(self, name: str) -> tuple[Reader, Manifest]: ...
+    def objects(self, cluster: str) -> Objects:
+        """Returns the objects that hold the cluster's values."""
+
     def prune(self, keep: int) -> tuple[Sequence[str], int]:
         """Returns the deleted ids, and the number of unfinished snapshots that were removed."""
 
@@ -95,6 +103,9 @@ class _OfNodes:
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         reader = NodeReader(self._client)
         return reader, reader.manifest(self._resolved(name))
+
+    def objects(self, cluster: str) -> Objects:
+        raise click.UsageError("this snapshot refers to values in the store: name that store with --from URL")
 
     def prune(self, keep: int) -> tuple[Sequence[str], int]:
         gone = []
@@ -149,7 +160,19 @@ class _OfStore:
         return inspect_snapshot(self._find(name))
 
     def verify(self, name: str) -> Mapping[str, Any]:
-        return describe_snapshot(verify_everything(self._snapshots, self._find(name).id))
+        manifest = verify_everything(self._snapshots, self._find(name).id)
+        machine, objects = state_with_values(self._snapshots, manifest), self.objects(manifest.cluster)
+        if machine is not None:
+            with ProgressBar(click.echo) as bar:
+                lost = verify_values(machine, objects, bar.show)
+            if lost:
+                for key in lost_keys(machine, objects, lost):
+                    click.echo(f"lost: {escaped(key_text(key))}")
+                raise SnapshotDamaged(describe_lost(machine, objects, lost))
+        return describe_snapshot(manifest)
+
+    def objects(self, cluster: str) -> Objects:
+        return Objects(self._store.bucket, cluster)
 
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         return self._snapshots, self._find(name)
@@ -255,7 +278,11 @@ Examples:
 @_ID
 @_with_snapshots
 def verify(name: str, snapshots: _Snapshots) -> None:
-    """Read a snapshot back and check every hash. With --from, also load every record."""
+    """Read a snapshot back and check every hash.
+
+    With --from, also load every record, read the values in the store, and list the keys whose values are
+    lost.
+    """
     began = time.monotonic()
     document = snapshots.verify(name)
     seconds = time.monotonic() - began
@@ -276,7 +303,8 @@ Examples:
 def download(name: str, directory: Path, snapshots: _Snapshots) -> None:
     """Copy a snapshot into DIRECTORY and verify it. DIRECTORY is then a store: --from file:///DIRECTORY.
 
-    The latest snapshot may be old: `raftkv snapshot create` takes a new one.
+    The latest snapshot may be old: `raftkv snapshot create` takes a new one. Values in the store are copied
+    too, which needs --from.
 
     Nodes without a store have snapshots of their own: name the node with --endpoints. --timeout applies to
     each chunk.
@@ -284,6 +312,13 @@ def download(name: str, directory: Path, snapshots: _Snapshots) -> None:
     target = directory.absolute().as_uri()
     with opened(target) as store:
         reader, manifest = snapshots.reader(name)
+        if (machine := state_with_values(reader, manifest)) is not None:
+            objects = snapshots.objects(manifest.cluster)
+            store.identify(manifest.cluster, None)
+            with ProgressBar(click.echo) as bar:
+                lost = copy_values(machine, objects, Objects(store.bucket, manifest.cluster), bar.show)
+            if lost:
+                raise SnapshotDamaged(describe_lost(machine, objects, lost))
         copy = PublishedSnapshots(store, manifest.cluster)
         copy.copy(reader, manifest.id)
         verify_everything(copy, manifest.id)

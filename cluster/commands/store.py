@@ -115,6 +115,16 @@ def disk_keys() -> DiskKeys:
     return keys
 
 
+def skip_lost_option(command: _Command) -> _Command:
+    return click.option(
+        "--skip-lost-values",
+        "skip_lost",
+        is_flag=True,
+        help="Continue if values in the store are missing or damaged. Their keys can't be read until they "
+        "are written again.",
+    )(command)
+
+
 def cluster_option(command: _Command) -> _Command:
     return click.option(
         "--cluster",

@@ -25,7 +25,7 @@ from typing import Any
 import click
 
 from cluster.local import LocalCluster
-from cluster.local.data_directory import NODES_MAX, claimed, refuse_taken_ports, shape_of
+from cluster.local.data_directory import NODES_MAX, claimed, own_store, refuse_taken_ports, shape_of
 from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 
@@ -61,6 +61,7 @@ class _View:
     epilog="""\b
 Examples:
   raftkv up
+  raftkv up --values-in-store
   raftkv up --data-dir /tmp/trial --nodes 5 --base-port 9400
   raftkv up --restore-from rados://raftkv/prod --snapshots rados://raftkv/prod-2
   curl -X PUT --data-binary world http://127.0.0.1:8410/v1/kv/hello"""
@@ -96,6 +97,11 @@ Examples:
     help="Backup store: file:///PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE. [default: none]",
 )
 @click.option(
+    "--values-in-store",
+    is_flag=True,
+    help="Keep large and cold values in the store, which is DATA_DIR/store unless --snapshots names one.",
+)
+@click.option(
     "--restore-from",
     metavar="URL",
     help="First restore the newest state of this store, into an empty DATA_DIR. See also `raftkv restore`.",
@@ -122,6 +128,7 @@ def up(
     tls: bool | None,
     auth: bool | None,
     snapshots: str | None,
+    values_in_store: bool,
     restore_from: str | None,
     cluster: str,
     backup_key_file: Path | None,
@@ -136,25 +143,30 @@ def up(
             SETTING_BY_NAME["snapshots"].parse(snapshots)
         except ConfigError as error:
             raise click.UsageError(str(error)) from None
-        serve_arguments = ("--snapshots", snapshots, *serve_arguments)
+    if values_in_store:
+        serve_arguments = ("--values-in-store", *serve_arguments)
     if backup_key_file is not None:
         serve_arguments = ("--backup-key-file", str(backup_key_file), *serve_arguments)
     with claimed(data_dir):
         shape = shape_of(data_dir, nodes, base_port, tls, auth)
         refuse_taken_ports(shape.base_port, shape.nodes)
+        store = own_store(data_dir)
+        if restore_from is not None:
+            with LocalCluster(data_dir, nodes=shape.nodes, base_port=shape.base_port, tls=shape.tls) as local:
+                _restore(local, restore_from, cluster, backup_key_file, snapshots or store.as_uri())
+        if snapshots is not None or values_in_store or (store / "objects").is_dir():
+            serve_arguments = ("--snapshots", snapshots or store.as_uri(), *serve_arguments)
         with LocalCluster(
             data_dir,
             nodes=shape.nodes,
             base_port=shape.base_port,
             extra_args=serve_arguments,
-            env={"RAFTKV_SNAPSHOTS": ""},  # the user's value may name another cluster's store
+            env={"RAFTKV_SNAPSHOTS": "", "RAFTKV_MIRROR": ""},  # These may name another cluster's stores.
             tls=shape.tls,
             auth=shape.auth,
         ) as local:
             if shape.tls:
                 _renew_certificates(local.tls_dir)
-            if restore_from is not None:
-                _restore(local, restore_from, cluster, backup_key_file)
             sys.exit(_Supervisor(local).run())
 
 
@@ -166,8 +178,9 @@ def _renew_certificates(directory: Path) -> None:
         say(f"new certificates for {', '.join(renewed)}: the old ones have expired or soon would")
 
 
-def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path | None) -> None:
+def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path | None, store: str) -> None:
     from cluster.backups.restore import local_members, restore_from
+    from cluster.backups.values import Destination
     from cluster.commands.store import exit_on_refusal
     from raftkv.backup.recovery import Target
     from raftkv.config.load import read_backup_keys
@@ -178,7 +191,9 @@ def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path |
         keys, _ = read_backup_keys(key_file, os.environ)  # the nodes log the warnings
         members = local_members(cluster)
         target = Target(cluster=old_cluster)
-        restore_from(url, target, directories, members, keys=DiskKeys(keys), say=say)
+        restore_from(
+            url, target, directories, members, keys=DiskKeys(keys), values=Destination(store), say=say
+        )
 
 
 class _Supervisor:

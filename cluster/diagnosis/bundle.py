@@ -127,7 +127,7 @@ def settings_told(document: Mapping[str, Any]) -> dict[str, Any]:
     for name, value in document.items():
         if name not in SETTING_BY_NAME:
             told[name] = STRUCK
-        elif name == "snapshots":
+        elif name in ("snapshots", "mirror"):
             told[name] = str(value).partition("?")[0]
         elif isinstance(value, list):
             told[name] = [_without_user(str(each)) for each in value]

@@ -144,12 +144,28 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     yield secret_check(there)
     yield disk_key_check(there)
     yield backup_check(there)
+    if any(node.status.get("scrub") for node in there):
+        yield values_check(there)
     yield from (Check("access", "fail", problem) for problem in access_problems(there))
     for node in there:
         yield from (Check(f"{node.name}: alarm", "fail", each["detail"]) for each in alarms_of(node))
         if node.readings is not None:
             checks = (room_of(node), *readings_checks(node.readings, limits, node.earlier))
             yield from (each._replace(name=f"{node.name}: {each.name}") for each in checks)
+
+
+def values_check(nodes: Sequence[Node]) -> Check:
+    """For a cluster with values in its store, which every member must be able to read."""
+    stores = {node.name: (node.status.get("archive") or {}).get("store", "no store") for node in nodes}
+    if len(set(stores.values())) > 1:
+        listed = ", ".join(f"{name} has {store}" for name, store in stores.items())
+        return Check("values", "fail", f"all members need the same --snapshots to read values, but {listed}")
+    unmirrored = [node.name for node in nodes if not node.status.get("mirror")]
+    if unmirrored:
+        return Check(
+            "values", "warn", f"the store has their only copy: set --mirror on {', '.join(unmirrored)}"
+        )
+    return Check("values", "ok", f"in the store, and mirrored to {nodes[0].status['mirror']['store']}")
 
 
 def alarms_of(node: Node) -> Iterator[Mapping[str, Any]]:

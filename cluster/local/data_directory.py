@@ -108,3 +108,8 @@ def refuse_taken_ports(base_port: int, nodes: int) -> None:
                 f"port {port} on 127.0.0.1 is in use by {who}; stop that, or choose another --base-port "
                 "(and --data-dir, where this one's cluster has formed)"
             )
+
+
+def own_store(data_dir: Path) -> Path:
+    """Returns the directory that holds a local cluster's values and backups, unless it has another store."""
+    return data_dir.absolute() / "store"

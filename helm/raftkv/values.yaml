@@ -142,7 +142,7 @@ peerTls:
 
 snapshots:
   # Store for backups: rados://POOL/NAMESPACE, s3://BUCKET/PREFIX, or file:///PATH on a volume that all pods share
-  # (extraVolumes). Empty: none.
+  # (extraVolumes). Empty: none. With config.values_in_store it also holds values: see examples/values-in-ceph.yaml.
   url: ""
   ceph:
     # Secret with ceph.conf and keyring, for a rados:// store.
@@ -174,7 +174,7 @@ drill:
   schedule: "17 3 * * *"
   # Which cluster's backup, by the beginning of its id, if the store has several.
   cluster: ""
-  # Disk space for one copy of the data and its log.
+  # Disk space for one copy of the data and its log, including values in the store.
   size: 10Gi
   # Resources of that pod. It needs as much memory as a node.
   resources:

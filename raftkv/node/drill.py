@@ -1,7 +1,8 @@
 """Runs one restore drill in a separate process, which `drill_schedule.py` starts.
 
 It reads a request from stdin, restores that state from the backup store into memory, and compares the SHA-256
-of its records with that of the node's own snapshot. It prints an empty line on success, or the problem.
+of its records with that of the node's own snapshot. It also reads every value that the state has in the
+store. It prints an empty line on success, or the problem.
 
 The drill must not harm the serving node. It runs at the lowest priority, has a memory limit, is the OOM
 killer's first choice, and writes nothing to disk. It exits when stdin closes, so it never outlives the node.
@@ -28,6 +29,8 @@ from raftkv.backup.stored_log import StoredLog
 from raftkv.errors import RaftkvError
 from raftkv.snapshot.codec import Manifest
 from raftkv.snapshot.store import SnapshotWriter
+from raftkv.values.copying import describe_lost, verify_values
+from raftkv.values.objects import Objects
 
 NICENESS: Final = 19
 KILLED_FIRST: Final = "1000"  # /proc/self/oom_score_adj
@@ -75,12 +78,16 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
             damage.append(message)
 
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
-    restored = _manifest_of(recover(store, target, say), expected)
+    recovered = recover(store, target, say)
+    restored = _manifest_of(recovered, expected)
     same_cutting = restored.cutting == expected.cutting  # false if an older release made the node's snapshot
     for what in ("keys", "state_hash", *(["sha256"] if same_cutting else [])):
         wanted, found = getattr(expected, what), getattr(restored, what)
         if wanted != found:
             return f"log entry {expected.index}: a restore gives {what} {found}, and this node has {wanted}"
+    objects = Objects(store.bucket, expected.cluster)
+    if lost := verify_values(recovered.machine, objects, threads=1):
+        return describe_lost(recovered.machine, objects, lost)
     return f"a restore still gives the right state, but only without a part: {damage[0]}" if damage else ""
 
 

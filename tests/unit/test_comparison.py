@@ -196,7 +196,7 @@ def made_plan(running: Machine, then: Machine, prefix: bytes = b"") -> Plan:
 def write(running: Machine, made: Plan, then: Machine) -> int:
     """As a node does with the lines of a batch. Returns how many were refused."""
     refused = 0
-    for line in operations(made.writes, then):
+    for line in operations(made.writes, then.get):
         operation = parse_line(encode_json(to_json(line)), Limits()).operation
         assert operation is not None
         applied = running.apply(running.applied_index + 1, 0, operation)

@@ -26,6 +26,9 @@ filled: a pod whose volume is lost later starts with an empty one, and its membe
       exit "$code"
     - restore
     - --from={{ .Values.restore.from | default .Values.snapshots.url }}
+    {{- with .Values.snapshots.url }}
+    - --snapshots={{ . }}
+    {{- end }}
     - --id={{ .Values.restore.snapshot | default "latest" }}
     {{- with .Values.restore.toRevision }}
     - --to-revision={{ include "raftkv.text" . }}

@@ -13,7 +13,7 @@
 {{- end }}
 {{- end }}
 {{- end }}
-{{- range $name, $url := dict "snapshots.url" .Values.snapshots.url "restore.from" .Values.restore.from }}
+{{- range $name, $url := dict "snapshots.url" .Values.snapshots.url "restore.from" .Values.restore.from "config.mirror" (.Values.config.mirror | default "") }}
 {{- if and (hasPrefix "rados://" $url) (not $.Values.snapshots.ceph.existingSecret) }}
 {{- fail (printf "%s is %s, and snapshots.ceph.existingSecret is empty: name a Secret with ceph.conf and keyring" $name $url) }}
 {{- end }}
@@ -29,6 +29,9 @@
 {{- end }}
 {{- if and .Values.drill.enabled (not .Values.snapshots.url) }}
 {{- fail "drill.enabled is true and snapshots.url is empty: there is no backup to restore" }}
+{{- end }}
+{{- if and (or .Values.config.values_in_store .Values.config.mirror) (not .Values.snapshots.url) }}
+{{- fail "config.values_in_store and config.mirror need a store, and snapshots.url is empty: give one, as in rados://raftkv/prod" }}
 {{- end }}
 {{- if eq (int .Values.service.port) (int .Values.service.grpcPort) }}
 {{- fail (printf "service.port and service.grpcPort are both %d: give two ports" (int .Values.service.port)) }}

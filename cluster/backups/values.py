@@ -1,0 +1,95 @@
+"""The commands' access to values that a backup only refers to (`--values-in-store`)."""
+
+from __future__ import annotations
+
+import shlex
+import time
+from contextlib import suppress
+from dataclasses import dataclass, replace
+
+from cluster.backups.progress import ProgressBar
+from raftkv.backup.recovery import Recovered
+from raftkv.backup.store import BackupStore
+from raftkv.errors import RaftkvError, SnapshotDamaged
+from raftkv.kv.image import Section
+from raftkv.kv.machine import Machine
+from raftkv.model import Item
+from raftkv.snapshot.codec import Manifest
+from raftkv.snapshot.loader import load_machine, read_section
+from raftkv.snapshot.store import Reader
+from raftkv.values.copying import copy_values, describe_lost, live_objects, read_pieces
+from raftkv.values.objects import Objects
+from raftkv.values.store import VALUES_LEVEL
+
+
+@dataclass(frozen=True, slots=True)
+class Destination:
+    """The URL of a new cluster's store. With `skip_lost`, damaged values don't stop the restore."""
+
+    url: str
+    skip_lost: bool = False
+
+
+def has_values(machine: Machine) -> bool:
+    return any(each.state == "live" for each in machine.objects.scan())
+
+
+def snapshots_argument(machine: Machine, values: Destination) -> str:
+    """Returns the argument that the restored nodes need to find their values, or ""."""
+    return f" --snapshots {shlex.quote(values.url)}" if has_values(machine) else ""
+
+
+def state_with_values(reader: Reader, manifest: Manifest) -> Machine | None:
+    """Loads the snapshot only if it may refer to values in the store."""
+    if manifest.membership.level < VALUES_LEVEL or not read_section(reader, manifest, Section.OBJECTS):
+        return None
+    machine = load_machine(reader, manifest.id)
+    return machine if has_values(machine) else None
+
+
+def copy_to_cluster(
+    recovered: Recovered,
+    source: BackupStore,
+    target: BackupStore,
+    cluster: str,
+    bar: ProgressBar,
+    *,
+    skip_lost: bool,
+    shared: bool,
+) -> None:
+    """Gives the new `cluster` its own copy of the values. Raises SnapshotDamaged or StoreUnavailable.
+
+    A failed copy is removed, unless it is `shared` with restores on other machines. Those continue an
+    unfinished copy, and never repeat a finished one: the cluster may be running already.
+    """
+    machine = recovered.machine
+    old, new = Objects(source.bucket, recovered.cluster), Objects(target.bucket, cluster)
+    target.identify(cluster, None)
+    if target.has_copied_values(cluster):
+        bar.say(f"values: {target.url} has them already")
+        return
+    began, sizes = time.monotonic(), live_objects(machine)
+    bar.say(f"values: copying {sum(sizes.values())} bytes to {target.url}, for cluster {cluster}")
+    try:
+        if lost := copy_values(machine, old, new, bar.show):
+            problem = describe_lost(machine, old, lost)
+            if not skip_lost:
+                raise SnapshotDamaged(
+                    f"{problem}. Restore from a mirror or another moment, or add --skip-lost-values to "
+                    "restore everything else"
+                )
+            bar.say(f"WARNING: {problem}")
+        target.mark_copied_values(cluster)
+    except BaseException:
+        if not shared:
+            with suppress(RaftkvError):
+                target.forget(cluster, (name for each in sizes.items() for name in new.part_names(*each)))
+        raise
+    bar.say(f"values: copied and verified in {time.monotonic() - began:.1f} s")
+
+
+def with_value(item: Item, objects: Objects) -> Item:
+    """Fetches a cold value. A large one stays a reference, as in the API. Raises ValueLost."""
+    if item.reference is None or item.reference.large:
+        return item
+    return replace(item, value=b"".join(read_pieces(objects, item.reference)), reference=None)
