@@ -26,6 +26,7 @@ class Traffic:
     """A `tests.model.protocol.Cluster`. `members` returns the names of the current members."""
 
     pace = 1.0
+    timeout_s_min = 0.0
 
     def __init__(self, cluster: LocalCluster, members: Callable[[], Sequence[str]], seed: int) -> None:
         self.history = History(time.monotonic, Limits().history_changes_max)

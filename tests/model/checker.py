@@ -143,7 +143,11 @@ class Checker:
         if isinstance(operation, Get) and operation.revision:
             self._check_past_read(call, operation, result)
             return 0
-        least = 1 if isinstance(operation, Get) and operation.stale else self._known_before(call.invoked)
+        least = self._known_before(call.invoked)
+        if isinstance(operation, Get) and operation.stale:
+            least = 1
+            if reported == 0:  # A member that has just joined is as empty as the store was at revision 1.
+                reported = 1
         if reported is None:
             candidates = range(bisect_left(self._numbers, least), len(self._log))
         elif reported < least:

@@ -73,7 +73,7 @@ class Client:
     ) -> None:
         operation = call.operation
         protocol = self.protocol_for(operation) if idempotency_key is None else self.rest
-        timeout_s = timeout_s or self.rng.choice(TIMEOUTS_S)
+        timeout_s = timeout_s or self._draw_timeout_s()
         due_s = timeout_s + SLACK_S
         if isinstance(operation, Lock) and protocol is self.rest:
             due_s += timeout_s  # It may wait that long as well.
@@ -88,7 +88,7 @@ class Client:
 
     async def batch(self, writes: Sequence[Put | Append], idempotency_key: str | None) -> None:
         calls = [self.history.begin(self.name, write) for write in writes]
-        timeout_s = self.rng.choice(TIMEOUTS_S)
+        timeout_s = self._draw_timeout_s()
         due_s = timeout_s * math.ceil(len(writes) / BATCH_IN_FLIGHT_MIN) + BATCH_SLACK_S * self.cluster.pace
         attempt = Attempt(self.rng.choice(self.cluster.endpoints), timeout_s, due_s, idempotency_key)
         await self._send(calls, partial(self.rest.batch, writes), attempt, "batch", has_deadline=True)
@@ -143,3 +143,6 @@ class Client:
         elif outcome != call.response:
             raise Violation("idempotency", f"a repeat got {outcome}: {call}")
         self.revision = max(self.revision, outcome.revision or 0)
+
+    def _draw_timeout_s(self) -> float:
+        return max(self.rng.choice(TIMEOUTS_S), self.cluster.timeout_s_min)

@@ -23,6 +23,7 @@ class Cluster(typing.Protocol):
     history: History
     token: str  # The administrator's, or "" if the cluster needs none.
     pace: float  # How many times longer than usual everything takes.
+    timeout_s_min: float  # Without faults, the cluster responds within this time.
     stopping: bool  # All faults are over, and the clients should finish.
 
     @property

@@ -94,6 +94,13 @@ def test_correct_history_is_accepted(run):
     check(run.history)
 
 
+def test_only_a_stale_read_may_see_a_member_without_data(run):
+    run.respond(run.history.begin("client", Get(A, stale=True)), {"items": []}, 0)
+    check(run.history)
+    run.respond(run.history.begin("client", Get(A)), {"items": []}, 0)
+    assert run.is_rejected("linearizability")
+
+
 def test_stale_read_is_rejected(run):
     run.call(Get(A), {"items": [{"value": "1"}]})
     assert run.is_rejected("response")

@@ -83,6 +83,8 @@ class World:
         self.network = Network(self.scheduler, self.rng_of("network"))
         self.shape = Shape.of(seed)
         self.token, self.pace = self.shape.token, self.shape.pace
+        # A relayed request may need six round trips: a connection, the relay, read barriers and the write.
+        self.timeout_s_min = 12 * DISTANCE_S if self.shape.story == "distance" else 0.0
         self.store = Store(STORE_URL)
         self.workload = Workload(self)
         self._begin_history()
@@ -518,6 +520,8 @@ def _run_program(seed: int, nodes: int, transcript: Callable[[str], None] | None
             world.run()
     except (Violation, RaftViolation) as found:
         violation, message = found.kind, str(found)
+    except Exception as error:  # noqa: BLE001  # one seed must not end a campaign
+        violation, message = "crash", "".join(traceback.format_exception(error))
     finally:
         shutil.rmtree(directory)
     world.counts.update(call.attempts[-1] for call in world.history.calls if call.response)
