@@ -38,6 +38,7 @@ LOOKUPS_MAX: Final = 8 << 10  # above this many changed keys, feeds are woken by
 TICK_S: Final = 1.0
 PROGRESS_S: Final = 9  # between two progress messages to one watcher; 10 s are promised
 STALE_S: Final = 5  # longer than an election, also with generous timeouts
+WAIT_S_MIN: Final = 0.001  # a shorter timer may fire before the clock has moved, and its caller would spin
 OVERFLOW_S: Final = 10  # for watchers to take changes that never fitted into the history's window
 
 Callback = Callable[[], None]
@@ -128,7 +129,7 @@ class Watches:
         waiter = _Waiter(after)
         waiter.feed = self.follow(waiter, ranges, _AnyChange())
         try:
-            async with asyncio.timeout(timeout_s):
+            async with asyncio.timeout(max(timeout_s, WAIT_S_MIN)):
                 return await waiter.changed
         except TimeoutError:
             return False
