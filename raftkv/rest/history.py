@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from datetime import UTC, datetime
 from typing import Any
 
 from raftkv.api.reads import read_barrier
 from raftkv.api.request import Request, bounded, no_body
 from raftkv.api.writes import write
+from raftkv.backup.moments import text_of
 from raftkv.errors import BadRequest
 from raftkv.kv import record
 from raftkv.kv.history import EXPIRED, Change, is_gone
@@ -15,6 +15,7 @@ from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations import Compact
 from raftkv.kv.operations.history import HistoryKept
 from raftkv.model import key_fields
+from raftkv.rest import schemas
 from raftkv.service.past import check_revision, latest_changes
 from raftkv.wire.responses import Response, envelope, json_response
 
@@ -59,7 +60,7 @@ async def get_history(request: Request) -> Response:
     resolve = request.service.resolver.changes
     resolved = await resolve([change for _, change in found], request.timeout_s, previous=previous)
     changes = [
-        {"revision": change.revision, "time": _time(unix_ms), **change_body(change, previous=previous)}
+        {"revision": change.revision, "time": text_of(unix_ms), **change_body(change, previous=previous)}
         for (unix_ms, _), change in zip(found, resolved, strict=True)
     ]
     return json_response(200, {"revision": revision, "oldest_revision": oldest, "changes": changes})
@@ -72,9 +73,4 @@ async def compact_history(request: Request) -> Response:
     await no_body(request)
     result = await write(request, Compact(before))
     assert isinstance(result, HistoryKept)
-    return json_response(200, {"oldest_revision": result.oldest})
-
-
-def _time(unix_ms: int) -> str:
-    moment = datetime.fromtimestamp(unix_ms / 1000, UTC)
-    return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return json_response(200, schemas.Compacted(oldest_revision=result.oldest))

@@ -9,7 +9,7 @@ import asyncio
 import hashlib
 import secrets
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 from msgspec import UNSET, UnsetType
@@ -25,6 +25,7 @@ from raftkv.kv.operations import Condition, Delete, EndLease, Fenced, GrantLease
 from raftkv.kv.operations.delete import Deleted
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.model import Item
+from raftkv.rest import schemas
 from raftkv.service.coordination import (
     claim_of,
     claims,
@@ -69,16 +70,15 @@ async def grant_lease(request: Request) -> Response:
     drawn = named or secrets.randbits(63) or 1
     result = await write(request, GrantLease(ttl_ms, drawn), asked=GrantLease(ttl_ms, named))
     assert isinstance(result, LeaseGranted)
-    return json_response(201, {"id": f"{result.lease:x}", "ttl_ms": result.ttl_ms})
+    return json_response(201, schemas.LeaseGranted(id=f"{result.lease:x}", ttl_ms=result.ttl_ms))
 
 
 async def keep_lease(request: Request) -> Response:
     await no_body(request)
     lease = _lease_of(request)
     permit_renewal(request, (lease,))
-    return json_response(
-        200, {"ttl_ms": await request.service.leases.renew(lease, timeout_s=request.timeout_s)}
-    )
+    ttl_ms = await request.service.leases.renew(lease, timeout_s=request.timeout_s)
+    return json_response(200, schemas.LeaseRenewed(ttl_ms=ttl_ms))
 
 
 async def end_lease(request: Request) -> Response:
@@ -90,7 +90,7 @@ async def end_lease(request: Request) -> Response:
     permit_lease(request, lease, ends=True)
     result = await write(request, EndLease(lease))
     assert isinstance(result, LeaseEnded)
-    return json_response(200, {"revision": result.revision, "deleted": result.deleted})
+    return json_response(200, schemas.LeaseRevoked(revision=result.revision, deleted=result.deleted))
 
 
 async def get_lease(request: Request) -> Response:
@@ -115,11 +115,11 @@ async def list_leases(request: Request) -> Response:
     found = await visible_leases(request, request.query.get("cursor", 0), limit)
     following = f"{found[-1].id:x}" if len(found) == limit else None
     return json_response(
-        200, {"leases": [_described(request, each) for each in found], "next_cursor": following}
+        200, schemas.LeasePage(leases=[_described(request, each) for each in found], next_cursor=following)
     )
 
 
-def _described(request: Request, lease: Lease) -> dict[str, Any]:
+def _described(request: Request, lease: Lease) -> schemas.Lease:
     left_ms = request.service.consensus.lease_left_ms(lease.id)
     return {
         "id": f"{lease.id:x}",
@@ -185,7 +185,9 @@ async def take_lock(current: Request) -> Response:
         if not current.caller.may_all("read", prefix):
             error.holder = ""
         raise
-    return json_response(200, {"token": item.create_revision, "lease": f"{lease:x}", "ttl_ms": ttl_ms})
+    return json_response(
+        200, schemas.LockAcquired(token=item.create_revision, lease=f"{lease:x}", ttl_ms=ttl_ms)
+    )
 
 
 async def _check_present(request: Request) -> None:
@@ -238,7 +240,7 @@ async def release_lock(request: Request) -> Response:
     claim = claim_of(machine, prefix, token)
     if claim is None:  # this may be a retry after a lost response
         released = await was_released(machine, prefix, token)
-        return json_response(200, {"revision": machine.revision, "released": released})
+        return json_response(200, schemas.LockReleased(revision=machine.revision, released=released))
     item = claim.item
     lease = machine.leases.get(item.lease)
     request.permit(Put(item.key, b""))
@@ -247,10 +249,10 @@ async def release_lock(request: Request) -> Response:
         request, EndLease(item.lease) if alone else Delete(item.key, Condition(revision=item.mod_revision))
     )
     assert isinstance(result, LeaseEnded | Deleted)
-    return json_response(200, {"revision": result.revision, "released": True})
+    return json_response(200, schemas.LockReleased(revision=result.revision, released=True))
 
 
-def _claim(item: Item) -> dict[str, Any]:
+def _claim(item: Item) -> schemas.Claim:
     return {
         "token": item.create_revision,
         "value": item.value.decode(errors="replace"),

@@ -18,6 +18,7 @@ from raftkv.kv import record
 from raftkv.kv.operations import DeletePrefix, DeleteRange
 from raftkv.kv.operations.delete import Deleted, RangeDeleted
 from raftkv.model import key_fields
+from raftkv.rest import schemas
 from raftkv.rest.pages import Range
 from raftkv.service.scans import FOLDED, Selection, scan
 from raftkv.values.resolver import STREAM_FETCH_S
@@ -125,7 +126,9 @@ async def delete_prefix(request: Request) -> Response:
     asked = DeletePrefix(prefix, request.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
     result = await write(request, DeletePrefix(prefix, limit), asked=asked)
     assert isinstance(result, Deleted)
-    return json_response(200, {"revision": result.revision, "deleted": result.deleted, "more": result.more})
+    return json_response(
+        200, schemas.RangeDeleted(revision=result.revision, deleted=result.deleted, more=result.more)
+    )
 
 
 async def delete_range(request: Request) -> Response:
@@ -142,7 +145,9 @@ async def delete_range(request: Request) -> Response:
     await no_body(request)
     result = await write(request, DeleteRange(start, end, limit))
     assert isinstance(result, RangeDeleted)
-    return json_response(200, {"revision": result.revision, "deleted": result.deleted, "more": result.more})
+    return json_response(
+        200, schemas.RangeDeleted(revision=result.revision, deleted=result.deleted, more=result.more)
+    )
 
 
 async def export(request: Request) -> Streamed:
