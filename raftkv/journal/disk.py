@@ -195,7 +195,7 @@ def sync_data(descriptor: int) -> None:
     if hasattr(os, "fdatasync"):
         os.fdatasync(descriptor)
     else:  # macOS, whose fsync leaves data in the drive's cache. This empties the whole cache
-        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # type: ignore[attr-defined, unused-ignore]
+        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # type: ignore[attr-defined, unused-ignore]  # macOS only
 
 
 def _make_durably(directory: Path) -> None:

@@ -104,7 +104,7 @@ def _wait_for(store: BackupStore, expected: Manifest, sleep: Callable[[float], N
 def _manifest_of(recovered: Recovered, expected: Manifest) -> Manifest:
     image = recovered.machine.image()
     writer = SnapshotWriter(
-        _Nowhere(),  # type: ignore[arg-type]
+        _Nowhere(),  # type: ignore[arg-type]  # it has only the methods that the writer calls
         cluster=expected.cluster,
         index=recovered.machine.applied_index,
         term=recovered.term,

@@ -90,7 +90,7 @@ def _skip(*_: object) -> None:
     """Stands in for a step of PySyncObj's that raftkv has no use for."""
 
 
-class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]
+class PySyncObjAdapter(RaftState, SyncObj, ABC):  # type: ignore[misc]  # PySyncObj has no type annotations
     """One Raft member. A subclass drives it through `pysyncobj_*` and implements the abstract callbacks.
 
     Setting `visible_index` hides the entries after it from PySyncObj for the duration of the next tick or
@@ -373,7 +373,7 @@ class _Journal:
         self._truncate(self[offset][1])
 
 
-class _Transport(Transport):  # type: ignore[misc]
+class _Transport(Transport):  # type: ignore[misc]  # PySyncObj has no type annotations
     """Hands PySyncObj's messages to a function. It has no sockets, so it is also the poller."""
 
     ready = True
