@@ -1,0 +1,246 @@
+"""Large values through the Python client and the command line."""
+
+import hashlib
+import io
+import json
+import sys
+import zipfile
+
+import pytest
+
+from cluster.commands.transfers import shown_upload
+from raftkv.client import BadRequest, Client, PreconditionFailed, StreamCut, SyncClient, Unavailable
+from raftkv.config.limits import Limits
+from raftkv.errors import CommitTimeout
+from raftkv.values.objects import Objects
+from tests.contract.conftest import client_of_new_node
+from tests.contract.large_values import CLUSTER, LARGE, THREE_PARTS, FaultyBucket, start_large_node
+from tests.unit.test_cli import run
+
+SHA256 = hashlib.sha256(LARGE).hexdigest()
+
+
+@pytest.fixture
+def bucket():
+    return FaultyBucket("file:///store")
+
+
+@pytest.fixture
+def node(bucket):
+    with SyncClient("http://127.0.0.1:1") as starter:
+        made = starter.run(start_large_node(bucket, Limits()))
+        yield made
+        starter.run(made.close())
+
+
+@pytest.fixture
+def client(node):
+    with SyncClient(f"http://127.0.0.1:{node.api.port}", timeout_s=60, cache_bytes_max=1 << 20) as made:
+        yield made
+
+
+@pytest.fixture
+def cli(client):
+    return lambda *words, stdin=None: run(*map(str, words), "--endpoints", client.endpoints[0], stdin=stdin)
+
+
+class Pipe(io.BytesIO):
+    def seekable(self):
+        return False
+
+
+def fail_once(bucket, part, then=lambda: None):
+    class Once:
+        def __contains__(self, number):
+            if number == part:
+                bucket.failing = ()
+                then()
+            return number == part
+
+    bucket.failing = Once()
+
+
+@pytest.mark.parametrize("wrap", [bytes, io.BytesIO, Pipe])
+@pytest.mark.parametrize("value", [b"", b"small", LARGE], ids=["empty", "small", "large"])
+def test_bytes_files_and_pipes_round_trip(client, wrap, value):
+    written = client.put("a b", wrap(value), content_type="image/png")
+    assert client.get("a b").value == value
+    with client.open("a b") as file:
+        assert (file.size, file.revision, file.content_type) == (len(value), written.revision, "image/png")
+        assert file.read() == value
+
+
+def test_the_asynchronous_client_reads_from_any_position(client):
+    async def use():
+        async with Client(client.endpoints) as other:
+            file = io.BytesIO(b"skipped" + LARGE)
+            file.seek(7)
+            await other.put("a", file)
+            async with other.open("a") as value:
+                value.seek(len(LARGE) - 5)
+                return value.sha256, await value.read(100), await value.read(1)
+
+    assert client.run(use()) == (SHA256, LARGE[-5:], b"")
+
+
+def test_an_open_value_is_an_ordinary_file(client):
+    archive = io.BytesIO()
+    with zipfile.ZipFile(archive, "w") as made:
+        made.writestr("large", LARGE)
+        made.writestr("note", "hello")
+    client.put("a.zip", archive.getvalue())
+    with client.open("a.zip") as file, zipfile.ZipFile(file) as opened:
+        assert opened.read("note") == b"hello"
+
+
+def test_lists_watches_and_mirrors_do_not_show_an_empty_value(client):
+    client.put("app/a", LARGE)
+    client.put("app/b", b"")
+    change = next(iter(client.watch(prefix="app/", after=1)))
+    for item in (
+        next(client.list("app/")),
+        next(client.export("app/")),
+        client.get_item("app/a"),
+        change.item,
+    ):
+        assert (item.is_large, item.value, item.size, item.sha256) == (True, None, len(LARGE), SHA256)
+    with client.mirror("app/") as mirror:
+        assert ("a" in mirror.current, mirror.current["b"]) == (True, b"")
+        with pytest.raises(ValueError, match="large value"):
+            mirror.current.get("a")
+
+
+def test_a_queue_rejects_a_job_that_it_could_not_return(client):
+    with pytest.raises(BadRequest, match="too_large"):
+        client.queue("jobs").put(LARGE)
+
+
+def test_conditions_apply_to_files(client):
+    client.put("a", "first")
+    with pytest.raises(PreconditionFailed):
+        client.put("a", io.BytesIO(LARGE), if_exists=False)
+
+
+def test_a_file_is_sent_again_after_a_failure_but_a_pipe_is_not(client, bucket):
+    fail_once(bucket, 1)
+    client.put("a", io.BytesIO(THREE_PARTS))
+    assert client.get("a").value == THREE_PARTS
+    fail_once(bucket, 1)
+    with pytest.raises(Unavailable, match="store_unavailable"):
+        client.put("b", Pipe(THREE_PARTS))
+    assert client.get("b", None) is None
+
+
+def test_an_upload_is_retried_after_an_unknown_outcome(client, node):
+    class File(io.BytesIO):
+        ends = 0
+
+        def read(self, size):
+            block = super().read(size)
+            if self.tell() == len(LARGE) and not self.ends:
+                self.ends, node.consensus.commit_error = 1, CommitTimeout("no response")
+            return block
+
+    client.put("a", File(LARGE))
+    assert (node.consensus.commit_error, client.get_item("a").version) == (None, 1)
+
+
+@pytest.mark.parametrize("kind", [io.BytesIO, Pipe])
+def test_a_file_that_fails_writes_nothing(client, kind):
+    class Broken(kind):
+        def read(self, size):
+            if self.tell() > 2 << 20:
+                raise OSError("the disk is broken")
+            return super().read(size)
+
+    with pytest.raises(OSError, match="the disk is broken"):
+        client.put("a", Broken(THREE_PARTS))
+    with pytest.raises(TypeError, match="binary mode"):
+        client.put("a", io.StringIO("text"))
+    assert client.get("a", None) is None
+
+
+def test_a_download_continues_with_the_same_revision_after_a_failure(client, bucket):
+    client.put("a", THREE_PARTS)
+    fail_once(bucket, 2)
+    with client.open("a") as file:
+        client.put("a", "newer")
+        assert file.read() == THREE_PARTS
+    assert bucket.failing == ()
+
+
+def test_a_wrong_digest_fails_the_download(client, bucket, cli, tmp_path):
+    client.put("a", LARGE)
+    Objects(bucket, CLUSTER).write(1, LARGE[::-1])
+    with pytest.raises(StreamCut, match="digest_mismatch"):
+        client.get("a")
+    assert cli("kv", "get", "a", "--file", tmp_path / "out").exit_code == 1
+    assert not list(tmp_path.iterdir())
+
+
+# --- the command line --------------------------------------------------------------------------------------
+
+
+def test_put_and_get_stream_files_and_standard_streams(cli, tmp_path):
+    (tmp_path / "in").write_bytes(LARGE)
+    assert cli("kv", "put", "a", f"@{tmp_path}/in").exit_code == 0
+    assert cli("kv", "put", "b", stdin=LARGE).exit_code == 0
+    assert cli("kv", "get", "a", "--file", tmp_path / "out").exit_code == 0
+    assert cli("kv", "get", "b").stdout_bytes == (tmp_path / "out").read_bytes() == LARGE
+
+
+def test_a_terminal_gets_a_progress_bar(monkeypatch, tmp_path):
+    class Terminal(io.StringIO):
+        def isatty(self):
+            return True
+
+    (tmp_path / "in").write_bytes(LARGE * 2)
+    for file, expected in (
+        ((tmp_path / "in").open("rb"), "100%  2.0 MiB of 2.0 MiB"),
+        (Pipe(LARGE), "1.0 MiB"),
+    ):
+        monkeypatch.setattr(sys, "stderr", Terminal())
+        with file, shown_upload(file) as shown:
+            shown.read(len(LARGE) * 2)
+        assert expected in sys.stderr.getvalue()
+
+
+def test_commands_show_size_and_digest(cli, client):
+    client.put("a", LARGE)
+    for words in (("kv", "list"), ("kv", "get", "--prefix", "a"), ("watch", "a", "--initial", "--count", 1)):
+        assert f"{len(LARGE)} bytes, sha256 {SHA256}" in cli(*words).stdout
+        shown = json.loads(cli(*words, "-o", "json").stdout)
+        assert (shown["size"], shown["sha256"], "value" in shown) == (len(LARGE), SHA256, False)
+    for words in (("edit", "a"), ("diff", "a", "text")):
+        assert "too large" in cli("kv", *words).stderr
+
+
+def test_a_directory_export_round_trips_large_values(cli, client, tmp_path):
+    client.put("a", LARGE, content_type="video/mp4")
+    client.put("b", "small")
+    assert cli("kv", "export", "--format", "dir", "--file", tmp_path / "out").exit_code == 0
+    assert "2 unchanged" in cli("kv", "import", tmp_path / "out", "--dry-run").stderr
+    assert cli("kv", "import", tmp_path / "out", "--prefix", "copy/").stdout.startswith("2 written")
+    assert (client.get("copy/a").value, client.get("copy/a").content_type) == (LARGE, "video/mp4")
+
+
+@pytest.mark.parametrize("format", ["ndjson", "json", "yaml", "env", "csv"])
+def test_other_exports_fail_rather_than_drop_a_large_value(cli, client, tmp_path, format):
+    client.put("a", LARGE)
+    done = cli("kv", "export", "--format", format, "--file", tmp_path / "out")
+    assert (done.exit_code, "--format dir" in done.stderr, list(tmp_path.iterdir())) == (2, True, [])
+
+
+def test_an_import_rejects_a_line_that_has_only_a_digest(cli, client, tmp_path):
+    client.put("a", LARGE)
+    (tmp_path / "raw.ndjson").write_bytes(b"".join(client.export_lines()))
+    done = cli("kv", "import", tmp_path / "raw.ndjson", "--prefix", "copy/")
+    assert (done.exit_code, "Nothing was written" in done.stderr) == (2, True)
+
+
+def test_without_values_in_the_store_an_import_with_a_huge_file_writes_nothing(tmp_path):
+    (tmp_path / "a").write_bytes(b"small")
+    (tmp_path / "z").write_bytes(THREE_PARTS)
+    with client_of_new_node() as client:
+        done = run("kv", "import", str(tmp_path), "--endpoints", client.endpoints[0])
+        assert (done.exit_code, "Nothing was written" in done.stderr, list(client.list())) == (2, True, [])
