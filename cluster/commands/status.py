@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+from typing import Any
+
 import click
 
 from cluster.commands.connection import connection_options, output_option
 from cluster.commands.health import exit_with, look
-from cluster.commands.output import print_json, print_table
+from cluster.commands.output import print_json, print_table, size
 from cluster.diagnosis.health import judge
 from cluster.diagnosis.survey import NODE_SECONDS, Node
 
 _FIELDS = ("name", "role", "leader", "term", "commit_index", "applied_index", "revision", "keys", "bytes")
 _COLUMNS = ("endpoint", "name", "role", "leader", "term", "commit", "applied", "revision", "keys", "bytes")
+_VALUE_COLUMNS = ("in memory", "in store", "hit rate", "garbage")
 
 
 @click.command(
@@ -34,8 +37,30 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
         told = [{"endpoint": node.url, **(node.status or {"error": node.error})} for node in nodes]
         print_json({"nodes": told})
     else:
-        print_table(_COLUMNS, map(_row, nodes))
+        if any(map(_values, nodes)):
+            print_table((*_COLUMNS, *_VALUE_COLUMNS), ([*_row(node), *_value_cells(node)] for node in nodes))
+        else:
+            print_table(_COLUMNS, map(_row, nodes))
     exit_with(judge(nodes))
+
+
+def _values(node: Node) -> dict[str, Any] | None:
+    """Returns the node's status of values in the store, if the cluster uses them."""
+    return node.status.get("values") if node.answers else None
+
+
+def _value_cells(node: Node) -> list[str]:
+    values = _values(node)
+    if values is None:
+        return ["-"] * len(_VALUE_COLUMNS)
+    hits, reads = values["cache"]["hits"], values["cache"]["hits"] + values["cache"]["misses"]
+    hit_rate = f"{hits / reads:.0%}" if reads else "-"
+    return [
+        size(values["memory_bytes"]),
+        size(values["store_bytes"]),
+        hit_rate,
+        size(values["garbage_bytes"]),
+    ]
 
 
 def _row(node: Node) -> list[object]:

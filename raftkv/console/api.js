@@ -8,6 +8,7 @@ const WRITE_MS = 20_000; // an election is over by then
 const AGAIN_MS = 500;
 const SILENT_MS = 25_000; // a watch says something every 10 s
 const END_LINE_BYTES_MAX = 1024;
+const SEARCHED_BYTES = 4 << 20;
 
 export const token = {
   get: () => sessionStorage.getItem(TOKEN),
@@ -71,7 +72,40 @@ export async function exportKeys(prefix, signal) {
   const blob = await response.blob().catch(() => new Blob());
   const end = /(?:^|\n)(\{"_end".*\})\n$/.exec(await blob.slice(-END_LINE_BYTES_MAX).text());
   if (!end) throw new Problem(0, { detail: 'The export was cut off, so nothing was saved. Try again.' });
+  if (await hasLargeValue(blob.slice(0, -end[1].length - 1))) {
+    const advice = 'Use “raftkv kv export --format dir”.';
+    throw new Problem(0, { detail: `Nothing was saved, because this file cannot hold large values. ${advice}` });
+  }
   return { blob, keys: JSON.parse(end[1]).count };
+}
+
+/** Searches the lines of an export. The field cannot occur inside a JSON string, where quotes are escaped. */
+async function hasLargeValue(blob) {
+  const field = ',"sha256":"';
+  for (let at = 0; at < blob.size; at += SEARCHED_BYTES) {
+    if ((await blob.slice(at, at + SEARCHED_BYTES + field.length).text()).includes(field)) return true;
+  }
+  return false;
+}
+
+/** Uploads or downloads a large value, and resolves to the response as a Blob. It uses XMLHttpRequest because fetch
+ * reports no upload progress. It has no timeout: the node ends a transfer that stalls. */
+export function transfer(method, query, { file = null, headers = {}, progress, signal }) {
+  const request = new XMLHttpRequest();
+  request.open(method, urlOf('/v1/kv', query));
+  request.responseType = 'blob';
+  for (const [name, value] of Object.entries(withToken(headers))) request.setRequestHeader(name, value);
+  (file ? request.upload : request).onprogress = ({ loaded }) => progress(loaded);
+  signal.addEventListener('abort', () => request.abort());
+  return new Promise((resolve, reject) => {
+    request.onloadend = async () => {
+      const { status, response } = request;
+      if (status >= 200 && status < 300) return resolve(response);
+      if (!status) return reject(new Problem(0, { detail: 'the transfer was interrupted', code: 'unreachable' }));
+      return reject(new Problem(status, await new Response(response).json().catch(() => ({}))));
+    };
+    request.send(file);
+  });
 }
 
 /** Shows a range as it is, and then each change to it, until the signal ends it. `begin` shows it and returns the
@@ -122,17 +156,24 @@ async function* messages(query, connection) {
   }
 }
 
-async function send(method, path, query, { body, headers = {}, signal }) {
+function urlOf(path, query) {
   const asked = Object.entries(query).filter(([, value]) => value != null).map(([name, value]) => parameter(name, value));
-  const url = asked.length ? `${path}?${new URLSearchParams(asked)}` : path;
+  return asked.length ? `${path}?${new URLSearchParams(asked)}` : path;
+}
+
+function withToken(headers) {
   const secret = token.get();
+  return { ...headers, ...(secret && { Authorization: `Bearer ${secret}` }) };
+}
+
+async function send(method, path, query, { body, headers = {}, signal }) {
   let answer;
   try {
-    answer = await fetch(url, {
+    answer = await fetch(urlOf(path, query), {
       method,
       body,
       signal,
-      headers: { ...headers, ...(secret && { Authorization: `Bearer ${secret}` }) },
+      headers: withToken(headers),
       cache: 'no-store',
       credentials: 'omit',
       redirect: 'error',

@@ -57,11 +57,12 @@ class ChangeList extends Part {
   opened(change) {
     const isPut = change.type === 'put';
     const { previous } = change;
-    const restore = () => this.dispatchEvent(new CustomEvent('restore', { detail: isPut ? change : previous }));
+    const restorable = isPut ? change : previous;
+    const restore = () => this.dispatchEvent(new CustomEvent('restore', { detail: restorable }));
     return [
       differenceOf(previous ? bytesOf(previous) : null, isPut ? bytesOf(change) : null),
       this.named ? make('a', { href: addressOf(change.key) }, 'Open this key') : '',
-      this.restores && (isPut || previous)
+      this.restores && restorable && !restorable.sha256
         ? make(
             'button',
             { type: 'button', onclick: restore },

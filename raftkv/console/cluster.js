@@ -103,7 +103,7 @@ function memberRow(member, own) {
   ];
 }
 
-function factsOf({ keys, bytes: size, revision, room, journal, version, term }) {
+function factsOf({ keys, bytes: size, revision, room, journal, version, term, values }) {
   const quota = room.quota_bytes;
   const used = quota
     ? [
@@ -115,11 +115,22 @@ function factsOf({ keys, bytes: size, revision, room, journal, version, term }) 
   return [
     ['Keys', count(keys)],
     ['Data', ...used],
+    ...(values ? valueFacts(values) : []),
     ['Disk', known(room.disk_free_bytes)],
     ['Memory', `${known(room.memory_available_bytes)}, ${bytes(room.memory_resident_bytes ?? 0)} in use`],
     ['Log', `${bytes(journal.bytes)} in ${counted(journal.segments, 'file')}`],
     ['Revision', `${count(revision)}, term ${count(term)}`],
     ['Version', version],
+  ];
+}
+
+function valueFacts({ mode, memory_bytes: memory, store_bytes: store, garbage_bytes: garbage, cache }) {
+  const reads = cache.hits + cache.misses;
+  const hitRate = reads ? `${Math.round((100 * cache.hits) / reads)}% hit rate` : 'no reads yet';
+  return [
+    ['Values', `${bytes(memory)} in memory, ${bytes(store)} in the store${mode === 'on' ? '' : ` (${mode})`}`],
+    ['Cache', `${bytes(cache.bytes)} of ${bytes(cache.bytes_max)}, ${hitRate}`],
+    ['Garbage', bytes(garbage)],
   ];
 }
 

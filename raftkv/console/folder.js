@@ -112,7 +112,8 @@ class FolderPage extends Part {
     const value = text
       ? make('code', {}, visible(text.replace(/\s+/g, ' ').slice(0, PREVIEW_LENGTH)))
       : make('span', { class: 'quiet' }, text === '' ? 'empty' : item.content_type);
-    return [item.key, this.link(addressOf(item.key), item.key), value, size(bytes.length), `${item.mod_revision}`];
+    const length = size(item.size ?? bytes.length);
+    return [item.key, this.link(addressOf(item.key), item.key), value, length, `${item.mod_revision}`];
   }
 
   link(href, name) {

@@ -1,6 +1,6 @@
 // One key: its value, its history, and how it is saved without losing what others write.
 
-import { follow, read, readKeys, write } from './api.js';
+import { follow, read, readKeys, transfer, write } from './api.js';
 import { choose } from './dialogs.js';
 import { besideEachOther, differenceOf } from './difference.js';
 import { Part, make } from './elements.js';
@@ -25,11 +25,12 @@ const valueOf = (item) => ({
   revision: item.mod_revision,
   version: item.version,
   lease: item.lease,
+  large: item.sha256 && { size: item.size, sha256: item.sha256 },
 });
 
 /** Unsaved edits, by key. They wait here while the person looks at other keys. */
 const drafts = new Map();
-addEventListener('beforeunload', (event) => drafts.size && event.preventDefault());
+addEventListener('beforeunload', (event) => (drafts.size || document.querySelector('progress')) && event.preventDefault());
 
 /** Set `key` before it is on the page. */
 class KeyPage extends Part {
@@ -53,11 +54,13 @@ class KeyPage extends Part {
       'Undo changes',
     );
     this.deleting = make('button', { type: 'button', class: 'danger', onclick: press(this.delete) }, 'Delete…');
-    this.downloading = make('button', { type: 'button', onclick: () => this.download() }, 'Download');
+    this.downloading = make('button', { type: 'button', onclick: press(this.download) }, 'Download');
     this.expiring = make('button', { type: 'button', onclick: press(this.setTtl) }, 'Set TTL…');
     const uploading = make('button', { type: 'button', onclick: press(this.upload) }, 'Upload…');
     this.changes = make('change-list', { onrestore: (event) => press(this.restore.bind(this, event.detail))() });
     this.changes.restores = this.writable;
+    this.digest = make('code', { class: 'digest' });
+    this.transfers = make('div');
     const buttons = make(
       'div',
       { class: 'buttons' },
@@ -68,7 +71,9 @@ class KeyPage extends Part {
     this.form = make(
       'div',
       { class: 'form', hidden: true },
+      this.digest,
       this.editor,
+      this.transfers,
       buttons,
       make('h3', {}, 'History'),
       this.changes,
@@ -146,7 +151,9 @@ class KeyPage extends Part {
     Object.assign(this, { base: value, theirs: null });
     drafts.delete(this.key);
     this.editor.show(value.bytes, value.type, !this.writable);
-    const facts = [`revision ${value.revision}`, `written ${counted(value.version, 'time')}`, size(value.bytes.length)];
+    this.digest.textContent = value.large ? textOf(value.bytes) : '';
+    const length = size(value.large?.size ?? value.bytes.length);
+    const facts = [`revision ${value.revision}`, `written ${counted(value.version, 'time')}`, length];
     this.facts.replaceChildren(value.revision ? facts.join(' · ') : '', this.expiry);
     this.showExpiry();
   }
@@ -165,6 +172,7 @@ class KeyPage extends Part {
     else drafts.delete(this.key);
     this.saving.disabled = this.editor.problem !== '' || (!changed && this.base.revision !== 0);
     this.undoing.hidden = !changed;
+    this.editor.hidden = this.saving.hidden = Boolean(this.base.large) && !changed;
     this.deleting.hidden = this.downloading.hidden = this.expiring.hidden = this.base.revision === 0;
     this.expiring.disabled = changed; // It writes a revision, which would conflict with the edit.
   }
@@ -198,7 +206,7 @@ class KeyPage extends Part {
     this.editor.inert = true; // what is typed now would be lost
     try {
       const { revision } = await write('PUT', '/v1/kv', query, { body: bytes, type });
-      this.saved({ ...over, bytes, type, revision, version: over.version + 1 });
+      this.saved({ ...over, large: null, bytes, type, revision, version: over.version + 1 });
     } catch (problem) {
       if (problem.code !== 'precondition_failed') throw unsaved(problem);
       const now = await this.current();
@@ -271,15 +279,50 @@ class KeyPage extends Part {
   async upload() {
     const file = await chooseFile();
     if (!file) return;
-    const limit = (await read('/v1/limits')).limits.find(({ name }) => name === 'value_bytes_max').value;
+    const limits = Object.fromEntries((await read('/v1/limits')).limits.map(({ name, value }) => [name, value]));
+    const limit = Math.max(limits.value_bytes_max, pulse.status?.values?.enabled ? limits.large_value_bytes_max : 0);
     if (file.size > limit) throw new Error(`${file.name} is too large: a value can have at most ${size(limit)}.`);
+    if (file.size > limits.value_bytes_max) {
+      await this.uploadLarge(file);
+      return;
+    }
     this.editor.show(new Uint8Array(await file.arrayBuffer()), file.type || 'application/octet-stream', false);
     if (!this.saving.disabled) await this.save();
   }
 
+  /** Streams a file to the store, unless the key changes meanwhile. The watch then shows the new value. */
+  async uploadLarge(file) {
+    const { revision, lease } = this.base;
+    const title = `${revision ? 'Save' : 'Create'} ${visibleKey(this.key)}?`;
+    const content = make('p', {}, `${file.name} has ${size(file.size)}. Stay on this page until it is uploaded.`);
+    if (!(await choose(title, content, [['save', 'Upload', 'main']]))) return;
+    this.show(this.theirs ?? this.base); // The file replaces any unsaved edit.
+    const headers = { 'Content-Type': file.type || 'application/octet-stream' };
+    const query = { key: this.key, if_revision: revision, lease };
+    const response = await this.transfer('PUT', query, file.size, { file, headers }).catch((problem) => {
+      throw unsaved(problem);
+    });
+    const saved = JSON.parse(await response.text()).revision;
+    const now = await this.current();
+    if (!drafts.has(this.key)) this.wrote(now, now.revision);
+    this.seen = Math.max(this.seen, saved);
+    this.say(`Saved as revision ${saved}.`, 'good');
+  }
+
   /** Downloads the stored value, without unsaved edits. */
-  download() {
-    download(this.key.split('/').findLast(Boolean) ?? 'value', (this.theirs ?? this.base).bytes);
+  async download() {
+    const { bytes, large, revision } = this.theirs ?? this.base;
+    const headers = { 'If-Match': `"${revision}"` };
+    const data = large ? await this.transfer('GET', { key: this.key }, large.size, { headers }) : bytes;
+    download(this.key.split('/').findLast(Boolean) ?? 'value', data);
+  }
+
+  /** Runs a transfer with a progress bar. Leaving the page cancels it. */
+  transfer(method, query, max, options) {
+    const bar = make('progress', { max, value: 0, 'aria-label': options.file ? 'Upload' : 'Download' });
+    this.transfers.append(bar);
+    const progress = (done) => (bar.value = done);
+    return transfer(method, query, { ...options, progress, signal: this.ending.signal }).finally(() => bar.remove());
   }
 
   restore(item) {

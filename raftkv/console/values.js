@@ -9,8 +9,9 @@ const UNSEEN = /[^\P{Cc}\t]|[\p{Cf}\p{Cs}\p{Zl}\p{Zp}]/gu;
 const encoder = new TextEncoder();
 const decoder = new TextDecoder('utf-8', { fatal: true, ignoreBOM: true });
 
-/** The bytes of an item as the API tells it. */
+/** Returns the bytes of an item. A large value is not in its item, so a description stands in for it. */
 export function bytesOf(item) {
+  if (item.sha256) return encoder.encode(`Large value with SHA-256 ${item.sha256}`);
   return item.base64 == null ? encoder.encode(item.value ?? '') : parse('base64', item.base64);
 }
 
