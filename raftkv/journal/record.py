@@ -69,6 +69,8 @@ import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
+import msgspec
+
 from raftkv.encryption import Cipher, decrypted_bytes, pieces_in
 
 VERSION = 1
@@ -376,8 +378,7 @@ class Reset:
     payload: bytes
 
 
-@dataclass(frozen=True, slots=True)
-class Carry:
+class Carry(msgspec.Struct, frozen=True):
     """The state between two segments. `base` is the log's first entry; None: the log is empty."""
 
     term: int

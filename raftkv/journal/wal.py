@@ -39,6 +39,8 @@ from functools import partial
 from operator import itemgetter
 from typing import overload
 
+import msgspec
+
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import JournalFailed
 from raftkv.journal.disk import Disk
@@ -77,8 +79,7 @@ class Recovery:
     removed: tuple[str, ...]
 
 
-@dataclass(frozen=True, slots=True)
-class Batch:
+class Batch(msgspec.Struct, frozen=True):
     """The staged records that `cut` took, for `write`. Callers use only `position`, which is durable once the
     batch is synced."""
 
