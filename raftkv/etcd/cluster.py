@@ -12,6 +12,7 @@ from raftkv.errors import Compacted
 from raftkv.etcd.conversions import compacted, header, member_id
 from raftkv.etcd.errors import (
     FUTURE_REVISION,
+    NO_LEADER,
     NO_SERVICE,
     Refused,
 )
@@ -62,7 +63,7 @@ async def status(request: Request, asked: StatusRequest) -> StatusResponse:
         raftIndex=known.commit_index,
         raftTerm=known.term,
         raftAppliedIndex=known.applied_index,
-        errors=[] if known.ready else [known.ready_reason],
+        errors=([] if known.leader else [NO_LEADER]) + ([] if known.ready else [known.ready_reason]),
         isLearner=known.role == "learner",
         storageVersion=SERIES,
         dbSizeQuota=service.capacity.quota_bytes,
@@ -96,7 +97,9 @@ async def hash_keys(request: Request, asked: HashKVRequest) -> HashKVResponse:
     if 0 < asked.revision < oldest:
         raise Compacted(asked.revision, oldest_revision=oldest)
     revision, found = await _hash(service, asked.revision)
-    return HashKVResponse(header=header(service, revision), hash=found, compact_revision=oldest)
+    return HashKVResponse(
+        header=header(service, revision), hash=found, compact_revision=oldest or -1, hash_revision=revision
+    )
 
 
 async def _hash(service: KVService, revision: int) -> tuple[int, int]:

@@ -75,6 +75,7 @@ PEER_URL_EXISTS: Final = "etcdserver: Peer URLs already exists"
 NOT_A_LEARNER: Final = "etcdserver: can only promote a learner member"
 LEARNER_NOT_READY: Final = "etcdserver: can only promote a learner member which is in sync with leader"
 TOO_FEW_STARTED: Final = "etcdserver: re-configuration failed due to not enough started members"
+NO_LEADER: Final = "etcdserver: no leader"
 NO_MEMBER: Final = "etcdserver: member not found"
 BAD_TRANSFEREE: Final = "etcdserver: bad leader transferee"
 NO_SERVICE: Final = "unknown service"
@@ -141,8 +142,8 @@ _BY_PROBLEM: Final[dict[str, Status]] = {
     "unauthenticated": Status(Code.UNAUTHENTICATED, "etcdserver: invalid auth token"),
     "forbidden": Status(Code.PERMISSION_DENIED, "etcdserver: permission denied"),
     "no_such_member": Status(Code.NOT_FOUND, NO_MEMBER),
-    "no_leader": Status(Code.UNAVAILABLE, "etcdserver: no leader"),
-    "not_leader": Status(Code.UNAVAILABLE, "etcdserver: no leader"),
+    "no_leader": Status(Code.UNAVAILABLE, NO_LEADER),
+    "not_leader": Status(Code.UNAVAILABLE, NO_LEADER),
     "draining": Status(Code.UNAVAILABLE, "etcdserver: server stopped"),
     "not_ready": Status(Code.UNAVAILABLE, "etcdserver: request timed out"),
     "request_timeout": Status(Code.UNAVAILABLE, "etcdserver: request timed out"),
