@@ -39,8 +39,12 @@ def read_snapshot(path: Path, target: Target, say: Callable[[str], None]) -> Rec
         raise SnapshotDamaged(f"{path} is not a usable etcd snapshot: {error}") from error
     if not loaded.verified:
         say(f"WARNING: {path} has no hash at its end, so damaged values would go unnoticed")
-    if loaded.had_auth:
-        say("WARNING: etcd had authentication enabled. Its users and roles are not restored")
     machine = loaded.machine
+    if machine.tokens.enabled:
+        say(f"authentication is enabled, with {len(machine.tokens.users)} users")
+    elif loaded.had_auth:
+        say(
+            "WARNING: the saved cluster ran with --auth tokens. Without that flag, the new one is open to all"
+        )
     say(f"etcd snapshot: revision {machine.revision}, {machine.keys} keys, {machine.leases.count} leases")
     return Recovered(machine, 1, snapshot_file.SOURCE, None, 0, 0, 0, target)

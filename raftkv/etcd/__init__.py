@@ -18,7 +18,7 @@ implemented here: multiplexed watch streams, snapshot files, and the mapping of 
     leases.py     leases; `locks.py`: locks and elections
     members.py    membership; `snapshots.py`: snapshots in etcd's format (`snapshot_file.py`, `bbolt.py`)
     cluster.py    status, alarms, hashes
-    auth.py       users, roles, sign-in and `auth enable`
+    auth.py       users, roles, sign-in and `auth enable`; `stored_auth.py`: the same in snapshots
     probes.py     health probes; `metrics.py`: metrics under etcd's names
     conversions.py    the parts of a response: headers, items and IDs
     encoding.py   stored records as protobuf, for lists and watches; `responses.py`: whole responses

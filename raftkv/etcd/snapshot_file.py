@@ -6,10 +6,10 @@ The file is a bbolt database, followed by its SHA-256. These buckets matter:
     lease  id u64 big endian  ->  StoredLease
     meta   the revision of the last compaction, in the format of a key above
     raftkvAccess   raftkv's tokens, users and roles, as `kv/tokens.py` stores them; etcd ignores it
+    auth, authUsers, authRoles   the users and roles again, for etcd: see `stored_auth.py`
 
 A file from raftkv is compacted at its revision: it has the current version of each key, and no history.
-Content types and idempotency keys have no place in it. etcd's own users are not converted in either
-direction, because it stores passwords as bcrypt hashes.
+Content types and idempotency keys have no place in it.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from raftkv.etcd import bbolt
+from raftkv.etcd import bbolt, stored_auth
 from raftkv.etcd.conversions import key_value, signed, stored, unsigned
 from raftkv.etcd.messages_pb2 import KeyValue, StoredLease
 from raftkv.kv import record
@@ -53,15 +53,7 @@ _TOMBSTONE: Final = b"t"
 _ACCESS_BUCKET: Final = b"raftkvAccess"
 _COMPACTION_KEYS: Final = (b"finishedCompactRev", b"scheduledCompactRev")
 # etcd expects these to exist, and `etcdutl snapshot restore` fills them.
-_EMPTY_BUCKETS: Final = (
-    b"alarm",
-    b"auth",
-    b"authRoles",
-    b"authUsers",
-    b"cluster",
-    b"members",
-    b"members_removed",
-)
+_EMPTY_BUCKETS: Final = (b"alarm", b"cluster", b"members", b"members_removed")
 
 
 # --- saving ------------------------------------------------------------------------------------------------
@@ -72,9 +64,10 @@ class SnapshotFile:
 
     Both generators do little work in each step, so that they can run on the event loop while writes go on.
     Exhaust `prepare` first, and call `close` in any case. `prepare` raises ValueNotInline for a large value.
+    `tokens_required` means that the node runs with `--auth tokens`.
     """
 
-    def __init__(self, machine: Machine) -> None:
+    def __init__(self, machine: Machine, *, tokens_required: bool = False) -> None:
         self.revision = max(machine.revision, 1)
         self._items = machine.view(b"", None)
         self._lease_view = machine.leases.leases.view()
@@ -85,14 +78,17 @@ class SnapshotFile:
         self._deleted: list[bytes] = []  # in the last revision
         self._cold = False  # whether any value is
         self._resolved: deque[record.Record] | None = None  # the next records to write, if so
-        access = list(zip(*machine.tokens.table.read(b"", None, RECORDS_MAX)[:2], strict=True))
+        access = stored_auth.buckets(machine.tokens, protected=tokens_required or machine.tokens.enabled)
+        access[_ACCESS_BUCKET] = list(
+            zip(*machine.tokens.table.read(b"", None, RECORDS_MAX)[:2], strict=True)
+        )
         compaction = _REVISION.pack(self.revision, b"_", 0)
         self._writer = bbolt.Writer(
             {
                 **dict.fromkeys(_EMPTY_BUCKETS, tuple),
                 b"key": self._key_bucket,
                 b"lease": self._lease_bucket,
-                _ACCESS_BUCKET: lambda: access,
+                **{name: pairs.copy for name, pairs in access.items()},
                 b"meta": lambda: [(key, compaction) for key in _COMPACTION_KEYS],
             }
         )
@@ -211,16 +207,16 @@ def load(data: bytes | mmap.mmap) -> Loaded:
         machine = _machine(database, digest[:HASH_BYTES])
     except (DecodeError, struct.error) as error:
         raise ValueError(f"it holds a damaged record: {error}") from error
-    return Loaded(machine, bool(trailer_bytes), dict(database.items(b"auth")).get(b"authEnabled") == b"\x01")
+    return Loaded(machine, bool(trailer_bytes), stored_auth.is_enabled(database))
 
 
 def _access_pages(database: bbolt.Reader) -> list[Page]:
     """Returns the pages of tokens. An etcd that was restored from a raftkv file keeps the bucket forever, and
-    fills `members`. Such tokens may have been revoked long ago, so they are left out."""
+    fills `members`. Such tokens may have been revoked long ago, so etcd's own users count instead."""
     access = dict(database.items(_ACCESS_BUCKET))
     if not access or any(database.items(b"members")):
-        return []
-    return [Page(Section.TOKENS, list(access), list(access.values()))]
+        access = dict(zip(*stored_auth.load(database).table.read(b"", None, RECORDS_MAX)[:2], strict=True))
+    return [Page(Section.TOKENS, list(access), list(access.values()))] if access else []
 
 
 def _machine(database: bbolt.Reader, state_hash: bytes) -> Machine:

@@ -17,7 +17,7 @@ async def save(current: Request, request: SnapshotRequest) -> AsyncGenerator[Sna
     service = current.service
     with (
         service.exports.slot(current.connection.who, current.connection),
-        closing(SnapshotFile(service.machine)) as file,
+        closing(SnapshotFile(service.machine, tokens_required=current.admission.required)) as file,
     ):
         for _ in file.prepare():
             await asyncio.sleep(0)

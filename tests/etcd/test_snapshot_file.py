@@ -46,8 +46,8 @@ async def collect(chunks):
     return [chunk async for chunk in chunks]
 
 
-def saved(machine, meanwhile=lambda: None):
-    with closing(SnapshotFile(machine)) as file:
+def saved(machine, meanwhile=lambda: None, **options):
+    with closing(SnapshotFile(machine, **options)) as file:
         meanwhile()
         list(file.prepare())
         data = b"".join(asyncio.run(collect(file.chunks(Resolver()))))
@@ -55,7 +55,7 @@ def saved(machine, meanwhile=lambda: None):
     return data
 
 
-def test_users_and_auth_enable_survive_unless_the_file_has_been_through_etcd():
+def test_stale_tokens_do_not_return_from_a_file_that_has_been_through_etcd():
     root = User("1" * 8, "root", (), b"", b"", (0, 0, 0), 0)
     machine = machine_of(
         [users.AddUser(True, root), users.GrantRole(True, "root", "root"), users.SwitchAuth(True, True)]

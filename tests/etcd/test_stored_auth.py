@@ -1,0 +1,139 @@
+"""Users, roles and passwords move to and from etcd in snapshot files."""
+
+import asyncio
+import subprocess
+from contextlib import asynccontextmanager
+
+import bcrypt
+import pytest
+from click.testing import CliRunner
+
+from cluster.cli import cli
+from cluster.local import LocalCluster, find_base_port
+from raftkv.access import secret
+from raftkv.etcd import bbolt, errors, snapshot_file, stored_auth
+from raftkv.etcd import messages_pb2 as pb
+from raftkv.etcd.errors import Code
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import users
+from raftkv.kv.tokens import PERMISSIONS_MAX, TOKENS_MAX
+from tests.etcd.peers import ETCD, real_etcd
+from tests.etcd.programs import newest
+from tests.etcd.test_snapshot_file import database, etcdctl, machine_of, saved
+from tests.etcd.test_users import ANONYMOUS, DENIED, Client, fast_passwords, new_user  # noqa: F401
+
+WRONG_PASSWORD = (Code.INVALID_ARGUMENT, errors.WRONG_PASSWORD)
+LONG_PASSWORD = "ä" * 50  # longer than the 72 bytes that bcrypt reads
+
+
+@asynccontextmanager
+async def connected(port):
+    client = Client(port)
+    try:
+        yield client
+    finally:
+        await client.close()
+
+
+async def check_access(client):
+    client.use(None)
+    assert await client.put(b"b") == ANONYMOUS
+    assert await client.auth("Authenticate", name="alice", password="root-password") == WRONG_PASSWORD
+    assert isinstance(await client.auth("Authenticate", name="service", password=""), tuple)
+    await client.sign_in("alice")
+    assert (await client.put(b"b"), await client.put(b"d")) == (None, DENIED)
+    await client.sign_in("root")
+    assert (await client.do("UserGet", name="alice")).roles == ["admin"]
+
+
+@pytest.mark.skipif(ETCD is None, reason="needs the packages etcd-server and etcd-client")
+@pytest.mark.parametrize("release", ["installed", pytest.param("newest", marks=pytest.mark.soak)])
+async def test_users_move_from_etcd_to_raftkv_and_back(tmp_path, release):
+    program = ETCD if release == "installed" else await asyncio.to_thread(newest, "etcd")
+    root = "--user=root:root-password"
+    for name in ("first", "second"):
+        (tmp_path / name).mkdir()
+    async with real_etcd(tmp_path / "first", program) as port, connected(port) as client:
+        await client.add_users()
+        await client.do("UserAdd", name="service", options=pb.UserAddOptions(no_password=True))
+        await client.do("AuthEnable")
+        await check_access(client)
+        await etcdctl(root, f"--endpoints=127.0.0.1:{port}", "snapshot", "save", tmp_path / "etcd.db")
+
+    base = find_base_port(2)
+    restore = [
+        "restore",
+        f"--from={tmp_path}/etcd.db",
+        f"--data-dir={tmp_path}/raftkv",
+        f"--base-port={base}",
+    ]
+    result = CliRunner().invoke(cli, [*restore, "--nodes=2"])
+    assert "authentication is enabled, with 3 users" in result.output
+    with LocalCluster(tmp_path / "raftkv", nodes=2, base_port=base) as cluster:
+        cluster.start_all()
+        await asyncio.to_thread(cluster.wait_ready)
+        async with connected(base) as one, connected(base + 10) as other:
+            assert len(set(await asyncio.gather(one.sign_in("alice"), other.sign_in("alice")))) == 1
+            await check_access(other)
+            await other.do("UserAdd", name="new", password=LONG_PASSWORD)
+        await etcdctl(root, f"--endpoints=127.0.0.1:{base}", "snapshot", "save", tmp_path / "raftkv.db")
+
+    restore = ["snapshot", "restore", f"{tmp_path}/raftkv.db", f"--data-dir={tmp_path}/second/etcd"]
+    if release == "installed":
+        await etcdctl(*restore)
+    else:
+        await asyncio.to_thread(lambda: subprocess.run([newest("etcdutl"), *restore], check=True))
+    async with real_etcd(tmp_path / "second", program) as port, connected(port) as client:
+        await check_access(client)
+        await client.sign_in("new", LONG_PASSWORD)
+
+
+def test_the_copy_of_a_cluster_that_requires_tokens_is_not_open(tmp_path):
+    machine = machine_of([users.AddUser(True, new_user("root", "1" * 8, "not an administrator"))])
+    (tmp_path / "db").write_bytes(saved(machine, tokens_required=True))
+    in_etcd = stored_auth.load(bbolt.Reader((tmp_path / "db").read_bytes()))
+    assert (in_etcd.enabled, in_etcd.users["root"].roles, in_etcd.users["root"].bcrypt) == (
+        True,
+        ("root",),
+        b"",
+    )
+    restore = [
+        "restore",
+        f"--from={tmp_path}/db",
+        f"--data-dir={tmp_path}/data",
+        "--member=n1=h:1,http://h:2",
+    ]
+    assert "WARNING: the saved cluster ran with --auth tokens" in CliRunner().invoke(cli, restore).output
+
+
+@pytest.mark.parametrize(
+    ("bucket", "records", "message"),
+    [
+        (b"authUsers", [pb.StoredUser(name="a", password=b"plain")], "password of the user 'a'"),
+        (b"authUsers", [pb.StoredUser(name="a", password=b"$2a$31$" + b"." * 53)], "cost of 4 to 16"),
+        (b"authUsers", [pb.StoredUser(name=str(n)) for n in range(TOKENS_MAX + 1)], "1001 users"),
+        (
+            b"authRoles",
+            [pb.StoredRole(name="a", permissions=[{"key": b"k"}] * (PERMISSIONS_MAX + 1))],
+            "the role 'a' has 257 permissions",
+        ),
+    ],
+    ids=["not bcrypt", "too slow", "too many users", "too many permissions"],
+)
+def test_a_file_is_rejected_if_its_users_would_be_lost(bucket, records, message):
+    stored = {each.name.encode(): each.SerializeToString() for each in records}
+    with pytest.raises(ValueError, match=message):
+        snapshot_file.load(database({b"key": {}, b"meta": {}, bucket: stored}))
+
+
+def test_a_first_sign_in_does_not_undo_a_new_password():
+    imported = secret.with_bcrypt(new_user("a", "1" * 8, ""), bcrypt.hashpw(b"old", bcrypt.gensalt(4)))
+    changed = secret.with_bcrypt(imported, bcrypt.hashpw(b"new", bcrypt.gensalt(4)))
+    machine = Machine()
+    for command in (
+        users.AddUser(True, imported),
+        users.SetPassword(True, changed),
+        users.CompletePassword(False, secret.completed(imported, "old")),
+    ):
+        assert command.apply(machine, 1) == users.AuthChanged()
+    assert machine.tokens.users["a"] == changed
