@@ -30,15 +30,13 @@ class ControlPlane:
     """`etcd` are the addresses of its only store, and `tls` has the files that let it in: ca.pem, client.pem
     and client.key. Ask it with `ask`, `pages` and `watch`."""
 
-    def __init__(self, directory: Path, etcd: Sequence[str], tls: Path) -> None:
+    def __init__(self, directory: Path, etcd: Sequence[str], tls: Path | None = None) -> None:
         directory.mkdir()
         self._directory = directory
-        self._store = (
-            f"--etcd-servers={','.join(etcd)}",
-            f"--etcd-cafile={tls / 'ca.pem'}",
-            f"--etcd-certfile={tls / 'client.pem'}",
-            f"--etcd-keyfile={tls / 'client.key'}",
-        )
+        self._store = [f"--etcd-servers={','.join(etcd)}"]
+        if tls is not None:
+            files = {"cafile": "ca.pem", "certfile": "client.pem", "keyfile": "client.key"}
+            self._store += (f"--etcd-{flag}={tls / name}" for flag, name in files.items())
         self._commands: dict[str, list[str]] = {}
         self._running: dict[str, subprocess.Popen[bytes]] = {}
         self._port = find_base_port()
