@@ -126,9 +126,10 @@ class ValueReader:
         """Requests the rest of the same revision, from the history if the key has changed."""
         headers = {"Range": f"bytes={at}-", "If-Match": f'"{self.revision}"'}
         request = self._request
+        query = {**request.query, "min_revision": self.revision}  # A stale read may reach a lagging node.
         try:
             response = await self._requests.read(
-                request.path, request.query, headers=headers, timeout_s=self._timeout_s
+                request.path, query, headers=headers, timeout_s=self._timeout_s
             )
         except (NotFound, PreconditionFailed):
             if request.query.get("revision") == self.revision:
