@@ -21,6 +21,7 @@ import shutil
 import sys
 import tempfile
 import traceback
+import types
 import warnings
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterator
@@ -495,11 +496,20 @@ def unburied() -> Iterator[None]:
             warnings.simplefilter("ignore")
             yield
             gc.callbacks.clear()  # a node's own, for its metrics
+            _close_coroutines()
             gc.collect()
             gc.freeze()  # all that is left is the program itself: the next time need not look at it
     finally:
         gc.enable()
         sys.unraisablehook = hook
+
+
+def _close_coroutines() -> None:
+    """Closes the coroutines of killed processes. CPython 3.11 can crash if the garbage collector does it."""
+    for each in gc.get_objects():
+        if type(each) is types.CoroutineType:
+            with contextlib.suppress(Exception, system.Exited, asyncio.CancelledError):
+                each.close()
 
 
 def run_program(seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> Result:
