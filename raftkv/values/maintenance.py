@@ -22,7 +22,7 @@ from raftkv.backup.status import MirrorStatus, ScrubStatus
 from raftkv.backup.store import BackupStore
 from raftkv.errors import RaftkvError, StoreFenced
 from raftkv.kv.machine import Machine
-from raftkv.model import Membership
+from raftkv.model import Membership, StoreIdentity
 from raftkv.system.futures import callback_for
 from raftkv.values.mirror import Inventory, ValueMirror
 from raftkv.values.objects import Objects
@@ -106,10 +106,12 @@ class Maintenance:
                 pause_s = period_s
             await asyncio.sleep(pause_s)
 
-    def _membership(self) -> Membership:
+    def _recorded(self) -> tuple[str, StoreIdentity]:
+        """Returns the cluster's id and its store. Call this only if the value store is `ready`."""
         membership = self._member.committed_membership()
         assert membership is not None
-        return membership
+        assert membership.store is not None
+        return membership.cluster, membership.store
 
     async def _inventory(self, catalogue: Catalogue) -> Inventory:
         """A retired object must exist only if a backup refers to it. A restore does not copy the others."""
@@ -135,12 +137,12 @@ class Maintenance:
         job, table, mirror = self._scrubbing, self._member.machine.objects, self._settings.mirror
         if job.term is None or (table.mode == "off" and not table.count):
             self._damaged = ()
-            if not self._values.suspects:
+            if not self._values.suspects or not self._values.ready:
                 return False
-        cluster = self._membership().cluster
+        cluster, identity = self._recorded()
         objects = Objects(self._store.bucket, cluster)
         scrub = Scrub(objects, None if mirror is None else Objects(mirror.bucket, cluster), job.step)
-        await job.call(partial(self._values.check_identity, objects))
+        await job.call(partial(self._store.check, cluster, identity))
         if suspects := self._values.suspects.copy():
             is_reported = await job.call(partial(scrub.report, suspects))
             if is_reported:
@@ -188,9 +190,8 @@ class Maintenance:
         if job.term is None:
             self._mirrored_at = None
             return False
-        began, identity = time.monotonic(), self._membership().store
-        assert identity is not None
-        backups, values = copiers or self._new_copiers()
+        began, (cluster, identity) = time.monotonic(), self._recorded()
+        backups, values = copiers or self._new_copiers(cluster)
         point = await job.call(partial(backups.read, identity))
         if copiers is not None and point.mirrored != self._published:
             return True  # Someone else has written to the mirror, so list it again.
@@ -210,8 +211,8 @@ class Maintenance:
         self._copiers, self._mirrored_at = (backups, values), began
         return False
 
-    def _new_copiers(self) -> tuple[BackupMirror, ValueMirror]:
-        mirror, cluster, step = self._settings.mirror, self._membership().cluster, self._mirroring.step
+    def _new_copiers(self, cluster: str) -> tuple[BackupMirror, ValueMirror]:
+        mirror, step = self._settings.mirror, self._mirroring.step
         assert mirror is not None
         return (
             BackupMirror(self._store, mirror, cluster, step),
