@@ -120,8 +120,7 @@ def restart_costs(directory: Path, divisor: int) -> Iterator[Row]:
         with running(directory, nodes=1) as cluster:
             (name,) = cluster.names
             written = put_batches(cluster, name, value_bytes, keys // divisor)
-            with closing(connect(cluster, name)) as connection:
-                request(connection, "POST", "/v1/snapshots", b"")
+            take_snapshot(cluster, name)
             shortest_s = restart_cpu_seconds(cluster, name)
             latest = snapshot_id(cluster, name)
             put_batches(cluster, name, value_bytes, int(written * JOURNAL_SHARE))
@@ -131,6 +130,14 @@ def restart_costs(directory: Path, divisor: int) -> Iterator[Row]:
         data = f"{written:,} values of {value_bytes} bytes"
         print(f"{data}: a restart takes {shortest_s:.1f} to {longest_s:.1f} s of CPU time", flush=True)
         yield Row(f"restart with a long journal / without, {data}", longest_s / shortest_s, RESTART_RATIO_MAX)
+
+
+def take_snapshot(cluster: LocalCluster, name: str) -> None:
+    with closing(connect(cluster, name)) as connection:
+        operation = json.loads(request(connection, "POST", "/v1/snapshots", b""))
+        while operation["state"] == "running":
+            time.sleep(0.2)
+            operation = json.loads(request(connection, "GET", f"/v1/operations/{operation['id']}", b""))
 
 
 def restart_cpu_seconds(cluster: LocalCluster, name: str) -> float:
