@@ -180,7 +180,7 @@ MEMORY_SHARES = {
     "history_bytes_max": 4,
     "snapshot_log_bytes_max": 4,
     "archive_backlog_bytes_max": 4,
-    "memory_available_bytes_min": 4,
+    "memory_available_bytes_min": 8,  # overwrites still fill the history and the log
     "write_bytes_in_flight_max": 2,
 }
 
