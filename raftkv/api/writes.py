@@ -23,7 +23,7 @@ from raftkv.service.coordination import lock_prefix
 from raftkv.service.idempotency import keyed
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_kept
-from raftkv.service.reads import LINEARIZABLE
+from raftkv.service.reads import LINEARIZABLE, Freshness
 from raftkv.wire.parsing import WriteConditions, idempotency_key_of
 from raftkv.wire.problems import refusal
 
@@ -39,12 +39,14 @@ async def write(
     size_bytes: int = 0,
     asked: Command | None = None,
     attempt: int = 0,
+    freshness: Freshness = LINEARIZABLE,
 ) -> Result:
     """Runs one command for the request's caller, on any node, and returns its result. Raises the error if
     the command is rejected or fails, and NotLeader if this node can neither propose nor forward it.
 
     `asked` is as for `keyed`. A handler that writes more than once numbers its attempts. Each has its own
     outcome under the request's idempotency key, so a repeated request takes the same steps.
+    `freshness` applies to a command that only reads.
     """
     command = permitted(request, command)
     alternatives = conditions.revisions if conditions is not None else ()
@@ -62,6 +64,7 @@ async def write(
         owner=request.caller.id,
         turn=request.turn,
         forward=request.may_forward,
+        freshness=freshness,
     )
     if command.only_reads:
         request.admission.recheck_token(request.caller)

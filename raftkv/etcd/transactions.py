@@ -8,6 +8,7 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from raftkv.api.request import Request, Write
+from raftkv.api.writes import write
 from raftkv.errors import BadRequest
 from raftkv.etcd import keys
 from raftkv.etcd.conversions import unsigned
@@ -58,6 +59,8 @@ def plan(current: Request, request: TxnRequest) -> Write | None:
     command = translation.transaction(request)
     if translation.keeps or translation.past_reads or translation.large:
         return None
+    if command.only_reads and _is_serializable(request):
+        return None
     return Write(command, partial(_encode, request), len(current.value))
 
 
@@ -69,26 +72,37 @@ def _encode(request: TxnRequest, current: Request, result: TransactionDone) -> R
 
 async def transact(current: Request, request: TxnRequest) -> bytes:
     translation = _Translation(current, keys.find_nothing)
-    translation.transaction(request)
-    past = await _read_past(current, translation.past_reads)
-    result = await keys.write_keeping(
-        current,
-        lambda find: _Translation(current, find).transaction(request),
-        keeps=translation.keeps,
-        size_bytes=request.ByteSize(),
-    )
+    command = translation.transaction(request)
+    stale = _is_serializable(request)
+    past = await _read_past(current, translation.past_reads, stale=stale)
+    if stale:
+        result = await write(current, command, size_bytes=request.ByteSize(), freshness=keys.STALE)
+    else:
+        result = await keys.write_keeping(
+            current,
+            lambda find: _Translation(current, find).transaction(request),
+            keeps=translation.keeps,
+            size_bytes=request.ByteSize(),
+        )
     assert isinstance(result, TransactionDone)
     encode = partial(_response, header_field(current.service, result.revision), request, result, past)
     count = keys.items_in(result) + sum(map(keys.items_in, past.values()))
     return await asyncio.to_thread(encode) if count > KEYS_PER_STEP else encode()
 
 
-async def _read_past(request: Request, reads: Sequence[RangeRequest]) -> Past:
+def _is_serializable(request: TxnRequest) -> bool:
+    """Whether all operations are serializable ranges, which need no leader. Unlike in etcd, a transaction
+    that only compares stays linearizable, because its client did not ask for a stale result."""
+    steps = (*request.success, *request.failure)
+    return bool(steps) and all(each.request_range.serializable for each in steps)
+
+
+async def _read_past(request: Request, reads: Sequence[RangeRequest], *, stale: bool) -> Past:
     """Reads the ranges that name a revision, as etcd's `concurrency.STM` sends them. The past doesn't change,
     so they need not be read together with the writes."""
     for each in reads:
         request.permit(get_range(each))
-    if reads:
+    if reads and not stale:
         request.check_writable()
         await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
     past: Past = {}

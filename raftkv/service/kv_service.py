@@ -22,7 +22,7 @@ from raftkv.service.consensus import Consensus
 from raftkv.service.exports import Exports
 from raftkv.service.idempotency import IdempotencyKeys
 from raftkv.service.leases import Leases
-from raftkv.service.reads import LINEARIZABLE, Reads
+from raftkv.service.reads import LINEARIZABLE, Freshness, Reads
 from raftkv.service.scans import read_transaction
 from raftkv.service.watches import Watches
 from raftkv.service.writes import NODE_OWNER, GroupDone, Outcome, Writes
@@ -129,9 +129,10 @@ class KVService:
         owner: str = "",
         turn: Callable[[], Awaitable[None]] | None = None,
         forward: bool = False,
+        freshness: Freshness = LINEARIZABLE,
     ) -> Applied:
         """Like `Writes.write_soon`, but raises the errors that `done` would get. A cancelled write may still
-        be applied. A read-only command is not logged: this node serves it as a linearizable read, and awaits
+        be applied. A read-only command is not logged: this node serves it with this `freshness`, and awaits
         `turn` first, since reading may take long."""
         if not command.only_reads:
             future: asyncio.Future[Sequence[Applied]] = asyncio.get_running_loop().create_future()
@@ -143,7 +144,7 @@ class KVService:
             if self.machine.objects.count and has_cold_value(applied.result):
                 return await self.resolver.committed(applied, timeout_s)
             return applied
-        await self.read_barrier(LINEARIZABLE, timeout_s=timeout_s)
+        await self.read_barrier(freshness, timeout_s=timeout_s)
         if turn is not None:
             await turn()
         machine = self.machine
