@@ -49,6 +49,7 @@ class StoredObject(msgspec.Struct, frozen=True, array_like=True, gc=False):
     first_index: int = 0  # the log entry that made it live; 0 if it was never used
     retired_index: int = 0  # the log entry that retired it; 0 if it was never used
     time_ms: int = 0  # the log time at which its reservation expires, or at which it was retired
+    large: bool = False  # it holds one large value, and is not a pack
 
     def is_unused(self, floor: int, log_time_ms: int) -> bool:
         """Whether it can be retired. `floor` is the history's."""
@@ -71,7 +72,7 @@ _decode_mode = msgspec.msgpack.Decoder(Mode).decode
 class ObjectTable:
     """Only commands change it. Live bytes are settled at the end of each log entry (`release`)."""
 
-    __slots__ = ("count", "live_bytes", "mode", "stored_bytes", "table")
+    __slots__ = ("count", "large_count", "live_bytes", "mode", "retired_index", "stored_bytes", "table")
 
     def __init__(self, changes: list[bytes]) -> None:
         self.table = Table(changes)
@@ -79,6 +80,8 @@ class ObjectTable:
         self.count = 0
         self.stored_bytes = 0  # the size of all objects that are past their reservation
         self.live_bytes = 0
+        self.large_count = 0  # the number of large values that keys refer to
+        self.retired_index = 0  # at least the highest one in the table
 
     @property
     def garbage_bytes(self) -> int:
@@ -183,3 +186,5 @@ class ObjectTable:
         if found.state != "reserved":
             self.stored_bytes += sign * found.size
             self.live_bytes += sign * found.live
+            self.large_count += sign * (found.large and found.live > 0)
+            self.retired_index = max(self.retired_index, found.retired_index)

@@ -150,7 +150,12 @@ class Snapshots:
         )
         membership = core.committed_membership
         wants_snapshot = self.backup.advance(
-            position, engine.compaction.manifest, membership.store, level_1=membership.level == 1
+            position,
+            engine.compaction.manifest,
+            membership.store,
+            level_1=membership.level == 1,
+            retired_index=engine.machine.objects.retired_index,
+            has_values=engine.machine.objects.live_bytes > 0,
         )
         if wants_snapshot and not engine.compaction.running:
             engine.compaction.request(lambda _: None)

@@ -33,6 +33,7 @@ from raftkv.kv.operations import Command, Fenced, Get, KeyWrites, Put
 from raftkv.kv.operations.put import Written
 from raftkv.model import Applied
 from raftkv.rest.bodies import Line, parse_lines
+from raftkv.service.cold_writes import may_be_overtaken
 from raftkv.service.idempotency import keyed
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.writes import Outcome
@@ -187,6 +188,12 @@ class Batch:
         together: list[Line] = []
         for line in map(self._permitted, map(self._fenced, parsed(lines, self._request.limits))):
             if isinstance(line, Line) and not isinstance(line.operation, NO_WRITES):
+                if may_be_overtaken(line.operation, self._service.machine):
+                    self._write(together)
+                    together = []
+                    self._write([line], pipelined=False)
+                    await self._until(lambda: not self._unanswered)
+                    continue
                 together.append(line)
                 if isinstance(line.operation, Fenced) and await self._is_long(line.operation):
                     self._write(together)
@@ -269,7 +276,7 @@ class Batch:
 
     # --- writing -----------------------------------------------------------------------------------
 
-    def _write(self, lines: list[Line]) -> None:
+    def _write(self, lines: list[Line], *, pipelined: bool = True) -> None:
         """Proposes or forwards the lines, all together if possible."""
         if not lines:
             return
@@ -289,6 +296,7 @@ class Batch:
             size_bytes=size,
             owner=request.caller.id,
             forward=request.may_forward,
+            pipelined=pipelined,
         )
 
     def _command(self, line: Line, number: int) -> Command:

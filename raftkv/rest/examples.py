@@ -18,6 +18,7 @@ from raftkv.rest.leases import LeaseBody, LockBody
 from raftkv.rest.members import MemberBody, TransferBody
 from raftkv.rest.roles import RoleBody
 from raftkv.rest.tokens import CreateBody
+from raftkv.rest.values import ValuesBody
 
 
 class AllOf(tuple[Any, ...]):
@@ -60,6 +61,7 @@ RESPONSES: Final[dict[str, Any]] = {
     "cluster": schemas.Cluster,
     **dict.fromkeys(("add_member", "remove_member", "promote_member"), schemas.MembershipChange),
     "transfer_leadership": schemas.Leadership,
+    **dict.fromkeys(("get_values", "set_values"), schemas.Values),
     "list_tokens": schemas.TokenList,
     "get_own_token": schemas.Token,
     "create_token": schemas.TokenCreated,
@@ -175,6 +177,7 @@ REQUESTS: Final[dict[str, tuple[Any, Any]]] = {
         {"name": "n4", "peer": "10.0.0.4:8401", "client_url": "http://10.0.0.4:8400", "auto_promote": True},
     ),
     "transfer_leadership": (TransferBody, {"to": "n2"}),
+    "set_values": (ValuesBody, {"in_store": False}),
     "create_token": (
         CreateBody,
         {"name": "ci", "grants": [{"role": "write", "prefix": "builds/"}], "rate": 100},

@@ -188,7 +188,7 @@ async def _chunks(request: Request, reference: Reference, offsets: range) -> Asy
     values = request.service.values
     if values is None:
         raise NotReady("the value is in the store, but this node was started without --snapshots")
-    with _transferring(request, min(DOWNLOAD_BYTES, len(offsets))):
+    with _transferring(request, min(DOWNLOAD_BYTES, len(offsets))), request.service.holds.reading():
         async with aclosing(read_range(values.transfers, reference, offsets)) as chunks:
             chunk = await anext(chunks)
             yield b""

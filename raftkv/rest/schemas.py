@@ -385,6 +385,17 @@ class LimitList(TypedDict):
     limits: list[Limit]
 
 
+class Values(TypedDict):
+    """While the mode is draining, values move back into memory, and `store_bytes` falls to 0. Large values
+    can't move back, and must be deleted."""
+
+    mode: Literal["on", "draining", "off"]
+    memory_bytes: int
+    store_bytes: int
+    garbage_bytes: int
+    large_values: int
+
+
 class Leadership(TypedDict):
     leader: Annotated[str | None, example("n1")]
     term: Annotated[Count, example(3)]

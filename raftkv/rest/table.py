@@ -17,6 +17,7 @@ from raftkv.rest import (
     roles,
     tokens,
     transactions,
+    values,
 )
 from raftkv.rest.watch import Watching
 
@@ -54,6 +55,8 @@ def handlers(own: node.NodeHandlers, watching: Watching, hasher: Hasher) -> dict
         "remove_member": members.remove_member,
         "promote_member": members.promote_member,
         "transfer_leadership": members.transfer_leadership,
+        "get_values": values.get_values,
+        "set_values": values.set_values,
         "list_tokens": tokens.list_tokens,
         "get_own_token": tokens.get_own_token,
         "create_token": tokens.Creator(hasher).create_token,

@@ -27,6 +27,7 @@ from urllib.parse import urlsplit
 from raftkv.access.audit import Audit
 from raftkv.access.bootstrap import make_first_token
 from raftkv.api.telemetry.request_log import RequestLog
+from raftkv.backup.restorable import Restorable
 from raftkv.client import ClientError, NotFound
 from raftkv.config.limits import without_workers
 from raftkv.config.load import Config
@@ -62,7 +63,7 @@ LEAVE_S = 6.0  # to finish accepted writes and transfer leadership
 API_CLOSE_S = 2.0  # for clients to receive the responses that are on their way
 
 CAPACITY_POLL_S = 1.0  # what can be written in this time has to fit below --disk-free-bytes-min
-TIGHT_MEMORY_POLL_S = 0.1  # a second of batches can take 20 MB, twice the minimum of a small node
+TIGHT_MEMORY_POLL_S = 0.1  # a second of batches can take 20 MB, the whole minimum of a small node
 FIRST_TOKEN_POLL_S = 0.05
 
 REPLACING = "replacing"  # a marker in the empty data directory of a node that replaces its lost member
@@ -138,6 +139,7 @@ class NodeServer:
             audit = self._open_audit(stack)
             api = await self._open_api(service, audit, stack)
             stack.callback(asyncio.create_task(watch_capacity(service, config)).cancel)
+            stack.callback(asyncio.create_task(manage_values(service, raft)).cancel)
             if config.bootstrap_token is not None:
                 bootstrap = first_token(config.bootstrap_token, service, api, audit)
                 stack.callback(asyncio.create_task(bootstrap).cancel)
@@ -306,6 +308,20 @@ async def watch_capacity(service: KVService, config: Config) -> None:
         service.capacity.read(reading, memory_of(service.machine))
         service.capacity.update_quota(service.machine.bytes)
         await asyncio.sleep(TIGHT_MEMORY_POLL_S if service.capacity.memory_is_tight else CAPACITY_POLL_S)
+
+
+async def manage_values(service: KVService, raft: RaftNode) -> None:
+    """Moves values into the store and collects its garbage, whenever this node leads."""
+
+    def restorable() -> Restorable:
+        backup = raft.snapshots.backup
+        return Restorable() if backup is None else backup.restorable
+
+    def log_time_ms() -> int:
+        engine = raft.engine
+        return engine.proposals.log_time_ms if engine is not None and engine.core.leading else 0
+
+    await service.stored_values.run(restorable=restorable, log_time_ms=log_time_ms)
 
 
 async def first_token(text: str, service: KVService, api: ApiServer, audit: Audit) -> None:

@@ -11,7 +11,7 @@ from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.catalogue import Newest, Window
 from raftkv.backup.snapshot_shipper import ArchivePolicy
 from raftkv.backup.store import BackupStore
-from raftkv.config.limits import Limits, with_lasting_history
+from raftkv.config.limits import Limits, with_lasting_history, within_memory
 from raftkv.config.load import Config, read_secrets
 from raftkv.encryption import DiskKeys
 from raftkv.errors import ConfigError
@@ -29,6 +29,7 @@ from raftkv.service.capacity import Capacity
 from raftkv.service.kv_service import KVService
 from raftkv.system.watched_files import Keys
 from raftkv.values.maintenance import MaintenanceSettings
+from raftkv.values.mover import Marks
 
 if TYPE_CHECKING:
     from raftkv.access.issuers import Issuers
@@ -192,6 +193,8 @@ def make_service(config: Config, node: RaftNode) -> KVService:
         + limits.value_bytes_max,  # a page, and the value that ends it
         exports_max=limits.exports_max,
         values=node.values,
+        # Without a quota, the marks follow from the one that the machine's memory would give.
+        marks=Marks.of(limits.quota_bytes or within_memory(resources.memory_limit())["quota_bytes"]),
         requires_token=config.auth == "tokens",
         capacity=Capacity(
             quota_bytes=limits.quota_bytes,

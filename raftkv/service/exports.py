@@ -13,12 +13,14 @@ from raftkv.errors import Overloaded
 from raftkv.kv.image import Image
 from raftkv.kv.machine import Machine
 from raftkv.kv.table import TableView
+from raftkv.values.garbage import Holds
 
 
 class Exports:
     """An export counts toward the share of `caller`. `holder` is evicted if another caller needs the slot."""
 
-    def __init__(self, machine: Callable[[], Machine], *, count_max: int) -> None:
+    def __init__(self, machine: Callable[[], Machine], holds: Holds, *, count_max: int) -> None:
+        self._holds = holds
         self._machine = machine
         self._places = Budget(count_max)
 
@@ -45,7 +47,8 @@ class Exports:
         """Counts as one export for the duration of the block. Raises Overloaded."""
         place = self._place(caller, holder)
         try:
-            yield
+            with self._holds.reading():
+                yield
         finally:
             place.release()
 
@@ -64,7 +67,8 @@ class Exports:
         place = self._place(caller, holder) if is_long else None
         view = self._machine().view(start, end)
         try:
-            yield view
+            with self._holds.reading():
+                yield view
         finally:
             view.close()
             if place is not None:

@@ -24,10 +24,12 @@ from raftkv.service.idempotency import IdempotencyKeys
 from raftkv.service.leases import Leases
 from raftkv.service.reads import LINEARIZABLE, Freshness, Reads
 from raftkv.service.scans import read_transaction
+from raftkv.service.stored_values import StoredValues
 from raftkv.service.watches import Watches
 from raftkv.service.writes import NODE_OWNER, GroupDone, Outcome, Writes
 from raftkv.system.futures import callback_for
 from raftkv.values.cache import Values
+from raftkv.values.mover import NO_MARKS, Marks
 from raftkv.values.resolver import SORT_BYTES_MAX, Resolver, cold_references, filled, has_cold_value
 from raftkv.values.store import ValueStore
 
@@ -61,6 +63,7 @@ class KVService:
         exports_max: int = 4,
         capacity: Capacity | None = None,
         values: ValueStore | None = None,
+        marks: Marks = NO_MARKS,
         requires_token: bool = False,
     ) -> None:
         """With `requires_token`, the node is not ready until the cluster has a token."""
@@ -85,10 +88,16 @@ class KVService:
             in_flight_max=writes_in_flight_max,
             bytes_in_flight_max=write_bytes_in_flight_max,
             response_bytes_max=response_bytes_max,
+            resolver=self.resolver,
+            stall_bytes=marks.stall,
         )
+        self.stored_values = StoredValues(
+            consensus, self.writes, self.capacity, values, name=name, marks=marks
+        )
+        self.holds = self.stored_values.holds
         self.reads = Reads(consensus, in_flight_max=reads_in_flight_max)
         self.leases = Leases(consensus, self.writes, self.reads)
-        self.exports = Exports(lambda: consensus.machine, count_max=exports_max)
+        self.exports = Exports(lambda: consensus.machine, self.holds, count_max=exports_max)
         self.watches = Watches(
             lambda: consensus.machine,
             lambda callback: asyncio.get_running_loop().call_soon(callback),

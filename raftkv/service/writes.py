@@ -7,9 +7,11 @@ rules as those of its own clients.
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import accumulate, takewhile
 
 from raftkv.errors import (
@@ -31,8 +33,10 @@ from raftkv.raft.forwarding import ForwardedWrites
 from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
 from raftkv.service.capacity import Capacity
+from raftkv.service.cold_writes import Attempt, ColdWrites, Throttle, may_need_values
 from raftkv.service.consensus import Consensus
 from raftkv.service.idempotency import IdempotencyKeys, keys_of
+from raftkv.values.resolver import Resolver
 
 # Batched writes share a log entry, which must fit into one message between members.
 TOGETHER_BYTES_MAX = 1 << 20
@@ -60,6 +64,8 @@ class Writes:
         in_flight_max: int,
         bytes_in_flight_max: int,
         response_bytes_max: int,
+        resolver: Resolver,
+        stall_bytes: int,
     ) -> None:
         self.in_flight = 0
         self.bytes_in_flight = 0
@@ -76,6 +82,10 @@ class Writes:
         # Returns the check of forwarded writes against this node's tokens, which may be newer than the
         # follower's, or None if they need no token.
         self.forwarded_check: Callable[[], Callable[[str, Command], None] | None] = lambda: None
+        self.cold = ColdWrites(lambda: consensus.machine, keys, resolver, bytes_max=bytes_in_flight_max)
+        self.expects_room: Callable[[], bool] = lambda: False  # whether values are leaving memory
+        self._throttle = Throttle(lambda: consensus.machine, stall_bytes)
+        consensus.on_applied(self._throttle.applied)
         consensus.on_forwarded(self._accept_forwarded)
 
     def check_leads(self, *, keyed: bool = False) -> None:
@@ -101,18 +111,29 @@ class Writes:
         owner: str = "",
         forward: bool = False,
         origin: Origin | None = None,
+        pipelined: bool = False,
     ) -> int:
         """Proposes as many leading commands as fit in one batch, and returns their number.
 
         If the first command's idempotency key is known, it completes alone, before this returns. `size_bytes`
         is the total of all commands. `owner` is the id of the caller's token, if any. With `forward`, a
-        follower sends the first command to the leader if it can, instead of raising NotLeader.
+        follower sends the first command to the leader if it can, instead of raising NotLeader. A
+        command that is `pipelined` must not be overtaken, so it is not proposed again if it is `Cold`.
 
         `done` is called once and must not raise. It gets the results in order, or one error for all of them:
         CommitTimeout, LeaderChanged, InFlight (unknown), NotLeader, NoLeader, Overloaded (not applied).
 
         Raises if the first command is rejected immediately: NotLeader, NoLeader, NotReady, Overloaded,
         Draining, NoRoom, BadRequest (not applied), or InFlight (unknown)."""
+        if origin is None and self._consensus.machine.objects.mode != "off":
+            if not pipelined and any(map(may_need_values, commands)):  # Such a command completes alone.
+                commands = list(takewhile(lambda each: not may_need_values(each), commands)) or commands[:1]
+                size_bytes = sum(command.size_bytes for command in commands)
+                if may_need_values(commands[0]):
+                    submit = partial(self._write_again, owner, forward)
+                    done = partial(self.cold.ended, Attempt(commands[0], done, _now() + timeout_s, submit))
+            if self._throttle.applies(commands[0]):
+                done = partial(self._throttle.hold, done, _now() + timeout_s)
         if forward and self._consensus.forwards_writes:
             self._forward(commands[0], done, timeout_s, size_bytes, owner)
             return 1
@@ -149,6 +170,7 @@ class Writes:
         owner: str = "",
         forward: bool = False,
         origin: Origin | None = None,
+        pipelined: bool = False,
     ) -> None:
         """Calls `write_soon` until all commands are taken, and `done` once for each group. Never raises."""
         start = 0
@@ -164,6 +186,7 @@ class Writes:
                     owner=owner,
                     forward=forward,
                     origin=origin and (origin[0], origin[1] + start),
+                    pipelined=pipelined,
                 )
             except RaftkvError as error:
                 group.ended(error)
@@ -174,6 +197,10 @@ class Writes:
             if end < len(commands):
                 size_bytes -= sum([command.size_bytes for command in commands[start:end]])
             start = end
+
+    def _write_again(self, owner: str, forward: bool, command: Command, done: Done, timeout_s: float) -> None:
+        size = command.size_bytes
+        self.write_soon((command,), done, timeout_s=timeout_s, size_bytes=size, owner=owner, forward=forward)
 
     def _forward(self, command: Command, done: Done, timeout_s: float, size_bytes: int, owner: str) -> None:
         keyed = command.idempotency
@@ -304,6 +331,10 @@ class Writes:
         machine = self._consensus.machine
         count = capacity.fits(taken, machine, self.bytes_in_flight, size_bytes)
         if not count:
+            if self.expects_room() and "disk" not in capacity.refusing(0):
+                raise Overloaded(
+                    "memory is full until more values have moved to the store; try again shortly"
+                )
             raise capacity.refusal(machine)
         return count
 
@@ -321,6 +352,10 @@ class Writes:
                 f"(--write-bytes-in-flight-max {self._bytes_in_flight_max}); try again shortly"
             )
         return free
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()
 
 
 def _marked(commands: Sequence[Command], origin: Origin) -> Sequence[Command]:

@@ -1,6 +1,9 @@
 """Values in the store: with `--values-in-store`, the store of the backups also holds values, and memory is
 their cache.
 
+**The problem.** Memory limits how much a cluster holds, and the log limits the size of a value. The store has
+neither limit, but it is slow, and it can be down.
+
 **One rule.** Whether a value is in the store is replicated state. Whether it is cached is each node's own
 business. The state machine never reads the store, so a slow store cannot stall the log. A record holds either
 its value or a reference to it, and the node that responds to a client resolves the reference.
@@ -9,5 +12,10 @@ its value or a reference to it, and the node that responds to a client resolves 
     store.py      runs those calls in bounded thread pools, for the event loop
     cache.py      this node's cache of cold values
     resolver.py   replaces references with values in records, changes and results, for every read path
+    mover.py      the leader moves values from memory into packs, out of sparse packs, and back
+    garbage.py    the leader deletes the objects that nothing needs
+    copying.py    copies and verifies a state's values, for restores and drills
+    scrub.py      finds and repairs damage
+    mirror.py     copies objects to a second store; `maintenance.py` runs it and the scrub on the leader
     status.py     the status document and the metrics
 """

@@ -75,7 +75,7 @@ from raftkv.kv.operations.tokens import RoleRefused, TokenRefused
 from raftkv.kv.operations.transaction import TooMuchToRead
 from raftkv.kv.operations.values import ReservationLost
 from raftkv.kv.tokens import ROLES_MAX, TOKENS_MAX
-from raftkv.model import IdempotencyExpired, IdempotencyMismatch, Result
+from raftkv.model import Cold, IdempotencyExpired, IdempotencyMismatch, Result
 
 PROBLEM = "application/problem+json"
 
@@ -271,7 +271,7 @@ def refusal(result: Result) -> RaftkvError | None:
     """
     error = _refusal(result)
     if error is not None:
-        error.settled = not isinstance(error, IdempotencyKeyMismatch | ReservationEnded)
+        error.settled = result.final and not isinstance(error, IdempotencyKeyMismatch)
     return error
 
 
@@ -301,6 +301,10 @@ def _refusal(result: Result) -> RaftkvError | None:
             return BadRequest(
                 f"nothing was done: the transaction would answer with more than {limit:,} bytes of values; "
                 "allowed is to read less in one transaction"
+            )
+        case Cold():
+            return NotReady(
+                "nothing was written: the value has just moved to the store; send the write again"
             )
         case ReservationLost():
             return ReservationEnded()

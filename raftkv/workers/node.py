@@ -217,6 +217,7 @@ class NodeService(KVService):
         owner: str = "",
         forward: bool = False,
         origin: Origin | None = None,
+        pipelined: bool = False,
     ) -> int:
         """Like `Writes.write_soon`, but a worker passes one command at a time."""
         if forward and not self.node.forwards_writes:

@@ -200,7 +200,7 @@ FOR_EVERY_TOKEN = {
     *("list_leases", "get_lease"),  # they show only what the caller may read
 }
 FOR_OPERATORS = {
-    *("add_member", "remove_member", "promote_member", "transfer_leadership"),
+    *("add_member", "remove_member", "promote_member", "transfer_leadership", "get_values"),
     *("list_snapshots", "create_snapshot", "get_snapshot", "verify_snapshot", "get_operation"),
 }
 NAMED = {"{id}": "beef", "{number}": "0"}

@@ -23,7 +23,8 @@ INTEGERS = (-(1 << 63), -1, 0, 1, 2, 7, 1000, 1 << 31, 1 << 32, (1 << 63) - 1, 1
 KEYS = (b"", b"a", b"a\0", b"a/1", b"b", b"\xff", b"\xff\xff", b"k" * 300)
 VALUES = (b"", b"1", b"-5", b"9223372036854775807", b"x", b"\0" * 40)
 COMMANDS = 300  # of one seed
-OF_CLIENTS = [kind for kind in get_args(Command) if kind not in (Adopt, BeginTerm, KeepHistory)]
+OF_LEADERS = (Adopt, BeginTerm, KeepHistory)
+OF_CLIENTS = [kind for kind in get_args(Command) if kind not in OF_LEADERS]
 
 
 class Maker:
@@ -59,6 +60,7 @@ class Maker:
             case inspect.LiteralType(values=values):
                 return rng.choice(values)
             case inspect.UnionType(types=types):
+                types = [each for each in types if getattr(each, "cls", None) not in OF_LEADERS]
                 return self._value(rng.choice(types))
             case inspect.VarTupleType(item_type=item):
                 self._depth += 1

@@ -175,7 +175,9 @@ class PutReference(KeyWrite, frozen=True, tag="Vp"):
         created, _, version = (revision, 0, 0) if old is None else record.revisions(old)
         head = record.pack(created, revision, version + 1, self.content_type, b"", lease)
         machine.store(block, self.key, old, revision, record.with_reference(head, self.reference))
-        machine.objects.set(StoredObject(number, "live", size, size, first_index=machine.applied_index))
+        machine.objects.set(
+            StoredObject(number, "live", size, size, first_index=machine.applied_index, large=True)
+        )
         previous = record.item(self.key, old) if old is not None and self.return_previous else None
         return Written(revision, old is None, previous)
 
@@ -276,7 +278,8 @@ def _movable(machine: Machine, key: Key, revision: int, length: int) -> Record |
     found = machine.lookup(key)
     if found is None or not record.mod_revision(found) == revision <= machine.open_history.floor:
         return None
-    return found if record.value_length(found) == length else None
+    # An empty value would add no live bytes, and so would not keep its object.
+    return found if record.value_length(found) == length > 0 else None
 
 
 def _relocate(machine: Machine, key: Key, old: Record, new: Record) -> None:
@@ -382,15 +385,17 @@ class CondemnObjects(ValueCommand, frozen=True, tag="Vc"):
 
 
 class ForgetObjects(ValueCommand, frozen=True, tag="Vf"):
-    """Removes condemned objects from the table, once they are deleted from the store."""
+    """Removes condemned objects from the table, once they are deleted from the store. Each is named by its
+    number and `time_ms`, since it may have been abandoned again after that deletion."""
 
-    objects: tuple[Unsigned, ...]
+    objects: tuple[tuple[Unsigned, int], ...]
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         count = 0
-        for found in filter(None, map(machine.objects.get, self.objects)):
-            if found.state == "condemned":
+        for number, time_ms in self.objects:
+            found = machine.objects.get(number)
+            if found is not None and found.state == "condemned" and found.time_ms == time_ms:
                 machine.objects.forget(found)
                 count += 1
         return ObjectsChanged(count)

@@ -1,0 +1,170 @@
+"""What writes do differently while values are in the store. Both happen on the node that has the client.
+
+**Cold values.** A command that needs the bytes of a value in the store has the result `Cold`, and no effect.
+This node then fetches the value, and proposes or forwards the command again with the bytes attached.
+
+**Backpressure.** While the mover is behind, the responses to large writes are delayed. That slows their
+clients down to the speed of the store before the quota has to reject anything, and it reorders no writes.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Final
+
+from raftkv.errors import BadRequest, NotReady, Overloaded, RaftkvError, ValueNotInline
+from raftkv.kv import record
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import Command
+from raftkv.kv.operations.operation import KeyWrite, Operation
+from raftkv.kv.operations.values import WithValues
+from raftkv.model import Applied, Cold
+from raftkv.raft.proposals import Done
+from raftkv.service.idempotency import IdempotencyKeys, keys_of
+from raftkv.values import mover
+from raftkv.values.resolver import Resolver
+
+ATTACHED_BYTES_MAX: Final = 16 << 20  # of several values; they travel in one log entry
+DELAY_S: Final = 1.0  # the longest that a response is held back
+
+Outcome = Sequence[Applied] | RaftkvError
+
+
+def may_need_values(command: Command) -> bool:
+    """Whether this kind of command can have the result `Cold`."""
+    return type(command).needs is not Operation.needs
+
+
+def may_be_overtaken(command: Command, machine: Machine) -> bool:
+    """Whether the command may have to be proposed twice, so that the caller's next write must wait for it.
+
+    That includes a value that is still in memory, but old enough to move before the command is applied. If
+    the guess is wrong, the command fails as not applied."""
+    if machine.objects.mode == "off" or not may_need_values(command):
+        return False
+    if not isinstance(command, KeyWrite):
+        return True
+    found = machine.lookup(command.key)
+    if found is None or record.value_length(found) < mover.VALUE_BYTES_MIN:
+        return False
+    is_old = 2 * record.mod_revision(found) <= machine.open_history.floor + machine.revision
+    return is_old or record.is_reference(found)
+
+
+@dataclass(frozen=True, slots=True)
+class Attempt:
+    """A write that may have to be proposed again. `deadline` is in the loop's time."""
+
+    command: Command
+    done: Done
+    deadline: float
+    submit: Callable[[Command, Done, float], object]  # raises, or calls `done` within that many seconds
+
+
+class ColdWrites:
+    """At most `bytes_max` of commands and their values wait for the store at a time."""
+
+    def __init__(
+        self, machine: Callable[[], Machine], keys: IdempotencyKeys, resolver: Resolver, *, bytes_max: int
+    ) -> None:
+        self._machine = machine
+        self._keys = keys
+        self._resolver = resolver
+        self._bytes_max = bytes_max
+        self._bytes = 0
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def attach(self, command: Command, timeout_s: float) -> Command:
+        """Returns the command with the values that it needs in the current state. Raises StoreUnavailable,
+        ValueLost, ValueNotInline, BadRequest or Overloaded."""
+        loop = asyncio.get_running_loop()
+        deadline = loop.time() + timeout_s
+        values: dict[bytes, bytes] = {}
+        while True:  # Another value may move while this waits for the store.
+            needed = {each.digest: each for each in command.needs(self._machine())}
+            missing = [each for digest, each in needed.items() if digest not in values]
+            if not missing:
+                attached = tuple((digest, values[digest]) for digest in needed)
+                return WithValues(command, attached, command.idempotency) if needed else command
+            if any(each.large for each in missing):
+                raise ValueNotInline(
+                    "a large value can be compared for equality, but not ordered or extended"
+                )
+            size = sum(each.length for each in needed.values())
+            if size > ATTACHED_BYTES_MAX and len(needed) > 1:
+                raise BadRequest(
+                    f"nothing was done: the transaction appends to, orders or sorts {size:,} bytes of values "
+                    f"that are in the store, and the limit is {ATTACHED_BYTES_MAX:,}"
+                )
+            size += command.size_bytes
+            if self._bytes and self._bytes + size > self._bytes_max:
+                raise Overloaded("too many writes are waiting for values from the store; try again shortly")
+            self._bytes += size
+            try:
+                values.update(await self._resolver.fetch(missing, max(0, deadline - loop.time())))
+            finally:
+                self._bytes -= size
+
+    def ended(self, attempt: Attempt, outcome: Outcome) -> None:
+        """Completes the attempt, or starts the next one."""
+        if isinstance(outcome, RaftkvError) or type(outcome[0].result) is not Cold:
+            attempt.done(outcome)
+            return
+        task = asyncio.create_task(self._retry(attempt))
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+
+    async def _retry(self, attempt: Attempt) -> None:
+        now = asyncio.get_running_loop().time
+        command = attempt.command.command if isinstance(attempt.command, WithValues) else attempt.command
+        try:
+            command = await self.attach(command, attempt.deadline - now())
+            if now() >= attempt.deadline:
+                raise NotReady("nothing was written: a value could not be read from the store in time")
+            attempt.submit(command, attempt.done, attempt.deadline - now())
+        except RaftkvError as error:
+            attempt.done(self._keys.truthful(error, keys_of([command])))
+
+
+class Throttle:
+    """Delays responses while the data in memory exceeds `stall_bytes`."""
+
+    def __init__(self, machine: Callable[[], Machine], stall_bytes: int) -> None:
+        self._machine = machine
+        self._stall_bytes = stall_bytes
+        self._held: dict[Callable[[], None], asyncio.TimerHandle] = {}
+
+    def applies(self, command: Command) -> bool:
+        """Whether memory is short, and the command is large enough for the mover to make room for it."""
+        return (
+            self._is_stalled()
+            and type(command) is not WithValues
+            and command.size_bytes >= mover.VALUE_BYTES_MIN
+        )
+
+    def _is_stalled(self) -> bool:
+        machine = self._machine()
+        return machine.objects.mode == "on" and machine.bytes > self._stall_bytes
+
+    def hold(self, done: Done, deadline: float, outcome: Outcome) -> None:
+        """Calls `done` once the mover has caught up, and in any case well before the deadline."""
+        if isinstance(outcome, RaftkvError) or not self._is_stalled():
+            done(outcome)
+            return
+        loop, respond = asyncio.get_running_loop(), partial(done, outcome)
+        self._held[respond] = loop.call_later(min(DELAY_S, (deadline - loop.time()) / 2), self._end, respond)
+
+    def applied(self) -> None:
+        """Call this after each change to the machine."""
+        if self._held and not self._is_stalled():
+            held, self._held = self._held, {}
+            for respond, timer in held.items():
+                timer.cancel()
+                asyncio.get_running_loop().call_soon(respond)
+
+    def _end(self, respond: Callable[[], None]) -> None:
+        del self._held[respond]
+        respond()

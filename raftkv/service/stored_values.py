@@ -1,0 +1,186 @@
+"""Turns values in the store on and off, and runs the mover, the garbage collector and the readers' holds.
+
+The mode is replicated. The first member that runs with `--values-in-store` and reaches the store turns it on,
+and every member follows it from then on, with or without the flag. Once an administrator has turned it off,
+only an administrator turns it on again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Final
+
+from raftkv.backup.restorable import Restorable
+from raftkv.errors import BadRequest, MemoryLow, NotReady, QuotaExceeded, RaftkvError
+from raftkv.kv.operations import Command
+from raftkv.kv.operations.values import SetValueMode
+from raftkv.model import Applied, Result
+from raftkv.service.capacity import Capacity
+from raftkv.service.consensus import Consensus
+from raftkv.service.writes import NODE_OWNER, Writes
+from raftkv.system.futures import callback_for
+from raftkv.values.garbage import Collector, Holds
+from raftkv.values.mover import Marks, Mover
+from raftkv.values.store import ValueStore
+
+log = logging.getLogger("raftkv.values")
+
+PROPOSE_S: Final = 10.0
+POLL_S: Final = 0.05  # At 100 MB/s, the data grows by 5 MB in this time.
+RETRY_S: Final = 1.0
+COLLECT_S: Final = 10.0
+
+
+class StoredValues:
+    """`store` is None on a node without one."""
+
+    def __init__(
+        self,
+        consensus: Consensus,
+        writes: Writes,
+        capacity: Capacity,
+        store: ValueStore | None,
+        *,
+        name: str,
+        marks: Marks,
+    ) -> None:
+        self.holds = Holds(name, lambda: consensus.machine, self.propose)
+        self._consensus = consensus
+        self._writes = writes
+        self._capacity = capacity
+        self._store = store
+        self._marks = marks
+        self._failures: dict[str, str] = {}  # the code of the last error of each job that is failing
+
+    def propose(self, command: Command, timeout_s: float = PROPOSE_S) -> asyncio.Future[Result]:
+        """Proposes or forwards a command on this node's own authority. The result may be ignored."""
+        future: asyncio.Future[Result] = asyncio.get_running_loop().create_future()
+        future.add_done_callback(lambda _: future.cancelled() or future.exception())
+
+        def ended(outcome: Sequence[Applied] | RaftkvError) -> None:
+            callback_for(future)(outcome if isinstance(outcome, RaftkvError) else outcome[0].result)
+
+        size_bytes = command.size_bytes
+        try:
+            self._writes.write_soon(
+                (command,), ended, timeout_s=timeout_s, size_bytes=size_bytes, owner=NODE_OWNER, forward=True
+            )
+        except RaftkvError as error:
+            ended(error)
+        return future
+
+    # --- the mode ----------------------------------------------------------------------------------
+
+    async def turn_on(self, timeout_s: float, *, initial: bool = False) -> None:
+        """Raises BadRequest, NotReady, StoreUnavailable, or the error of the proposal."""
+        if self._store is None:
+            raise BadRequest("this node has no store for the values: start it with --snapshots")
+        if not (self._store.ready and self._consensus.machine.level):
+            raise NotReady(
+                "values can move only once every member is upgraded, and the cluster has recorded the store "
+                f"{self._store.url}"
+            )
+        await self._store.background.submit(self._store.check_identity, timeout_s=timeout_s / 2)
+        await self.propose(SetValueMode("on", initial), timeout_s / 2)
+        log.info("values_in_store mode=%s store=%s", self._consensus.machine.objects.mode, self._store.url)
+
+    async def turn_off(self, timeout_s: float) -> None:
+        """Starts moving the values back into memory. Raises BadRequest or NoRoom if they don't fit."""
+        machine, capacity = self._consensus.machine, self._capacity
+        if not machine.level:
+            return
+        objects = machine.objects
+        if objects.large_count:
+            raise BadRequest(
+                f"large values can only be in the store, and the cluster has {objects.large_count}: delete "
+                "them first"
+            )
+        size = machine.bytes + objects.live_bytes
+        if objects.live_bytes and 0 < capacity.quota_bytes < size:
+            raise QuotaExceeded(
+                f"the data would take {size} bytes in memory, and the quota is {capacity.quota_bytes} "
+                "(--quota-bytes): delete keys, or raise it",
+                limit=capacity.quota_bytes,
+                size=size,
+                flag="--quota-bytes",
+            )
+        available = capacity.reading.memory_available
+        if available is not None and objects.live_bytes > max(
+            0, available - capacity.memory_available_bytes_min
+        ):
+            raise MemoryLow(
+                f"the values in the store have {objects.live_bytes} bytes, and the node has {available} "
+                "bytes of memory left: delete keys, or give it more"
+            )
+        await self.propose(SetValueMode("draining"), timeout_s)
+
+    # --- background work ---------------------------------------------------------------------------
+
+    async def run(self, *, restorable: Callable[[], Restorable], log_time_ms: Callable[[], int]) -> None:
+        """Runs until it is cancelled. See `Collector` for the arguments."""
+        store, consensus = self._store, self._consensus
+        if store is None:
+            return
+        mover = Mover(
+            store,
+            lambda: consensus.machine,
+            self.propose,
+            marks=self._marks,
+            memory_is_low=lambda: "memory" in self._capacity.refusing(0),
+        )
+        collector = Collector(
+            store, lambda: consensus.machine, self.propose, restorable=restorable, log_time_ms=log_time_ms
+        )
+        self._writes.expects_room = lambda: self._makes_room(mover)
+        while not consensus.machine.objects.is_configured:
+            if store.enabled and store.ready and consensus.machine.level:
+                await self._attempt("turn_on", lambda: self.turn_on(PROPOSE_S, initial=True))
+            await asyncio.sleep(POLL_S if store.enabled else RETRY_S)
+        async with asyncio.TaskGroup() as tasks:
+            tasks.create_task(self.holds.run())
+            tasks.create_task(self._move(mover))
+            tasks.create_task(self._collect(collector, mover))
+
+    def _makes_room(self, mover: Mover) -> bool:
+        works = self._is_responsible() and self._consensus.machine.objects.mode == "on"
+        will_move = mover.is_pressed or self._writes.bytes_in_flight > 0
+        return works and will_move and not mover.is_exhausted and "move" not in self._failures
+
+    def _is_responsible(self) -> bool:
+        consensus = self._consensus
+        leads = consensus.leadership.role == "leader" and not self._writes.draining
+        return leads and self._store is not None and self._store.ready
+
+    async def _move(self, mover: Mover) -> None:
+        while True:
+            if self._is_responsible() and mover.is_due:
+                await self._attempt("move", mover.step)
+                await asyncio.sleep(0)
+            else:
+                await asyncio.sleep(POLL_S)
+
+    async def _collect(self, collector: Collector, mover: Mover) -> None:
+        while True:
+            await asyncio.sleep(COLLECT_S)
+            if self._is_responsible():
+                await self._attempt("collect", collector.collect)
+                await mover.find_sparse_packs()
+
+    async def _attempt(self, job: str, work: Callable[[], Awaitable[None]]) -> None:
+        """Logs a failure once, and waits before the job is tried again. A bug does not end the job either."""
+        try:
+            await work()
+        except RaftkvError as error:
+            if self._failures.get(job) != error.code:
+                log.warning("values_job_failed job=%s code=%s %s", job, error.code, error)
+            self._failures[job] = error.code
+        except Exception:
+            log.exception("internal_error job=%s", job)
+            self._failures[job] = RaftkvError.code
+        else:
+            if self._failures.pop(job, None) is not None:
+                log.info("values_job_recovered job=%s", job)
+            return
+        await asyncio.sleep(RETRY_S)

@@ -1,0 +1,304 @@
+"""Moves values from memory into the store, out of sparse packs, and back into memory. Runs on the leader.
+
+A cursor goes round the keys like the hand of a clock. While memory is above the mark, it takes the values of
+1 KiB or more that were not written within the history's window. It also takes those whose pack is less than
+half alive. They are written in key order into a new pack, which is read back before the move is committed.
+
+    quota      writes that grow are rejected
+    3/4        large writes are slowed down, and the history is shortened if its values have to move
+    1/2        the mark
+
+The mover keeps no state that a new leader would need. If it fails halfway, its reservation becomes garbage.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import hashlib
+import logging
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import accumulate
+from typing import Final
+
+from raftkv.errors import StoreUnavailable, ValueLost
+from raftkv.kv import record
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations.values import (
+    AbandonObject,
+    Move,
+    MoveValues,
+    ObjectReserved,
+    ObjectsChanged,
+    RecallValues,
+    ReserveObject,
+    SetValueMode,
+    TrimHistory,
+)
+from raftkv.kv.record import Key, Record
+from raftkv.model import Reference
+from raftkv.values.garbage import Propose
+from raftkv.values.objects import Objects
+from raftkv.values.resolver import filled
+from raftkv.values.store import ValueStore
+
+log = logging.getLogger("raftkv.values")
+
+VALUE_BYTES_MIN: Final = 1 << 10  # A reference would save too little on a smaller value.
+PACK_BYTES: Final = 8 << 20
+PACK_VALUES_MAX: Final = 2_000  # Applying that many moves blocks the loop for about 10 ms.
+ENTRY_BYTES: Final = 1 << 20  # of the keys in a move, and of the values in a recall
+RESERVATION_MS: Final = 120_000  # longer than the timeouts of the store and of two proposals
+KEYS_AT_ONCE: Final = 1_000
+REST_S_MIN: Final = 0.1
+REST_S_PER_KEY: Final = 20e-6  # After a round that found little, this keeps the search below 3% of a core.
+
+
+@dataclass(frozen=True, slots=True)
+class Marks:
+    """Sizes of the data in memory (`Machine.bytes`), from which values move out and writes slow down."""
+
+    move: int
+    stall: int
+
+    @classmethod
+    def of(cls, quota_bytes: int) -> Marks:
+        return cls(quota_bytes // 2, quota_bytes * 3 // 4)
+
+
+NO_MARKS: Final = Marks.of(1 << 62)
+
+
+@dataclass(slots=True)
+class _Batch:
+    """The records for one pack or one recall."""
+
+    pairs: list[tuple[Key, Record]] = field(default_factory=list)
+    key_bytes: int = 0
+    value_bytes: int = 0
+
+    def add(self, key: Key, found: Record) -> None:
+        self.pairs.append((key, found))
+        self.key_bytes += len(key)
+        self.value_bytes += record.value_length(found)
+
+    def is_full(self, bytes_max: int) -> bool:
+        many = len(self.pairs) >= PACK_VALUES_MAX or self.key_bytes >= ENTRY_BYTES
+        return many or self.value_bytes >= bytes_max
+
+
+@dataclass(slots=True)
+class _Round:
+    """What the cursor has seen since it started at the first key."""
+
+    cursor: Key | None = b""
+    moved_bytes: int = 0
+    too_new: int = 0  # the highest revision of a value that would have moved, had it been below the floor
+
+
+class Mover:
+    """`memory_is_low` tells whether the node is short of memory, whatever the size of the data."""
+
+    def __init__(
+        self,
+        store: ValueStore,
+        machine: Callable[[], Machine],
+        propose: Propose,
+        *,
+        marks: Marks,
+        memory_is_low: Callable[[], bool],
+    ) -> None:
+        self._store = store
+        self._machine = machine
+        self._propose = propose
+        self._marks = marks
+        self._memory_is_low = memory_is_low
+        self._round = _Round()
+        self._exhausted = False
+        self._rest_until = 0.0
+        self._rest_below = 0  # The rest ends early if the data grows to this size.
+        self._sparse: frozenset[int] = frozenset()
+        self._lost: set[int] = set()  # objects that could not be read, and are left to the scrub
+
+    @property
+    def is_pressed(self) -> bool:
+        return self._machine().bytes > self._marks.move or self._memory_is_low()
+
+    @property
+    def is_exhausted(self) -> bool:
+        """Whether the last round found nothing that could leave memory, and little was written since."""
+        return self._exhausted and self._machine().bytes < self._rest_below
+
+    @property
+    def is_due(self) -> bool:
+        machine = self._machine()
+        if asyncio.get_running_loop().time() < self._rest_until and machine.bytes < self._rest_below:
+            return False
+        mode = machine.objects.mode
+        return mode == "draining" or (mode == "on" and (self.is_pressed or bool(self._sparse)))
+
+    async def find_sparse_packs(self) -> None:
+        """Call this now and then. It also gives lost objects another try."""
+        objects, sparse = self._machine().objects, set[int]()
+        for count, each in enumerate(objects.scan() if objects.garbage_bytes else (), 1):
+            if each.state == "live" and 0 < 2 * each.live < each.size:
+                sparse.add(each.number)
+            if count % KEYS_AT_ONCE == 0:
+                await asyncio.sleep(0)
+        self._sparse, self._lost = frozenset(sparse), set()
+
+    async def step(self) -> None:
+        """Moves one batch. Call this while `is_due`. Raises the errors of the store and of the log."""
+        mode = self._machine().objects.mode
+        if mode == "draining":
+            await self._recall(await self._gather(self._is_cold, ENTRY_BYTES))
+        else:
+            wanted = partial(self._should_move, self.is_pressed)
+            await self._pack(await self._gather(wanted, PACK_BYTES))
+        if self._round.cursor is not None:
+            return
+        ended, self._round, self._sparse = self._round, _Round(), frozenset()
+        busy = await (self._end_draining(ended) if mode == "draining" else self._end_packing(ended))
+        if not busy:
+            machine = self._machine()
+            self._rest_until = asyncio.get_running_loop().time() + REST_S_MIN + machine.keys * REST_S_PER_KEY
+            self._rest_below = machine.bytes + min(PACK_BYTES, self._marks.move // 8) + 1
+
+    # --- choosing ----------------------------------------------------------------------------------
+
+    def _should_move(self, pressed: bool, found: Record) -> bool:
+        if record.is_reference(found):
+            reference = record.reference(found) if self._sparse else None
+            return reference is not None and reference.object in self._sparse and self._is_cold(found)
+        return pressed and len(found) > VALUE_BYTES_MIN and record.value_length(found) >= VALUE_BYTES_MIN
+
+    def _is_cold(self, found: Record) -> bool:
+        reference = record.reference(found)
+        return reference is not None and not reference.large and reference.object not in self._lost
+
+    async def _gather(self, wanted: Callable[[Record], bool], bytes_max: int) -> _Batch:
+        """Advances the cursor until the batch is full or the round ends."""
+        batch, current = _Batch(), self._round
+        while current.cursor is not None:
+            machine = self._machine()
+            floor, draining = machine.history.floor, machine.objects.mode == "draining"
+            keys, records, current.cursor = machine.items.read(current.cursor, None, KEYS_AT_ONCE)
+            for key, found in zip(keys, records, strict=True):
+                if not wanted(found):
+                    continue
+                if (revision := record.mod_revision(found)) <= floor:
+                    batch.add(key, found)
+                elif draining or not record.is_reference(found):
+                    current.too_new = max(current.too_new, revision)
+                if batch.is_full(bytes_max):
+                    current.cursor = key + b"\0"
+                    return batch
+            await asyncio.sleep(0)
+        return batch
+
+    # --- into the store ----------------------------------------------------------------------------
+
+    async def _pack(self, batch: _Batch) -> None:
+        pairs = await self._with_values(batch.pairs)
+        if not pairs:
+            return
+        # Otherwise every attempt on a store that is down would leave a reservation to be collected.
+        await self._store.background.submit(self._store.check_identity)
+        size = sum(record.value_length(found) for _, found in pairs)
+        reserved, result = await self._propose(ReserveObject(size, RESERVATION_MS)), None
+        if not isinstance(reserved, ObjectReserved):  # The mode has changed.
+            return
+        try:
+            moves = await self._store.background.submit(partial(self._write, reserved.object, pairs))
+            result = await self._propose(MoveValues(reserved.object, size, moves))
+        finally:
+            if not isinstance(result, ObjectsChanged):
+                self._propose(AbandonObject(reserved.object, size))  # If this fails, the reservation expires.
+        self._round.moved_bytes += size
+        self._exhausted = False
+
+    def _write(self, number: int, pairs: Sequence[tuple[Key, Record]], objects: Objects) -> tuple[Move, ...]:
+        """Runs in a thread."""
+        values = [memoryview(found)[record.fields(found)[-1] :] for _, found in pairs]
+        pack = b"".join(values)
+        objects.write(number, pack)
+        if objects.read(number, 0, len(pack)) != pack:
+            raise StoreUnavailable("the store returned other bytes than were written", reason="damaged")
+        offsets = accumulate(map(len, values), initial=0)
+        return tuple(
+            Move(key, record.mod_revision(found), offset, len(value), hashlib.sha256(value).digest())
+            for (key, found), value, offset in zip(pairs, values, offsets, strict=False)
+        )
+
+    async def _end_packing(self, ended: _Round) -> bool:
+        """Returns whether the next round should start at once."""
+        self._exhausted = not (ended.moved_bytes or ended.too_new)
+        machine = self._machine()
+        if ended.moved_bytes >= PACK_BYTES:
+            return True
+        if not ended.too_new or not (machine.bytes > self._marks.stall or self._memory_is_low()):
+            return False
+        history = machine.history
+        revisions = [segment.revisions for segment in history.after(history.floor)]
+        middle = sum(map(len, revisions)) // 2
+        for each in revisions:
+            if middle < len(each):
+                await self._trim_history(min(each[middle], ended.too_new))
+                break
+            middle -= len(each)
+        return True
+
+    async def _trim_history(self, revision: int) -> None:
+        if revision > self._machine().history.floor:
+            await self._propose(TrimHistory(revision))
+            log.info("history_trimmed revision=%d reason=values_in_store", revision)
+
+    # --- out of the store --------------------------------------------------------------------------
+
+    async def _with_values(self, pairs: list[tuple[Key, Record]]) -> list[tuple[Key, Record]]:
+        """Reads the cold values among the records, with one read per pack. Leaves out those that are lost."""
+        packs: dict[int, list[Reference]] = {}
+        for _, found in pairs:
+            if (reference := record.reference(found)) is not None:
+                packs.setdefault(reference.object, []).append(reference)
+        values: dict[bytes, bytes] = {}
+        for number, references in packs.items():
+            try:
+                values |= await self._store.background.submit(partial(_read, references))
+            except ValueLost as error:
+                self._lost.add(number)
+                log.error("values_not_moved object=%d %s", number, error)
+        resolved = ((key, filled(found, values)) for key, found in pairs)
+        return [pair for pair in resolved if not record.is_reference(pair[1])]
+
+    async def _recall(self, batch: _Batch) -> None:
+        pairs = await self._with_values(batch.pairs)
+        if pairs:
+            values = tuple((key, record.mod_revision(found), record.value(found)) for key, found in pairs)
+            await self._propose(RecallValues(values))
+            self._round.moved_bytes += batch.value_bytes
+
+    async def _end_draining(self, ended: _Round) -> bool:
+        """Turns the mode off once neither a key nor the history refers to the store."""
+        objects = self._machine().objects
+        if objects.live_bytes:
+            await self._trim_history(ended.too_new)
+            return bool(ended.moved_bytes or ended.too_new)
+        await self._trim_history(max((each.revision for each in objects.scan()), default=0))
+        await self._propose(SetValueMode("off"))
+        log.info("values_in_store mode=%s", self._machine().objects.mode)
+        return False
+
+
+def _read(references: Sequence[Reference], objects: Objects) -> dict[bytes, bytes]:
+    """Returns the values of one pack by their digests. Runs in a thread."""
+    start = min(each.offset for each in references)
+    end = max(each.offset + each.length for each in references)
+    data = objects.read(references[0].object, start, end - start)
+    values = {
+        each.digest: data[each.offset - start : each.offset - start + each.length] for each in references
+    }
+    if any(hashlib.sha256(value).digest() != digest for digest, value in values.items()):
+        raise ValueLost(f"object {references[0].object} holds other values than expected", reason="damaged")
+    return values

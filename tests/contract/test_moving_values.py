@@ -1,0 +1,242 @@
+"""The mover, the garbage collector and writes to cold values, on one node with a store in memory.
+
+`tests/sim/program/values.py` covers them in a cluster, and under faults.
+"""
+
+import asyncio
+import random
+
+import pytest
+
+from raftkv.backup.restorable import Restorable
+from raftkv.backup.store import BackupStore
+from raftkv.errors import BadRequest, Overloaded, QuotaExceeded, RaftkvError, StoreUnavailable
+from raftkv.kv.operations import Append, Compare, Delete, Get, Put, Transaction
+from raftkv.kv.operations.values import PutReference, ReserveObject, TrimHistory
+from raftkv.model import Membership, Reference
+from raftkv.service import cold_writes, stored_values
+from raftkv.service.capacity import Capacity
+from raftkv.service.kv_service import KVService
+from raftkv.values import garbage, mover
+from raftkv.values.store import ValueStore
+from tests.contract.local import LocalConsensus
+from tests.sim.program.store import Store
+from tests.waiting import until
+
+QUOTA = 100_000
+VALUES = {b"k%03d" % number: random.Random(number).randbytes(2000) for number in range(200)}
+
+
+class Node:
+    def __init__(self):
+        self.store = Store("file:///store")
+        self.restorable = Restorable(1 << 60)
+        self.consensus = LocalConsensus()
+        self.consensus.keep_history(level=5)
+        self.machine = self.consensus.machine
+        backups = BackupStore(self.store)
+        membership = Membership("c" * 32, (), (), level=5, store=backups.identify("c" * 32, None))
+        values = ValueStore(backups, self._run, lambda: membership, enabled=True, cache_bytes_max=0)
+        self.service = KVService(
+            self.consensus,
+            name="n1",
+            values=values,
+            capacity=Capacity(quota_bytes=QUOTA),
+            marks=mover.Marks.of(QUOTA),
+        )
+
+    def _run(self, thread, job, done):
+        try:
+            result = job()
+        except RaftkvError as error:
+            result = error
+        asyncio.get_running_loop().call_soon(done, result)
+
+    async def write(self, command):
+        return (await self.service.write(command, timeout_s=60, size_bytes=command.size_bytes)).result
+
+    async def fill(self, count=None):
+        for key in list(VALUES)[:count]:
+            await self.write(Put(key, VALUES[key]))
+
+    async def value(self, key):
+        return (await self.service.resolver.items(self.machine.get(key), 60)).value
+
+    async def forget_history(self):
+        await self.write(TrimHistory(self.machine.revision))
+
+    async def collect_twice(self):
+        for _ in range(2):
+            number = (await self.write(ReserveObject(0, 0))).object
+            await self.collected(lambda number=number: self.machine.objects.get(number) is None)
+
+    async def collected(self, condition):
+        def later():
+            self.consensus.log_time_ms += garbage.GRACE_MS // 20
+            return condition()
+
+        await until(later)
+
+    @property
+    def parts(self):
+        return self.store.intact.names("values.")
+
+
+@pytest.fixture
+async def node(monkeypatch):
+    for module, name in ((stored_values, "COLLECT_S"), (stored_values, "RETRY_S"), (stored_values, "POLL_S")):
+        monkeypatch.setattr(module, name, 0.002)
+    monkeypatch.setattr(mover, "REST_S_MIN", 0.002)
+    monkeypatch.setattr(mover, "PACK_BYTES", 20_000)
+    monkeypatch.setattr(cold_writes, "DELAY_S", 30)
+    made = Node()
+    task = asyncio.create_task(
+        made.service.stored_values.run(
+            restorable=lambda: made.restorable, log_time_ms=lambda: made.consensus.log_time_ms
+        )
+    )
+    await until(lambda: made.machine.objects.mode == "on")
+    yield made
+    task.cancel()
+    await asyncio.gather(task, return_exceptions=True)
+
+
+async def test_four_times_the_quota_can_be_written_without_an_error(node):
+    await node.fill()
+
+    assert node.machine.bytes <= QUOTA * 3 // 4
+    assert {key: await node.value(key) for key in VALUES} == VALUES
+
+
+async def test_nothing_moves_below_the_mark(node):
+    await node.fill(20)
+    await node.forget_history()
+    await node.collect_twice()
+
+    assert node.parts == []
+
+
+async def test_a_full_quota_is_backpressure_while_values_can_move(node):
+    outcomes = await asyncio.gather(
+        *(node.write(Put(key, value)) for key, value in VALUES.items()), return_exceptions=True
+    )
+
+    assert {type(each) for each in outcomes if isinstance(each, Exception)} == {Overloaded}
+
+
+@pytest.mark.parametrize("cause", ["small values", "the store is down"])
+async def test_the_quota_applies_when_nothing_can_move(node, monkeypatch, cause):
+    monkeypatch.setattr(cold_writes, "DELAY_S", 0)
+    node.store.hears = cause == "small values"
+    value, error = bytes(1000 if node.store.hears else 2000), None
+    for number in range(100_000):
+        try:
+            await node.write(Put(b"%d" % number, value))
+        except Overloaded:
+            await asyncio.sleep(0.002)
+        except QuotaExceeded as found:
+            error = found
+            break
+
+    assert error is not None
+    assert node.machine.objects.count == 0
+
+
+async def test_appends_and_ordering_fetch_cold_values(node):
+    await node.fill()
+    first, second, third = (key for key in list(VALUES)[:3] if node.machine.get(key).reference)
+
+    def above(key):
+        return (Compare(key, "value", ">", VALUES[key][:-1]),)
+
+    assert (await node.write(Append(first, b"!", 1 << 20))).length == 2001
+    assert await node.value(first) == VALUES[first] + b"!"
+    assert (await node.write(Transaction(above(second), (Put(b"x", b""),), ()))).succeeded
+    assert (await node.write(Transaction(above(third), (Get(b"x"),), ()))).succeeded
+
+
+async def test_an_append_to_a_cold_value_is_not_applied_while_the_store_is_down(node):
+    await node.fill()
+    node.store.hears, revision = False, node.machine.revision
+
+    with pytest.raises(StoreUnavailable):
+        await node.write(Append(b"k000", b"!", 1 << 20))
+    assert node.machine.revision == revision
+    assert (
+        await node.write(Transaction((Compare(b"k000", "value", "==", VALUES[b"k000"]),), (), ()))
+    ).succeeded
+
+
+async def test_a_pack_that_reads_back_wrong_is_not_used(node):
+    node.store.before_write = node.store.damaged.add
+    await node.fill(30)
+    await node.forget_history()
+    await until(lambda: node.parts)
+    await until(lambda: node.machine.objects.retired_index or node.machine.objects.garbage_bytes)
+
+    assert node.machine.objects.live_bytes == 0
+
+
+async def test_sparse_packs_are_rewritten_and_their_objects_deleted(node):
+    await node.fill()
+    before, kept = set(node.parts), list(VALUES)[:100:4]
+    for key in VALUES.keys() - kept:
+        await node.write(Delete(key))
+    await node.forget_history()
+    objects = node.machine.objects
+    await node.collected(lambda: 2 * objects.garbage_bytes <= objects.stored_bytes < 60 * 2000)
+
+    assert before - set(node.parts)
+    assert len(node.parts) == objects.count
+    assert [await node.value(key) for key in kept] == [VALUES[key] for key in kept]
+
+
+@pytest.mark.parametrize("needed_by", ["history", "backup", "reader"])
+async def test_garbage_waits_for_whoever_needs_it(node, monkeypatch, needed_by):
+    await node.fill()
+    node.restorable = Restorable(0 if needed_by == "backup" else 1 << 60)
+    monkeypatch.setattr(garbage, "RENEWALS", 1 << 30)
+    holds = node.service.holds
+    renewing = asyncio.create_task(holds.run())
+    with holds.reading():
+        if needed_by != "reader":
+            renewing.cancel()
+        await node.write(Delete(b"k000"))
+        first = node.parts[0]
+        await node.write(Transaction((), tuple(map(Delete, VALUES)), ()))
+        if needed_by != "history":
+            await node.forget_history()
+        await node.collect_twice()
+        assert first in node.parts
+    renewing.cancel()
+    node.restorable = Restorable(1 << 60)
+
+    await node.forget_history()
+    await node.collected(lambda: not node.parts and not node.machine.objects.count)
+
+
+async def test_an_idle_cluster_frees_what_only_an_expired_history_needs(node):
+    await node.fill()
+    await node.write(Transaction((), tuple(map(Delete, VALUES)), ()))
+    node.consensus.log_time_ms += 2 * node.machine.history.window.age_ms
+
+    await node.collected(lambda: not node.parts)
+
+
+async def test_turning_off_needs_room_and_brings_every_value_back(node):
+    await node.fill()
+    switch = node.service.stored_values
+    with pytest.raises(QuotaExceeded, match="would take"):
+        await switch.turn_off(60)
+    number = (await node.write(ReserveObject(9, 60_000))).object
+    await node.write(PutReference.of_put(Put(b"large", b""), Reference(number, 0, 9, bytes(32))))
+    with pytest.raises(BadRequest, match="large values"):
+        await switch.turn_off(60)
+    kept = list(VALUES)[:40]
+    await node.write(Transaction((), tuple(map(Delete, [b"large", *list(VALUES)[40:]])), ()))
+
+    await switch.turn_off(60)
+    await until(lambda: node.machine.objects.mode == "off")
+
+    assert [node.machine.get(key).value for key in kept] == [VALUES[key] for key in kept]
+    await node.collected(lambda: not node.parts)

@@ -1,0 +1,289 @@
+"""References in the state machine: no result depends on where a value is, and objects are accounted for."""
+
+import hashlib
+import random
+from collections import Counter
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from raftkv.kv import record
+from raftkv.kv.idempotency import decode_outcome, encode_outcome
+from raftkv.kv.machine import Machine
+from raftkv.kv.operations import (
+    Append,
+    BeginTerm,
+    Compare,
+    Condition,
+    Delete,
+    DeleteRange,
+    Get,
+    GetRange,
+    Idempotency,
+    Increment,
+    Put,
+    RangeCompare,
+    RangeTransaction,
+    Touch,
+)
+from raftkv.kv.operations.append import Appended, ResultTooLarge
+from raftkv.kv.operations.operation import PreconditionFailed
+from raftkv.kv.operations.values import (
+    AbandonObject,
+    CondemnObjects,
+    ExtendReservation,
+    ForgetObjects,
+    HoldObjects,
+    Move,
+    MoveValues,
+    ObjectsChanged,
+    PutReference,
+    RecallValues,
+    ReservationLost,
+    ReserveObject,
+    RetireObjects,
+    SetValueMode,
+    TrimHistory,
+    ValuesNotInStore,
+    WithValues,
+)
+from raftkv.model import Cold, Item, Reference, Result
+from tests.seeds import seeds
+
+KEYS = [b"k%d" % number for number in range(6)]
+VALUE = b"v" * 2000
+ONCE = Idempotency(b"once", bytes(16))
+
+
+def digest(value):
+    return hashlib.sha256(value).digest()
+
+
+class Log:
+    """A machine, and the values that it has moved into the store."""
+
+    def __init__(self, changes=1000):
+        self.machine = Machine()
+        self.values = {}
+        self.now_ms = 0
+        self(BeginTerm(changes, 1 << 40, 1 << 40, 0))
+        self(SetValueMode("on"))
+
+    def __call__(self, command):
+        result = self.machine.apply(self.machine.applied_index + 1, self.now_ms, command).result
+        self.machine.advance(self.machine.applied_index)
+        return result
+
+    def with_values(self, command):
+        result = self(command)
+        if result != Cold():
+            return result
+        values = tuple((each.digest, self.values[each.digest]) for each in command.needs(self.machine))
+        return self(WithValues(command, values, command.idempotency))
+
+    def resolved(self, found):
+        if isinstance(found, Item) and found.reference is not None:
+            return replace(found, value=self.values[found.reference.digest], reference=None)
+        if isinstance(found, Result):
+            return type(found)(*map(self.resolved, msgspec.structs.astuple(found)))
+        return tuple(map(self.resolved, found)) if isinstance(found, tuple) else found
+
+    def moves(self, *keys):
+        moves, size = [], 0
+        for item in filter(None, map(self.resolved, map(self.machine.get, keys))):
+            self.values[digest(item.value)] = item.value
+            moves.append(Move(item.key, item.mod_revision, size, len(item.value), digest(item.value)))
+            size += len(item.value)
+        return MoveValues(self(ReserveObject(size, 1000)).object, size, tuple(moves))
+
+    def cold(self, *keys):
+        """Writes the keys, and moves them into one pack. Returns its number."""
+        for key in keys:
+            self(Put(key, VALUE))
+        self(TrimHistory(self.machine.revision))
+        command = self.moves(*keys)
+        assert self(command) == ObjectsChanged(len(keys))
+        return command.object
+
+    def upload(self, key, size=1 << 30, **options):
+        number = self(ReserveObject(size, 1000)).object
+        return PutReference.of_put(Put(key, b"", **options), Reference(number, 0, size, digest(b"large")))
+
+    def reload(self):
+        image = self.machine.image()
+        self.machine = Machine.load(image.state, list(iter(lambda: image.next_page() or None, None)))
+
+    def state(self, number):
+        found = self.machine.objects.get(number)
+        return found and found.state
+
+
+@pytest.fixture
+def log():
+    return Log()
+
+
+def random_command(rng):
+    key, previous = rng.choice(KEYS), rng.random() < 0.5
+    value = rng.choice((b"", b"7", b"a" * 100, b"b" * 100, rng.randbytes(300)))
+    operator = rng.choice(("==", "!=", "<", ">"))
+    read = GetRange(b"", None, 9, rng.choice((150, 500)), rng.choice(("key", "value")), keys_only=previous)
+    steps = [
+        *[Put(key, value, rng.choice(("application/octet-stream", "a/b")), return_previous=previous)] * 4,
+        Append(key, value, 700),
+        Increment(key, 1),
+        Touch(key, ttl_ms=rng.choice((0, 5000))),
+        Delete(key, return_previous=previous),
+        DeleteRange(key, None, 2, previous),
+    ]
+    if rng.random() < 0.6:
+        return rng.choice(steps)
+    compares = (Compare(rng.choice(KEYS), "value", operator, value),)[: rng.randint(0, 1)]
+    ranges = (RangeCompare(key, b"k4", "value", operator, value),)[: rng.randint(0, 1)]
+    branches = (tuple(rng.choices([*steps, read, read, Get(key)], k=3)) for _ in range(2))
+    return RangeTransaction(compares, *branches, ranges=ranges)
+
+
+@pytest.mark.parametrize("seed", seeds(5))
+def test_results_do_not_depend_on_where_values_are(seed):
+    rng, plain, moving, reloading = random.Random(seed), Log(4), Log(4), Log(4)
+    for _ in range(400):
+        command, keys = random_command(rng), rng.sample(KEYS, 2)
+        for each in (moving, reloading):
+            each(each.moves(*keys))
+            result = each.resolved(each.with_values(command))
+        plain.machine.advance(moving.machine.applied_index - 1)  # The ids of leases derive from the index.
+        assert result == plain(command)
+        if rng.random() < 0.1:
+            reloading.reload()
+        assert reloading.machine.state_hash == moving.machine.state_hash
+        assert reloading.machine.history.bytes_kept == moving.machine.history.bytes_kept
+
+    live = Counter()
+    for item in moving.machine.scan(b"", None, 99):
+        if item.reference is not None:
+            live[item.reference.object] += item.size
+    assert len(moving.values) > 10
+    assert {each.number: each.live for each in moving.machine.objects.scan() if each.live} == live
+    assert moving.machine.objects.live_bytes == reloading.machine.objects.live_bytes == live.total()
+
+
+def test_a_move_frees_memory_and_makes_no_revision(log):
+    log.cold(b"a")
+
+    assert (log.machine.revision, log.machine.history.count) == (2, 0)
+    assert log.machine.bytes == 1 + record.REFERENCE_BYTES
+    assert log.machine.objects.live_bytes == len(VALUE)
+
+
+def test_a_move_skips_values_that_have_changed_or_are_in_the_history(log):
+    log(Put(b"changed", VALUE))
+    log(TrimHistory(log.machine.revision))
+    log(Put(b"new", VALUE))
+    command = log.moves(b"changed", b"new")
+    log(Put(b"changed", b"w" * len(VALUE)))
+
+    assert log(command) == ObjectsChanged(0)
+    assert log.machine.objects.garbage_bytes == 2 * len(VALUE)
+
+
+def test_cold_has_no_effect_and_is_not_remembered(log):
+    log.cold(b"a")
+    append = Append(b"a", b"!", 1 << 20, idempotency=ONCE)
+
+    assert log(append) == Cold()
+    assert log.machine.outcome(ONCE) is None
+    assert log.with_values(append) == log(append) == Appended(3, len(VALUE) + 1)
+
+
+def test_a_stored_outcome_keeps_its_reference(log):
+    log.cold(b"a")
+    result = log(Put(b"a", b"", return_previous=True, idempotency=ONCE))
+
+    assert result.previous.reference.length == len(VALUE)
+    assert log.machine.outcome(ONCE).result == decode_outcome(encode_outcome(result)) == result
+
+
+def test_a_large_value_counts_against_neither_memory_nor_pages(log):
+    log(log.upload(b"a"))
+    log(Put(b"b", b""))
+
+    assert log.machine.bytes == 2 + record.REFERENCE_BYTES
+    assert len(log.machine.scan_page(b"", None, 10, bytes_max=1000)) == 2
+    assert log(Append(b"a", b"!", 1 << 20)) == ResultTooLarge((1 << 30) + 1, 1 << 20)
+
+
+def test_an_expired_reservation_is_rejected_and_the_retry_is_not(log):
+    late = log.upload(b"a", idempotency=ONCE)
+    log.now_ms += 1000
+
+    assert log(late) == log(ExtendReservation(late.reference.object, 1, 1000)) == ReservationLost()
+    assert log(log.upload(b"a", idempotency=ONCE)).created
+
+
+def test_an_object_is_put_to_use_once(log):
+    put = log.upload(b"a")
+    log(put)
+
+    assert log(put) == ReservationLost()
+    assert log(AbandonObject(put.reference.object, 0)) == ObjectsChanged(0)
+
+
+def test_the_object_of_a_failed_put_becomes_garbage(log):
+    put = log.upload(b"a", condition=Condition(exists=True))
+    number = put.reference.object
+
+    assert log(put) == PreconditionFailed(0)
+    assert log(RetireObjects((number,))) == ObjectsChanged(0)
+    log.now_ms += 1000
+    assert log(RetireObjects((number,))) == ObjectsChanged(1)
+
+
+def test_an_object_outlives_its_keys_the_history_the_grace_period_and_readers(log):
+    number = log.cold(b"a", b"b")
+    retire, condemn = RetireObjects((number,)), CondemnObjects((number,), 500)
+    reader_index = log.machine.applied_index
+
+    log(Delete(b"a"))
+    log(TrimHistory(log.machine.revision))
+    assert log(retire) == ObjectsChanged(0)
+    log(Delete(b"b"))
+    assert log(retire) == ObjectsChanged(0)
+    log(TrimHistory(log.machine.revision))
+    assert log(retire) == ObjectsChanged(1)
+    assert log(condemn) == log(ForgetObjects(((number, 0),))) == ObjectsChanged(0)
+    log(HoldObjects("n2", reader_index, 1000))
+    log(HoldObjects("n3", log.machine.applied_index, 9000))
+    log.now_ms = 999
+    assert log(condemn) == ObjectsChanged(0)
+    log.now_ms = 1000
+    assert log(condemn) == log(ForgetObjects(((number, 0),))) == ObjectsChanged(1)
+    assert (log.state(number), log.machine.objects.stored_bytes) == (None, 0)
+
+
+def test_an_object_that_was_written_after_its_deletion_is_deleted_again(log):
+    number = log(ReserveObject(10, 0)).object
+    log(RetireObjects((number,)))
+    log(CondemnObjects((number,), 0))
+    log.now_ms = 5
+    log(AbandonObject(number, 10))
+    log(CondemnObjects((number,), 0))
+
+    assert log(ForgetObjects(((number, 0),))) == ObjectsChanged(0)
+    assert log(ForgetObjects(((number, 5),))) == ObjectsChanged(1)
+    assert log(AbandonObject(number, 10)) == ObjectsChanged(1)
+    assert log(ReserveObject(10, 0)).object > number
+
+
+def test_the_mode_goes_off_only_once_every_value_is_back_and_a_flag_does_not_undo_that(log):
+    log.cold(b"a")
+    upload = log.upload(b"b")
+    log(SetValueMode("draining"))
+
+    assert (log(ReserveObject(1, 1000)), log(upload)) == (ValuesNotInStore(), ReservationLost())
+    assert log(SetValueMode("off")) == ObjectsChanged(0)
+    assert log(RecallValues(((b"a", 2, VALUE),))) == log(SetValueMode("off")) == ObjectsChanged(1)
+    assert log.machine.get(b"a").value == VALUE
+    log.reload()
+    assert log(SetValueMode("on", initial=True)) == ObjectsChanged(0)
