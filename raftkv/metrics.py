@@ -196,7 +196,7 @@ class Metrics:
 
     def _request_families(self) -> Iterable[Metric]:
         counts = CounterMetricFamily(
-            "raftkv_http_requests", "Requests answered.", labels=["route", "method", "status"]
+            "raftkv_http_requests", "Requests served.", labels=["route", "method", "status"]
         )
         requests = self.requests
         others = list(self.requests_elsewhere())
@@ -213,7 +213,7 @@ class Metrics:
         for labels, request in answered:
             times = HistogramMetricFamily(
                 "raftkv_http_request_seconds",
-                "From a request's headers to its answer.",
+                "Time from a request's headers to its response.",
                 labels=["route", "method"],
             )
             times.add_metric(labels, cumulated(BUCKETS, request.buckets), request.seconds)

@@ -456,7 +456,7 @@ HTTP = [
     ),
     Panel(
         "In flight",
-        "Requests that were taken and not answered yet.",
+        "Requests in flight.",
         per_node("raftkv_http_requests_in_flight"),
     ),
     Panel("Connections", "Open now.", per_node("raftkv_http_connections")),

@@ -149,7 +149,7 @@ def _identity(issuer: str | None, subject: str | None, certificate: str | None) 
     if certificate is not None and issuer is None and subject is None:
         return CERTIFICATE, certificate
     if certificate is not None or (issuer is None) != (subject is None):
-        raise click.UsageError("allowed are --issuer and --subject together, or --certificate alone")
+        raise click.UsageError("give either --issuer and --subject together, or --certificate alone")
     return None if issuer is None or subject is None else (issuer, subject)
 
 

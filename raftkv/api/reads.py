@@ -18,8 +18,8 @@ async def read_barrier(request: Request, *, is_long: bool = True) -> None:
     stale = freshness.consistency == "stale"
     if freshness.max_staleness_ms is not None and not stale:
         raise BadRequest(
-            "query parameter max_staleness_ms: a linearizable read is never stale; "
-            "allowed with consistency=stale"
+            "query parameter max_staleness_ms: a linearizable read is never stale; it requires "
+            "consistency=stale"
         )
     request.add_header("Raftkv-Consistency", freshness.consistency)
     await request.service.read_barrier(freshness, timeout_s=request.timeout_s)

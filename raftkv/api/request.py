@@ -425,7 +425,7 @@ def refuse_conditions(request: Request) -> None:
             )
 
 
-async def no_body(request: Request, instead: str = "allowed is none") -> None:
+async def no_body(request: Request, instead: str = "send an empty body") -> None:
     """Rejects a body that the route would ignore."""
 
     def not_allowed(size: int | None) -> RaftkvError:
@@ -442,7 +442,7 @@ async def read_body(request: Request, shape: type[_Body], allowed: str) -> _Body
     try:
         return msgspec.json.decode(data.removeprefix(BOM_UTF8) or b"{}", type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise BadRequest(f"body: {error}; allowed is {allowed}") from error
+        raise BadRequest(f"body: {error}; expected {allowed}") from error
 
 
 def refuse_encoding(request: Request) -> None:
@@ -450,7 +450,7 @@ def refuse_encoding(request: Request) -> None:
     encoding = request.headers.get("Content-Encoding")
     if encoding is not None and encoding.lower() != "identity":
         raise UnsupportedMediaType(
-            f"header Content-Encoding: {quoted(encoding)} is not supported; allowed is identity, or none"
+            f"header Content-Encoding: {quoted(encoding)} is not supported; use identity, or omit the header"
         )
 
 

@@ -27,8 +27,7 @@ def _bucket(url: str, environment: Mapping[str, str]) -> Bucket:
     if url.startswith("s3://"):
         return _open_s3(url)
     raise ConfigError(
-        f"snapshot store {url!r}: allowed are file:///ABSOLUTE/PATH, s3://BUCKET/PREFIX and "
-        "rados://POOL/NAMESPACE"
+        f"snapshot store {url!r}: must be file:///ABSOLUTE/PATH, s3://BUCKET/PREFIX or rados://POOL/NAMESPACE"
     )
 
 

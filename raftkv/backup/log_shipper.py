@@ -331,7 +331,7 @@ class LogShipper:
         hangs_s = 0.0 if self._began_at is None else now - self._began_at
         error = "" if self.error is None else str(self.error)
         if hangs_s > HANGING_S:
-            error = f"{self._log.url} has not answered for {hangs_s:.0f} s"
+            error = f"{self._log.url} has not responded for {hangs_s:.0f} s"
         lagging = behind_s > LAGGING_INTERVALS * max(self._interval_s, 1.0)
         return LogArchiveStatus(
             state="failing"

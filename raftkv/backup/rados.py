@@ -444,7 +444,7 @@ def explain(error: Exception, location: Location) -> tuple[str, str]:
     text = str(error)
     match code:
         case errno.ETIMEDOUT:
-            return "timed_out", "Ceph didn't answer in time: are its monitors and OSDs up? (`ceph -s`)"
+            return "timed_out", "Ceph did not respond in time: are its monitors and OSDs up? (`ceph -s`)"
         case errno.ENOSPC | errno.EDQUOT:
             return "full", (
                 f"pool {location.pool} is full: make room, raise its quota, or keep a shorter past "

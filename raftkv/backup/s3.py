@@ -320,7 +320,7 @@ def explain(error: BotoCoreError | ClientError, bucket: str) -> tuple[str, str]:
         case SSLError():
             return "bad_certificate", "the server's certificate is not trusted: AWS_CA_BUNDLE names a CA file"
         case HTTPClientError() | ConnectTimeoutError():
-            return "timed_out", "the server didn't answer in time"
+            return "timed_out", "the server did not respond in time"
         case EndpointConnectionError():
             return "unreachable", "there is no connection to the server: is AWS_ENDPOINT_URL right?"
         case BotoCoreError():
@@ -340,7 +340,7 @@ def explain(error: BotoCoreError | ClientError, bucket: str) -> tuple[str, str]:
     if status == 409:
         return "contended", "others change the same object all the time"
     if _is_throttled(error):
-        return "busy", "the server asks for fewer requests"
+        return "busy", "the server is throttling requests"
     if status >= 500:
         return "timed_out", f"the server failed with status {status}"
     return "error", f"the server refused with status {status}"

@@ -174,7 +174,7 @@ class SnapshotShipper:
         if now.term is None:
             self._looked_term = None
             if self._waiting:
-                self._answer(StoreFenced("this node leads no more; ask the leader"))
+                self._answer(StoreFenced("this node is no longer the leader; send the request to the leader"))
             return False
         if self._clock() >= self._not_before and self._is_due(now):
             self._start(now.term, now.newest)
@@ -361,7 +361,7 @@ class SnapshotShipper:
         hangs_s = 0.0 if self._progress_at is None else self._clock() - self._progress_at
         error = "" if self.error is None else str(self.error)
         if hangs_s > HANGING_S:
-            error = f"{self.url} has not answered for {hangs_s:.0f} s"
+            error = f"{self.url} has not responded for {hangs_s:.0f} s"
         return ArchiveStatus(
             store=self.url,
             state="failing"

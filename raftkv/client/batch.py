@@ -221,7 +221,7 @@ class Batch:
             document = msgspec.json.decode(text)
             status = document["status"]
         except (msgspec.MsgspecError, KeyError, TypeError):
-            raise not_a_raftkv("a batch's answer without a status") from None
+            raise not_a_raftkv("a batch's response without a status") from None
         self._answered = True
         step = line.attempts.responded(Response(status, _PROBLEM, text))
         if isinstance(step, Again) and document.get("retryable") is False:

@@ -548,7 +548,7 @@ def _freshness(
 def _value_of(response: Response) -> Value:
     revision = revision_of(response.headers)
     if revision is None or response.status != 200:
-        raise not_a_raftkv(f"status {response.status}, or no ETag, where a value was asked for")
+        raise not_a_raftkv(f"a value was requested, but the response has status {response.status} or no ETag")
     return Value(response.body, response.headers.get("content-type", ""), revision)
 
 

@@ -273,7 +273,7 @@ def _failed(attempts: Attempts, failure: NoResponse) -> Step:
 def _checked_timeout(timeout_s: float) -> float:
     if not 0 < timeout_s <= TIMEOUT_SECONDS_MAX:
         raise ValueError(
-            f"timeout_s {timeout_s}: allowed is up to {TIMEOUT_SECONDS_MAX:g}, less than the time for which "
-            "the outcome under an idempotency key is kept"
+            f"timeout_s must be at most {TIMEOUT_SECONDS_MAX:g}, not {timeout_s}, so that retries end "
+            "before the idempotency key expires"
         )
     return timeout_s

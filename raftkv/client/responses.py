@@ -321,7 +321,7 @@ def not_a_raftkv(detail: str) -> NotARaftkv:
 def integer_of(document: Json, name: str) -> int:
     value = document.get(name)
     if not isinstance(value, int):
-        raise not_a_raftkv(f"an answer without a whole number {name}")
+        raise not_a_raftkv(f"a response without an integer {name}")
     return value
 
 

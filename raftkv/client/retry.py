@@ -58,7 +58,7 @@ class Fail:
 
 Step = Accept | Again | Fail
 
-CUT_OFF = "no answer in time"
+CUT_OFF = "no response in time"
 
 
 class Attempts:

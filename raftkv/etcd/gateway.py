@@ -160,7 +160,7 @@ async def request_body(request: Request) -> bytes:
 
 
 def _too_long_for_a_stranger(size: int | None) -> RaftkvError:
-    return BadRequest(f"body: it is too long; allowed are {STRANGERS_BYTES_MAX} bytes without a token")
+    return BadRequest(f"body: too long; the limit is {STRANGERS_BYTES_MAX} bytes without a token")
 
 
 async def _read_json(request: Request, kind: type[Message]) -> Any:
@@ -168,11 +168,11 @@ async def _read_json(request: Request, kind: type[Message]) -> Any:
     body = await request_body(request)
     most = 3 * request.limits.transaction_operations_max * PARTS_AN_OPERATION  # a transaction has three lists
     if sum(map(body.count, (b"{", b"[", b","))) > most:
-        raise BadRequest(f"body: it has too many parts; allowed are {most} braces and commas")
+        raise BadRequest(f"body: too many parts; the limit is {most} braces and commas")
     try:
         return Parse(body or b"{}", kind(), ignore_unknown_fields=True)
     except (ParseError, UnicodeDecodeError) as error:
-        raise BadRequest(f"body: {error}; allowed is a {kind.DESCRIPTOR.name} in JSON") from error
+        raise BadRequest(f"body: {error}; expected a {kind.DESCRIPTOR.name} in JSON") from error
 
 
 async def _in_json(kind: type[Message], encoded: bytes, *, wrapped: bool = False) -> bytes:

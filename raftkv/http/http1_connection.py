@@ -407,7 +407,7 @@ class Connection(ClientSocket):
             if self._begun or not PREFACE.startswith(part):
                 check_unfinished(part, limits)
             if self._client_ended:
-                raise BadRequest("the request ends inside its headers; allowed is a complete request")
+                raise BadRequest("the request is incomplete: it ends inside its headers")
             if self._is_overdue(at, limits.header_seconds_max):
                 raise RequestTimeout(
                     f"the headers were not complete within {limits.header_seconds_max} s of the first byte "

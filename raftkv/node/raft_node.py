@@ -543,7 +543,7 @@ class RaftNode:
         if core.is_leader:
             raise TransferFailed(
                 f"{to or 'no other member'} did not take over within an election timeout, since it was not "
-                f"caught up or did not answer: {self._settings.name} leads on"
+                f"caught up or did not respond: {self._settings.name} remains the leader"
             )
 
     # --- status and metrics -------------------------------------------------------------------------------

@@ -73,7 +73,7 @@ class Executors:
                 return await future
         except TimeoutError:
             raise StoreUnavailable(
-                f"the snapshot store has not answered for {timeout_s:g} s", reason="timed_out"
+                f"the snapshot store has not responded for {timeout_s:g} s", reason="timed_out"
             ) from None
 
     def stop(self) -> None:

@@ -378,7 +378,7 @@ class Dialer:
         if reply.hello.name != self._hello.target:
             refusal: Refusal | None = Refusal(
                 "wrong_target",
-                f"{self._hello.name} called {self._hello.target}, but {reply.hello.name} answered: correct "
+                f"{self._hello.name} dialed {self._hello.target}, but {reply.hello.name} responded: correct "
                 f"the raft address of {self._hello.target} in the members of {self._hello.name}",
             )
         else:

@@ -500,7 +500,7 @@ class Engine:
         if self.catch_up.running:
             return "the node is catching up through a snapshot"
         if self.disk_hangs_s and not self.core.is_leader:
-            return f"the disk has not answered for {self.disk_hangs_s:.0f} s, and the journal waits for it"
+            return f"the disk has not responded for {self.disk_hangs_s:.0f} s, and the journal waits for it"
         return ""
 
     def _hand_over_if_disk_hangs(self) -> None:

@@ -114,8 +114,8 @@ class Proposals:
         for ticket in [each for each in self._in_log() if each.deadline <= now]:
             ticket.time_out(
                 CommitTimeout(
-                    f"the write was not committed within {ticket.timeout_s:g} s; it may yet be: ask "
-                    "again under its idempotency key, or read the key"
+                    f"the write was not committed within {ticket.timeout_s:g} s; it may still be: retry "
+                    "with the same idempotency key, or read the key"
                 )
             )
 

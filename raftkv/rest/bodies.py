@@ -119,8 +119,7 @@ def _given(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> di
             most = getattr(limits, each.limit) if each.limit else each.most
             if not each.least <= found <= most:
                 raise BadRequest(
-                    f"{at}.{each.name}: {found} is not allowed; "
-                    f"allowed is a whole number from {each.least} to {most}"
+                    f"{at}.{each.name}: must be an integer from {each.least} to {most}, not {found}"
                 )
         given[each.name] = found
     return given
@@ -137,7 +136,7 @@ def _value(
     """Returns `(value, content type)`. A `json` member is stored verbatim, by default as JSON."""
     if (value is UNSET) + (encoded is UNSET) + (document is UNSET) != 2:
         what = "missing" if value is encoded is document else "there twice"
-        raise BadRequest(f"{at}: the value is {what}; allowed is one of value, base64 and json")
+        raise BadRequest(f"{at}: the value is {what}; give exactly one of value, base64 and json")
     if not isinstance(value, UnsetType):
         place = f"{at}.value"
         found = _text(value, place)
@@ -220,7 +219,7 @@ def parse_transaction(body: bytes, limits: Limits) -> Transaction:
         what, name = "body: the transaction has", "transaction_operations_max"
         raise over_limit(BodyTooLarge, what, count, limits, name, "compares and operations")
     if not count:
-        raise BadRequest("body: the transaction is empty; allowed are lists compare, success and failure")
+        raise BadRequest("body: the transaction is empty; expected the lists compare, success and failure")
     return _transaction(parsed, "", limits)
 
 
@@ -258,7 +257,7 @@ def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[S
 def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
     given = [name for name in OperationBody.__struct_fields__ if getattr(body, name) is not UNSET]
     if len(given) != 1:
-        raise BadRequest(f"{at}: it has {len(given)} operations; allowed is {_OPERATIONS}")
+        raise BadRequest(f"{at}: it has {len(given)} operations; expected {_OPERATIONS}")
     (name,) = given
     said, at = getattr(body, name), f"{at}.{name}"
     if isinstance(said, TransactionBody):
@@ -271,7 +270,9 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
         return ranged.of(start, end, _given(said, ranged.takes, at, limits), limits)
     for each in ON_RANGE[name].takes:
         if each not in ON_KEY[name].takes and getattr(said, each.name) not in (UNSET, False, each.default):
-            raise BadRequest(f"{at}.{each.name}: it is for ranges; allowed with prefix, or start and end")
+            raise BadRequest(
+                f"{at}.{each.name}: applies only to ranges; use it with prefix, or start and end"
+            )
     return _on_key(name, said, None, at, limits)
 
 
@@ -289,7 +290,7 @@ def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | No
     if prefix is not None:
         return prefix, prefix_end(prefix)
     if start is None:
-        raise BadRequest(f"{at}: it names no key; allowed is one of {_RANGE}")
+        raise BadRequest(f"{at}: names no key; expected one of {_RANGE}")
     return start, _named(body, "end", at) or None
 
 
@@ -305,24 +306,24 @@ def _compared(body: CompareBody, at: str) -> tuple[RangeTarget, bytes | bool | i
     expected: object = body.value
     if not isinstance(body.base64, UnsetType):
         if body.target != "value" or not isinstance(body.value, UnsetType):
-            raise BadRequest(f"{at}.base64: it stands in the place of value, and only for target value")
+            raise BadRequest(f"{at}.base64: replaces value, and is valid only for target value")
         return "value", decode_base64(body.base64, at + ".base64")
     if body.target in ("value", "lease"):
         if not isinstance(expected, str):
-            raise BadRequest(f"{at}.value: {_json_type(expected)} is not allowed; allowed is text, or base64")
+            raise BadRequest(f"{at}.value: must be a string (or use base64), not {_json_type(expected)}")
         if body.target == "lease":
             return "lease", lease_of(expected, at + ".value") if expected.strip("0") else 0
         return "value", _text(expected, at + ".value")
     if body.target == "exists":
         if not isinstance(expected, bool):
-            raise BadRequest(f"{at}.value: {_json_type(expected)} is not allowed; allowed is true or false")
+            raise BadRequest(f"{at}.value: must be true or false, not {_json_type(expected)}")
         if body.op not in ("==", "!="):
-            raise BadRequest(f"{at}.op: {body.op} is not allowed for target exists; allowed is == or !=")
+            raise BadRequest(f"{at}.op: must be == or != for target exists, not {body.op}")
         return "exists", expected
     if isinstance(expected, bool) or not isinstance(expected, int) or not 0 <= expected <= INTEGER_MAX:
         raise BadRequest(
-            f"{at}.value: {_json_type(expected)} is not allowed for target {body.target}; "
-            f"allowed is a whole number from 0 to {INTEGER_MAX}"
+            f"{at}.value: must be an integer from 0 to {INTEGER_MAX} for target {body.target}, not "
+            f"{_json_type(expected)}"
         )
     return body.target, expected
 
@@ -432,9 +433,7 @@ def parse_line(line: bytes, limits: Limits) -> Line:
     if head.end:
         return Line(None)
     if head.op not in LINE_BODIES:
-        raise BadRequest(
-            f"line.op: {quoted(head.op)} is not allowed; allowed is one of {', '.join(LINE_BODIES)}"
-        )
+        raise BadRequest(f"line.op: must be one of {', '.join(LINE_BODIES)}, not {quoted(head.op)}")
     allowed = ", ".join(LINE_BODIES[head.op].__struct_fields__)
     body: Any = _decoded(_line_decoders[head.op], line, "line", {"": allowed})
     if not issubclass(ON_KEY[head.op], KeyWrite):
@@ -452,16 +451,16 @@ def _fenced(operation: KeyWrites, body: Any, limits: Limits) -> KeyWrites | Fenc
     if body.lock is UNSET and body.token is UNSET:
         return operation
     if body.lock is UNSET or body.token is UNSET:
-        raise BadRequest("line: one of lock and token is missing; allowed are both, or none")
+        raise BadRequest("line: lock and token must both be given, or neither")
     if not 0 <= body.token <= INTEGER_MAX:
-        raise BadRequest(f"line.token: {body.token} is not allowed; allowed is a whole number from 0")
+        raise BadRequest(f"line.token: must be a non-negative integer, not {body.token}")
     lock = check_key(_text(body.lock, "line.lock"), "line.lock", limits)
     return Fenced(lock_prefix(lock), body.token, operation)
 
 
 def _revision_condition(revision: int) -> Condition:
     if not 0 <= revision <= INTEGER_MAX:
-        raise BadRequest(f"line.if_revision: {revision} is not allowed; allowed is a whole number from 0")
+        raise BadRequest(f"line.if_revision: must be a non-negative integer, not {revision}")
     return Condition(revision)
 
 
@@ -483,7 +482,7 @@ def _key(body: _KeyBody, at: str, limits: Limits) -> bytes:
         return text.encode()
     key = _named(body, "key", at)
     if key is None:
-        raise BadRequest(f"{at}: it names no key; allowed is key, or key_base64")
+        raise BadRequest(f"{at}: names no key; expected key or key_base64")
     return check_key(key, f"{at}.key", limits)
 
 
@@ -493,7 +492,7 @@ def _named(body: _KeyBody, name: str, at: str) -> bytes | None:
     if encoded is UNSET:
         return None if text is UNSET else _text(text, f"{at}.{name}")
     if text is not UNSET:
-        raise BadRequest(f"{at}.{name}: it is there twice; allowed is one of {name} and {name}_base64")
+        raise BadRequest(f"{at}.{name}: given twice; use either {name} or {name}_base64")
     return decode_base64(encoded, f"{at}.{name}_base64")
 
 
@@ -509,7 +508,7 @@ def _text(text: str, at: str) -> bytes:
     try:
         return text.encode()
     except UnicodeEncodeError as error:
-        raise BadRequest(f"{at}: it holds half a surrogate pair; allowed is any Unicode text") from error
+        raise BadRequest(f"{at}: must be valid Unicode, but contains an unpaired surrogate") from error
 
 
 def _json_type(value: object) -> str:
@@ -525,7 +524,7 @@ def _check_utf8(body: bytes, what: str) -> None:
         body.decode()
     except UnicodeDecodeError as error:
         raise BadRequest(
-            f"{what}: byte {error.start} of it is not UTF-8; allowed is JSON in UTF-8 (bytes go as base64)"
+            f"{what}: byte {error.start} is not UTF-8; expected JSON in UTF-8 (send binary data as base64)"
         ) from error
 
 
@@ -536,9 +535,9 @@ _LAST_NAME = re.compile(r"\.([a-z_]+)(?:\[(?:\d+|\.\.\.)\])?$")
 def _explain(error: Exception, what: str, body: bytes, allowed_at: dict[str, str]) -> str:
     """Returns an error message with the decoder's message, the path in the body, and the valid values."""
     if isinstance(error, RecursionError):
-        return f"{what}: it is nested too deeply; allowed are a few hundred levels"
+        return f"{what}: nested too deeply; the limit is a few hundred levels"
     if not body.strip():
-        return f"{what}: it is empty; allowed is a JSON object with {allowed_at['']}"
+        return f"{what}: empty; expected a JSON object with {allowed_at['']}"
     text = str(error)
     place = _PLACE.search(text)
     path = place[1] if place else ""

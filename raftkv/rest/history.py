@@ -25,7 +25,9 @@ def range_of(request: Request) -> tuple[bytes, bytes | None]:
     query = request.query
     given = [name for name in ("key", "prefix", "start") if name in query]
     if len(given) > 1 or ("end" in query and "start" not in query):
-        raise BadRequest("query parameters: allowed is one of key=, prefix=, and start= with or without end=")
+        raise BadRequest(
+            "query parameters: give exactly one of key=, prefix=, or start= with an optional end="
+        )
     if "key" in query:
         return query["key"], query["key"] + b"\0"
     if "start" in query:
@@ -69,7 +71,7 @@ async def get_history(request: Request) -> Response:
 async def compact_history(request: Request) -> Response:
     before = request.query.get("before")
     if before is None:
-        raise BadRequest("query parameter before: it is missing; allowed is the oldest revision to keep")
+        raise BadRequest("query parameter before: missing; expected the oldest revision to keep")
     await no_body(request)
     result = await write(request, Compact(before))
     assert isinstance(result, HistoryKept)

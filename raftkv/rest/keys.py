@@ -150,7 +150,7 @@ async def _receive_write(request: Request) -> bytes:
     if not takes_value:
         example = "".join(f"&{each.name}={each.default}" for each in kind.takes)
         posted = f"the rest goes into the query, as in ?op={kind.name}{example}"
-        await no_body(request, posted if request.method == "POST" else "allowed is none")
+        await no_body(request, posted if request.method == "POST" else "send an empty body")
         return b""
     refuse_encoding(request)
     most, too_large = request.limits.value_bytes_max, partial(value_too_large, request.limits)
@@ -202,13 +202,13 @@ def _operation(method: str, query: Query) -> tuple[type[KeyWrites], Mapping[str,
 def _posted(query: Mapping[str, Any]) -> type[KeyWrites]:
     op = query.get("op")
     if op is None:
-        raise BadRequest(f"query parameter op: it is missing; allowed is op={' or op='.join(POSTED)}")
+        raise BadRequest(f"query parameter op: missing; expected op={' or op='.join(POSTED)}")
     kind = POSTED[op]
     for other in POSTED.values():
         for each in other.takes:
             if each.name in query and each not in kind.takes:
                 raise BadRequest(
-                    f"query parameter {each.name}: op={op} does not take it; allowed with op={other.name}"
+                    f"query parameter {each.name}: op={op} does not take it; it requires op={other.name}"
                 )
     return kind
 

@@ -229,7 +229,7 @@ async def release_lock(request: Request) -> Response:
     prefix = _prefix_of(request)
     token = request.query.get("token")
     if token is None:
-        raise BadRequest("query parameter token: it is missing; allowed is the one that the lock came with")
+        raise BadRequest("query parameter token: missing; expected the token that was returned with the lock")
     # Authorize first, since the response reveals whether the claim exists, and its lease.
     request.admission.operation(request.caller, Put(prefix, b""))
     await no_body(request)
@@ -264,7 +264,7 @@ def _prefix_of(request: Request) -> bytes:
     assert request.rest is not None
     name = decoded(request.rest, "path: name")
     if name.endswith(b"/"):
-        raise BadRequest(f"path: name: {quoted(name)} ends with a slash; allowed is a name without")
+        raise BadRequest(f"path: name: {quoted(name)} must not end with a slash")
     prefix = lock_prefix(check_key(name, "path: name", request.limits))
     check_key(prefix + b"f" * LEASE_DIGITS_MAX, "path: name, with the id of a lease after it", request.limits)
     return prefix

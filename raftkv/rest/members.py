@@ -70,7 +70,7 @@ def _parsed(field: str, parse: Callable[[str], str], text: str, allowed: str) ->
     try:
         return parse(text)
     except ValueError as error:
-        raise BadRequest(f"body.{field}: {quoted(text)}: {error}; allowed is {allowed}") from None
+        raise BadRequest(f"body.{field}: {quoted(text)}: {error}; expected {allowed}") from None
 
 
 def _name(request: Request) -> str:

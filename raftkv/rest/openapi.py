@@ -22,9 +22,9 @@ TEXT = {"type": "string"}
 BASE64 = {**TEXT, "contentEncoding": "base64"}
 
 COMMON_HEADERS = {
-    "Cache-Control": "no-cache: ask again each time.",
-    "Raftkv-Revision": "The store's revision on the node that answered: on the leader, if that did.",
-    "Raftkv-Served-By": "The node that answered.",
+    "Cache-Control": "no-cache: revalidate before each use.",
+    "Raftkv-Revision": "The revision of the node that served the request, which may be the leader.",
+    "Raftkv-Served-By": "The node that served the request.",
     "Raftkv-Leader": "The leader's client URL, where known.",
     "Raftkv-Term": "The raft term on this node.",
     "Request-Id": "The request's id, or a new one.",
@@ -49,14 +49,14 @@ RESPONSE_HEADERS = {
 HEADER_HELP = {
     "Accept": "application/x-ndjson for one item a line.",
     "Content-Type": "Stored with the value, and returned with it.",
-    "Idempotency-Key": "1 to 128 printable bytes. A repeated request gets the first answer.",
+    "Idempotency-Key": "1 to 128 printable bytes. A repeated request gets the first response.",
     "If-Match": 'Only if the key\'s revision is this ETag, such as "57", or * for any.',
     "If-None-Match": "On a write, *: only if the key doesn't exist. On a read: 304 if the ETag matches.",
     "If-Range": "An ETag. If the key has another revision, Range is ignored.",
     "Last-Event-ID": "Like `after`. Browsers send it when they reconnect.",
     "Raftkv-Route": "What a follower does with a write: forward, redirect or local.",
     "Range": "One range of the raw value, such as bytes=0-99, bytes=100- or bytes=-100.",
-    "Request-Id": "1 to 128 printable characters. The answer and the logs have it too.",
+    "Request-Id": "1 to 128 printable characters. The response and the logs have it too.",
 }
 NAME_HELP = {
     "key": "1 to 4096 bytes of UTF-8, slashes included.",

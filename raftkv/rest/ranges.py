@@ -117,10 +117,10 @@ async def delete_prefix(request: Request) -> Response:
     everything = query.get("all", False)
     if not prefix and not everything:
         raise BadRequest(
-            "query parameter prefix: it is empty, which means every key; allowed is a prefix, or all=true"
+            "query parameter prefix: an empty prefix matches every key; give a prefix, or all=true"
         )
     if prefix and everything:
-        raise BadRequest("query parameter all: it stands beside a prefix; allowed is one of them")
+        raise BadRequest("query parameter all: cannot be combined with prefix")
     limit = bounded(request, "limit", "delete_keys_max")
     await no_body(request)
     asked = DeletePrefix(prefix, request.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
@@ -134,12 +134,12 @@ async def delete_prefix(request: Request) -> Response:
 async def delete_range(request: Request) -> Response:
     query = request.query
     if "prefix" in query or "all" in query:
-        raise BadRequest("query parameters: start and end stand beside prefix or all; allowed is one of them")
+        raise BadRequest("query parameters: start and end cannot be combined with prefix or all")
     start, end = query.get("start", b""), query.get("end") or None
     if not start and end is None:
         raise BadRequest(
-            "query parameters start and end: both are empty, which means every key; allowed is one that is "
-            "not, or all=true"
+            "query parameters start and end: both are empty, which matches every key; set one of them, or "
+            "all=true"
         )
     limit = bounded(request, "limit", "delete_keys_max")
     await no_body(request)

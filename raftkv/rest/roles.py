@@ -50,8 +50,8 @@ async def set_role(request: Request) -> Response:
     name = _name(request)
     if name in BUILT_IN or not NAME.fullmatch(name):
         raise BadRequest(
-            f"path: {quoted(name)} is not allowed for a role; allowed are 1 to 63 of a-z 0-9 _ . -, a letter "
-            f"first, other than {', '.join(BUILT_IN)}"
+            f"path: {quoted(name)} is not a valid role name; use 1 to 63 of a-z 0-9 _ . -, starting with a "
+            f"letter, other than {', '.join(BUILT_IN)}"
         )
     body = await read_body(request, RoleBody, _ALLOWED)
     role = Role(name, grants_of(body.grants, request))
@@ -79,7 +79,7 @@ def _name(request: Request) -> str:
 def grants_of(bodies: Sequence[GrantBody], request: Request) -> tuple[Grant, ...]:
     """Raises BadRequest."""
     if not 1 <= len(bodies) <= GRANTS_MAX:
-        raise BadRequest(f"body.grants: there are {len(bodies)}; allowed are 1 to {GRANTS_MAX}")
+        raise BadRequest(f"body.grants: must have 1 to {GRANTS_MAX} grants, not {len(bodies)}")
     return tuple(_grant(each, f"body.grants[{number}]", request) for number, each in enumerate(bodies))
 
 
@@ -92,7 +92,7 @@ def _grant(body: GrantBody, where: str, request: Request) -> Grant:
         prefix = body.prefix.encode()
     except UnicodeEncodeError as error:
         raise BadRequest(
-            f"{where}.prefix: it holds half a surrogate pair; allowed is any Unicode text"
+            f"{where}.prefix: must be valid Unicode, but contains an unpaired surrogate"
         ) from error
     if len(prefix) > request.limits.key_bytes_max:
         raise BadRequest(

@@ -66,8 +66,8 @@ class Creator:
     async def create_token(self, request: Request) -> Response:
         if "Idempotency-Key" in request.headers:
             raise BadRequest(
-                "header Idempotency-Key: a new token is answered once and can't be answered again; leave the "
-                "key out, and look at the list where an outcome is unknown"
+                "header Idempotency-Key: not supported here, because a new token is returned only once; "
+                "omit the header, and check the token list if the outcome is unknown"
             )
         body = await read_body(request, CreateBody, _ALLOWED)
         name, text = new_token()
@@ -93,17 +93,15 @@ class Creator:
     def _token(self, body: CreateBody, name: str, request: Request) -> Token:
         if not NAME.fullmatch(body.name):
             raise BadRequest(
-                f"body.name: {quoted(body.name)} is not allowed; allowed are 1 to 64 of A-Z a-z 0-9 _ . @ -, "
-                "a letter or digit first"
+                "body.name: must be 1 to 64 of A-Z a-z 0-9 _ . @ -, starting with a letter or digit, not "
+                f"{quoted(body.name)}"
             )
         for what, value, most in (
             ("rate", body.rate, RATE_MAX),
             ("expires_in_seconds", body.expires_in_seconds, EXPIRES_SECONDS_MAX),
         ):
             if not 0 <= value <= most:
-                raise BadRequest(
-                    f"body.{what}: {value} is not allowed; allowed is a whole number from 0 to {most}"
-                )
+                raise BadRequest(f"body.{what}: must be an integer from 0 to {most}, not {value}")
         now_ms = int(time.time() * 1000)
         caller = request.caller
         expires_ms = now_ms + 1000 * body.expires_in_seconds if body.expires_in_seconds else 0
@@ -136,8 +134,8 @@ async def _create_for(identity: IdentityBody, token: Token, request: Request) ->
     for what, text in (("issuer", identity.issuer), ("subject", identity.subject)):
         if not (0 < len(text) <= IDENTITY_CHARACTERS_MAX and text.isascii() and text.isprintable()):
             raise BadRequest(
-                f"body.identity.{what}: {quoted(text)} is not allowed; allowed are 1 to "
-                f"{IDENTITY_CHARACTERS_MAX} printable ASCII characters"
+                f"body.identity.{what}: must be 1 to {IDENTITY_CHARACTERS_MAX} printable ASCII characters, "
+                f"not {quoted(text)}"
             )
     fields = msgspec.structs.asdict(token)
     record = IdentityToken(**fields, issuer=identity.issuer, subject=identity.subject)

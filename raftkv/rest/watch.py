@@ -318,9 +318,7 @@ def _resume_after(request: Request) -> int | None:
     if last is None:
         return after
     if not _REVISION.fullmatch(last):
-        raise BadRequest(
-            f"header Last-Event-ID: {quoted(last)} is not allowed; allowed is a revision, such as 57"
-        )
+        raise BadRequest(f"header Last-Event-ID: must be a revision, such as 57, not {quoted(last)}")
     return int(last)
 
 

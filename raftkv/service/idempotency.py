@@ -65,7 +65,7 @@ class IdempotencyKeys:
         if first != keyed.fingerprint:
             return Applied(0, IdempotencyMismatch())
         raise InFlight(
-            "the first request under this idempotency key is still on its way; ask again for its outcome"
+            "the first request with this idempotency key is still in progress; retry to get its outcome"
         )
 
     def count_new(self, commands: Sequence[Command]) -> int:
@@ -110,8 +110,8 @@ class IdempotencyKeys:
         if decided or not any(self._may_be_committed(keyed.key) for keyed in keys):
             return error
         return InFlight(
-            "an earlier request under this idempotency key may yet be committed; ask again for its outcome. "
-            f"This one was refused: {error}"
+            "an earlier request with this idempotency key may still be committed; retry to get its "
+            f"outcome. This request was rejected: {error}"
         )
 
     def _may_be_committed(self, key: bytes) -> bool:

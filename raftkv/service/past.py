@@ -116,7 +116,7 @@ async def count_at(machine: Callable[[], Machine], revision: int, start: Key, en
 def _check_same(machine: Callable[[], Machine], began: Machine) -> None:
     """Raises NotReady if the state machine has been replaced, since the old one may have been cleared."""
     if machine() is not began:
-        raise NotReady("this node took over a snapshot meanwhile; ask again")
+        raise NotReady("this node installed a snapshot during the request; try again")
 
 
 async def latest_changes(

@@ -97,7 +97,7 @@ class Reads:
         except TimeoutError as error:
             raise NotReady(
                 f"this node had applied revision {self._consensus.machine.revision} after {timeout_s:g} s; "
-                f"min_revision={revision} was asked for"
+                f"min_revision={revision} was requested"
             ) from error
         finally:
             self.in_flight -= 1
@@ -109,5 +109,5 @@ class Reads:
         if staleness_ms > freshness.max_staleness_ms:
             raise TooStale(
                 f"this node last heard from a leader {staleness_ms:.0f} ms ago; "
-                f"max_staleness_ms={freshness.max_staleness_ms} was asked for"
+                f"max_staleness_ms={freshness.max_staleness_ms} was requested"
             )

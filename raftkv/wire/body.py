@@ -90,9 +90,7 @@ class Chunks:
 
 
 def _broken(line: bytes) -> BadRequest:
-    return BadRequest(
-        f"body: its chunked encoding is broken at {quoted(line[:20])}; allowed is what RFC 9112 §7.1 has"
-    )
+    return BadRequest(f"body: invalid chunked encoding at {quoted(line[:20])}; see RFC 9112 §7.1")
 
 
 class BodyServer(Protocol):
@@ -107,7 +105,7 @@ def no_room(server: BodyServer) -> Overloaded:
     """Returns the error for a client that is evicted, or for which there is no memory."""
     memory, limits = server.memory, server.limits
     return Overloaded(
-        f"unfinished requests and unread answers take up {memory.taken} of {memory.most} bytes "
+        f"unfinished requests and unread responses take up {memory.taken} of {memory.most} bytes "
         f"({limits.flag('buffered_body_bytes_max')}), or {limits.connections_max} connections are open "
         f"({limits.flag('connections_max')}), and this client has most of them; try again shortly"
     )
@@ -212,7 +210,7 @@ class Body:
         self._client_ended = True
         whole = "the chunk that ends it" if self.length is None else f"all of its {self.length} bytes"
         came = self._taken + self._ahead_bytes
-        self.fail(BadRequest(f"body: it ends after {came} bytes, before {whole}; allowed is a complete body"))
+        self.fail(BadRequest(f"body: it ends after {came} bytes, before {whole}, so it is incomplete"))
 
     def fail(self, error: Exception) -> None:
         if not self.ended:

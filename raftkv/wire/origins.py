@@ -91,9 +91,9 @@ class AllowedSites:
             foreign = not own
         if foreign:
             raise ForeignOrigin(
-                f"a web page of {origin or 'another site'} sent this request; allowed are pages of this "
-                "node's own origin, and of those given with --allow-origin. Behind a proxy that changes the "
-                "Host header, give its name with --allow-host"
+                f"a web page from {origin or 'another site'} sent this request; only this node's own origin "
+                "and those given with --allow-origin are allowed. Behind a proxy that changes the Host "
+                "header, give its name with --allow-host"
             )
 
     def _is_own(self, origin: str, host: str) -> bool:

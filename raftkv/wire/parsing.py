@@ -45,12 +45,12 @@ def split_target(target: bytes) -> tuple[bytes, bytes | None]:
         match = _ABSOLUTE_FORM.match(target)
         if match is None:
             raise BadRequest(
-                f"request target: {quoted(target)} is not a path; "
-                "allowed is a path from the root, such as /v1/kv/KEY"
+                f"request target: {quoted(target)} is not a path; expected an absolute path, such as "
+                "/v1/kv/KEY"
             )
         target = target[match.end() :] or b"/"
     if b"#" in target:
-        raise BadRequest("request target: it holds a # as it stands; allowed is %23")
+        raise BadRequest("request target: a literal # must be encoded as %23")
     path, mark, query = target.partition(b"?")
     return path, query if mark else None
 
@@ -64,8 +64,8 @@ def decoded(raw: bytes, what: str, *, form: bool = False) -> bytes:
         if bad is not None:
             found = raw[bad.start() : bad.start() + 3]
             raise BadRequest(
-                f"{what}: bad percent-encoding {quoted(found)} at byte {bad.start()} of it; "
-                "allowed is % and two hexadecimal digits (a percent sign itself is %25)"
+                f"{what}: bad percent-encoding {quoted(found)} at byte {bad.start()}; expected % and two "
+                "hexadecimal digits (a percent sign itself is %25)"
             )
         raw = unquote_to_bytes(raw)
     if not raw.isascii():
@@ -73,8 +73,7 @@ def decoded(raw: bytes, what: str, *, form: bool = False) -> bytes:
             raw.decode()
         except UnicodeDecodeError as error:
             raise BadRequest(
-                f"{what}: {raw[error.start : error.end].hex()} at byte {error.start} of it is not UTF-8; "
-                "allowed is any UTF-8 text"
+                f"{what}: {raw[error.start : error.end].hex()} at byte {error.start} is not UTF-8"
             ) from error
     return raw
 
@@ -82,7 +81,7 @@ def decoded(raw: bytes, what: str, *, form: bool = False) -> bytes:
 def check_key(key: bytes, what: str, limits: Limits) -> bytes:
     """Returns the key if it is valid."""
     if not key:
-        raise BadRequest(f"{what}: the key is empty; allowed are 1 to {limits.key_bytes_max} bytes of UTF-8")
+        raise BadRequest(f"{what}: the key is empty; expected 1 to {limits.key_bytes_max} bytes of UTF-8")
     if len(key) > limits.key_bytes_max:
         raise over_limit(KeyTooLarge, f"{what}: the key has", len(key), limits, "key_bytes_max")
     return key
@@ -149,9 +148,9 @@ def parse_query(query: bytes | None, allowed: Mapping[str, Parameter], limits: L
         parameter = allowed.get(name)
         if parameter is None:
             names = ", ".join(sorted(allowed)) or "none"
-            raise BadRequest(f"query parameter {quoted(said)}: unknown here; allowed: {names}")
+            raise BadRequest(f"query parameter {quoted(said)}: unknown parameter; allowed: {names}")
         if name in values and not parameter.repeated:
-            raise BadRequest(f"query parameter {name}: it stands there more than once; allowed is once")
+            raise BadRequest(f"query parameter {name}: given more than once")
         # Base64 has plus signs, and no spaces.
         value = decoded(raw_value, f"query parameter {said}", form=said == name) if equals else None
         if value is not None and said != name:
@@ -166,9 +165,7 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
     if parameter.kind == "boolean" and value is None:
         return True
     if value is None:
-        raise BadRequest(
-            f"{what}: it has no value; allowed is {parameter.name}={_allowed(parameter, limits)}"
-        )
+        raise BadRequest(f"{what}: has no value; expected {parameter.name}={_allowed(parameter, limits)}")
     if parameter.kind == "key":
         return check_key(value, what, limits)
     if parameter.kind == "bytes":
@@ -193,7 +190,7 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
         case _:
             parsed = text
     if parsed is None:
-        raise BadRequest(f"{what}: {quoted(text)} is not allowed; allowed is {_allowed(parameter, limits)}")
+        raise BadRequest(f"{what}: must be {_allowed(parameter, limits)}, not {quoted(text)}")
     return parsed
 
 
@@ -227,7 +224,7 @@ def _allowed(parameter: Parameter, limits: Limits) -> str:
     match parameter.kind:
         case "integer":
             flag = f" ({limits.flag(parameter.limit)})" if parameter.limit else ""
-            return f"a whole number from {parameter.least} to {_most(parameter, limits)}{flag}"
+            return f"an integer from {parameter.least} to {_most(parameter, limits)}{flag}"
         case "boolean":
             return "true or false"
         case "choice":
@@ -260,8 +257,7 @@ def ttl_ms_of(ttl: str | float, what: str) -> int:
     ttl_ms = round(float(match[1]) * _TTL_UNITS[match[2]]) if match else 0
     if not TTL_MS_MIN <= ttl_ms <= TTL_MS_MAX:
         raise BadRequest(
-            f"{what}: {quoted(str(ttl))} is not allowed; allowed is a time from 100ms to 3650d, such as 30s, "
-            "5m or 12h"
+            f"{what}: must be a duration from 100ms to 3650d, such as 30s, 5m or 12h, not {quoted(str(ttl))}"
         )
     return ttl_ms
 
@@ -272,7 +268,7 @@ def wait_s_of(wait: str | float, what: str, limits: Limits) -> float:
     seconds = _seconds_of(_written(wait))
     if not 0 <= seconds <= most:
         said = quoted(str(wait))
-        raise BadRequest(f"{what}: {said} is not allowed; allowed is 0, or up to {most}s, such as 30s")
+        raise BadRequest(f"{what}: must be a duration from 0 to {most}s, such as 30s, not {said}")
     return seconds
 
 
@@ -281,7 +277,7 @@ def lease_of(text: str, what: str) -> int:
     lease = int(text, 16) if _LEASE.fullmatch(text) else 0
     if not lease:
         raise BadRequest(
-            f"{what}: {quoted(text)} is no lease's id; allowed are 1 to 16 hexadecimal digits, not 0"
+            f"{what}: {quoted(text)} is not a lease id; expected 1 to 16 hexadecimal digits, other than 0"
         )
     return lease
 
@@ -330,14 +326,14 @@ def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
             if name in TRACE_HEADERS:
                 continue
             value = "its value" if name == "Authorization" else quoted(raw_value)
-            raise BadRequest(f"header {name}: {value} is not ASCII; allowed is printable ASCII")
+            raise BadRequest(f"header {name}: must be printable ASCII, not {value}")
         value = raw_value.decode("ascii", "replace").strip()
         if name not in found:
             found[name] = value
         elif name in LIST_HEADERS:
             found[name] += ", " + value
         else:
-            raise BadRequest(f"header {name}: it stands there more than once; allowed is once")
+            raise BadRequest(f"header {name}: given more than once")
     return found
 
 
@@ -358,8 +354,7 @@ def request_id_of(headers: Mapping[str, str]) -> str | None:
     if value is None or _REQUEST_ID.fullmatch(value):
         return value
     raise BadRequest(
-        f"header Request-Id: {quoted(value)} is not allowed; allowed are 1 to 128 printable ASCII characters "
-        "without spaces"
+        f"header Request-Id: must be 1 to 128 printable ASCII characters without spaces, not {quoted(value)}"
     )
 
 
@@ -371,8 +366,8 @@ def idempotency_key_of(headers: Mapping[str, str]) -> bytes | None:
 def check_idempotency_key(value: str, what: str) -> bytes:
     if not _IDEMPOTENCY_KEY.fullmatch(value):
         raise BadRequest(
-            f"{what}: {quoted(value)} ({len(value)} characters) is not allowed; "
-            "allowed are 1 to 128 printable ASCII characters"
+            f"{what}: must be 1 to 128 printable ASCII characters, not {quoted(value)} ({len(value)} "
+            "characters)"
         )
     return value.encode()
 
@@ -383,7 +378,7 @@ def stored_content_type(value: str | None, what: str, limits: Limits) -> str:
         return DEFAULT_CONTENT_TYPE
     if len(value) > limits.content_type_bytes_max or not _CONTENT_TYPE.fullmatch(value):
         raise BadRequest(
-            f"{what}: {quoted(value)} is not a media type; allowed is type/subtype with parameters, such as "
+            f"{what}: {quoted(value)} is not a media type; expected type/subtype with parameters, such as "
             f"text/plain; charset=utf-8, in at most {limits.content_type_bytes_max} bytes"
         )
     return value
@@ -403,16 +398,14 @@ def wants_ndjson(headers: Mapping[str, str]) -> bool:
 def check_expect(headers: Mapping[str, str]) -> None:
     expect = headers.get("Expect")
     if expect is not None and expect.lower() != "100-continue":
-        raise BadRequest(f"header Expect: {quoted(expect)} is not allowed; allowed is 100-continue")
+        raise BadRequest(f"header Expect: must be 100-continue, not {quoted(expect)}")
 
 
 def route_of(headers: Mapping[str, str], default: str) -> str:
     """Returns `forward`, `redirect` or `local`. A forwarded request is never forwarded again."""
     value = headers.get("Raftkv-Route", default)
     if value not in ("forward", "redirect", "local"):
-        raise BadRequest(
-            f"header Raftkv-Route: {quoted(value)} is not allowed; allowed is forward, redirect or local"
-        )
+        raise BadRequest(f"header Raftkv-Route: must be forward, redirect or local, not {quoted(value)}")
     return "local" if "Raftkv-Forwarded-By" in headers else value
 
 
@@ -452,14 +445,14 @@ def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> Wr
     if if_none_match is not None:
         if if_none_match != "*":
             raise BadRequest(
-                f"header If-None-Match: {quoted(if_none_match)} is not allowed on a write; allowed is * "
-                '(only if absent); If-Match: "57" or ?if_revision=57 writes over one revision'
+                f"header If-None-Match: must be * (only if absent) on a write, not {quoted(if_none_match)}; "
+                'to overwrite a specific revision, use If-Match: "57" or ?if_revision=57'
             )
         exists = False
     if if_match is not None:
         if exists is False:
             raise BadRequest(
-                "headers If-Match and If-None-Match: together they never hold; allowed is one of them"
+                "headers If-Match and If-None-Match: cannot be combined, because they never both hold"
             )
         if if_match == "*":
             exists = True
@@ -469,7 +462,7 @@ def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> Wr
         if revisions != (revision,):
             raise BadRequest(
                 f"query parameter if_revision: {revision} and header If-Match: {quoted(if_match or '')} "
-                "differ; allowed is one of them"
+                "differ; send only one of them"
             )
         revisions = ()
     if len(revisions) == 1:
@@ -484,9 +477,8 @@ def _revisions_of(if_match: str) -> tuple[int, ...]:
     for weak, tag in entity_tags("If-Match", if_match):
         if weak or not _REVISION.fullmatch(tag) or int(tag) > INTEGER_MAX:
             raise BadRequest(
-                f"header If-Match: {quoted(if_match)} is not allowed; "
-                'allowed is * or ETags as they came, such as "57" '
-                "(a weak one, W/…, was changed by a proxy: ?if_revision=57 says the same)"
+                f'header If-Match: must be * or unmodified ETags, such as "57", not {quoted(if_match)} (a '
+                "weak ETag, W/…, was changed by a proxy: use ?if_revision=57 instead)"
             )
         revisions.append(int(tag))
     return tuple(dict.fromkeys(revisions))
@@ -496,12 +488,12 @@ def entity_tags(name: str, value: str) -> Sequence[tuple[bool, str]]:
     """Returns `(weak, tag)` for each entity tag in a list."""
     if not _ENTITY_TAGS.fullmatch(value):
         raise BadRequest(
-            f"header {name}: {quoted(value)} is no list of entity tags; "
-            'allowed is * or quoted ones, such as "57"'
+            f"header {name}: {quoted(value)} is not a list of entity tags; expected * or quoted tags, such "
+            'as "57"'
         )
     tags = [(bool(weak), tag) for weak, tag in _ENTITY_TAG.findall(value)]
     if len(tags) > ENTITY_TAGS_MAX:
-        raise BadRequest(f"header {name}: it names {len(tags)} entity tags; allowed are {ENTITY_TAGS_MAX}")
+        raise BadRequest(f"header {name}: has {len(tags)} entity tags; the limit is {ENTITY_TAGS_MAX}")
     return tags
 
 
@@ -546,5 +538,5 @@ def decode_base64(text: str, what: str) -> bytes:
         return base64.b64decode(text, validate=True)
     except (binascii.Error, ValueError) as error:
         raise BadRequest(
-            f"{what}: {quoted(text)} is not base64 ({error}); allowed is the standard alphabet with padding"
+            f"{what}: {quoted(text)} is not base64 ({error}); expected the standard alphabet with padding"
         ) from error

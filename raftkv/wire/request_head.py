@@ -193,11 +193,11 @@ def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
     if count > limits.headers_max:
         raise over_limit(HeadersTooLarge, "the request has", count, limits, "headers_max", "headers")
     if len(hosts) != 1 and (hosts or not old_version):
-        raise BadRequest(f"header Host: it stands there {len(hosts)} times; allowed is once")
+        raise BadRequest(f"header Host: must be given once, not {len(hosts)} times")
     length = _length_of(about_body) if about_body else 0
     if length is None and old_version:
         raise BadRequest(
-            "header Transfer-Encoding: HTTP/1.0 has none; allowed is Content-Length, or HTTP/1.1"
+            "header Transfer-Encoding: not supported in HTTP/1.0; use Content-Length, or HTTP/1.1"
         )
     ending = _ending(options, old_version=old_version) if options or old_version else GOES_ON
     headers: dict[str, str] = {}
@@ -220,7 +220,7 @@ def _malformed_header(lines: bytes) -> BadRequest:
         if not HEADER.fullmatch(line):
             name = line.partition(b":")[0]  # the value may be a secret
             return BadRequest(
-                f"headers: the one that begins with {quoted(name)} is malformed; allowed is a line such as "
+                f"headers: the one that begins with {quoted(name)} is malformed; expected a line such as "
                 "`Name: value`, without control characters, and with \\r\\n at its end"
             )
     raise AssertionError("every line is one")
@@ -231,18 +231,16 @@ def _length_of(about_body: list[tuple[bytes, bytes]]) -> int | None:
     lengths = [value for name, value in about_body if name == b"content-length"]
     codings = [value for name, value in about_body if name == b"transfer-encoding"]
     if lengths and codings:
-        raise BadRequest("headers Content-Length and Transfer-Encoding: allowed is one of them")
+        raise BadRequest("headers Content-Length and Transfer-Encoding: cannot be combined")
     if codings:
         if len(codings) > 1 or codings[0].lower() != b"chunked":
             raise NotImplementedHere(
-                f"header Transfer-Encoding: {quoted(b', '.join(codings))} is not implemented; "
-                "allowed is chunked"
+                f"header Transfer-Encoding: {quoted(b', '.join(codings))} is not implemented; use chunked"
             )
         return None
     if len(lengths) > 1 or not _LENGTH.fullmatch(lengths[0]):
         raise BadRequest(
-            f"header Content-Length: {quoted(b', '.join(lengths))} is not allowed; "
-            "allowed is one number of bytes"
+            f"header Content-Length: must be a single number of bytes, not {quoted(b', '.join(lengths))}"
         )
     return int(lengths[0])
 
@@ -284,21 +282,21 @@ def _malformed_line(line: bytes) -> RaftkvError:
         method, target, version = match.groups()
         if version not in (b"HTTP/1.1", b"HTTP/1.0"):
             said = "a request without a version" if version is None else version.decode()
-            return HttpVersionNotSupported(f"{said} is not supported; allowed is HTTP/1.1, or HTTP/1.0")
+            return HttpVersionNotSupported(f"{said} is not supported; use HTTP/1.1 or HTTP/1.0")
         if not method.isalpha():
             return NotImplementedHere(
                 f"method {quoted(method)} is not implemented; allowed: GET, HEAD, PUT, POST, DELETE"
             )
         if not target.isascii():
             return BadRequest(
-                f"request target: {quoted(target)} holds bytes that are not ASCII; "
-                "allowed are UTF-8 bytes, each percent-encoded"
+                f"request target: {quoted(target)} contains bytes that are not ASCII; send them as "
+                "percent-encoded UTF-8"
             )
         try:
             split_target(target)
         except BadRequest as error:
             return error
     return BadRequest(
-        f"the request does not begin as HTTP/1.1 does: its first line is {quoted(line)}; "
-        "allowed is a line such as `GET /v1/kv/KEY HTTP/1.1`, with \\r\\n at its end"
+        f"the request is not HTTP/1.1: its first line is {quoted(line)}; expected a line such as `GET "
+        "/v1/kv/KEY HTTP/1.1`, ending in \\r\\n"
     )

@@ -100,7 +100,7 @@ async def test_times_are_also_numbers_as_programs_compute_them(node: Node) -> No
     for wait in (0.1 + 0.2, 3e-05):
         assert (await post(http, "/v1/locks/jobs", {"wait": wait})).json["code"] == "lock_held"
     refused = (await post(http, "/v1/locks/jobs", {"wait": 60.5})).json
-    assert refused["detail"] == "body.wait: '60.5' is not allowed; allowed is 0, or up to 60s, such as 30s"
+    assert refused["detail"] == "body.wait: must be a duration from 0 to 60s, such as 30s, not '60.5'"
     assert (await http("PUT", f"/v1/kv/a?ttl={1.1 + 2.2}s&timeout={1.1 + 2.2}", b"1")).status == 201
 
 

@@ -421,7 +421,7 @@ def test_a_store_that_hangs_is_said_and_a_slow_one_is_not(
         assert node.archiver.status().state == "publishing"
     node.now_s += HANGING_S + 1
     status = node.archiver.status()
-    assert (status.state, "has not answered for 61 s" in status.error) == ("failing", True)
+    assert (status.state, "has not responded for 61 s" in status.error) == ("failing", True)
 
 
 def test_a_prune_that_failed_is_tried_again_and_does_not_fail_who_asked(

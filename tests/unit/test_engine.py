@@ -671,7 +671,7 @@ def test_a_follower_whose_disk_hangs_says_so(trio: Trio) -> None:
     trio.wait(engine_module.SYNC_S_MAX - 0.5)
     assert follower.engine.why_behind() == ""
     trio.wait(1)
-    assert follower.engine.why_behind().startswith("the disk has not answered for ")
+    assert follower.engine.why_behind().startswith("the disk has not responded for ")
     assert leader.engine.why_behind() == ""
 
 

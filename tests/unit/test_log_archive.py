@@ -238,7 +238,7 @@ def test_a_store_that_is_slow_and_one_that_hangs_are_said(node: Node) -> None:
     node.pass_time(HANGING_S - 15)
     status = node.archive.status()
     assert status.state == "failing"
-    assert "has not answered for" in status.error
+    assert "has not responded for" in status.error
 
 
 def test_entries_that_were_compacted_first_are_a_gap_and_an_alarm(

@@ -143,7 +143,7 @@ async def test_a_refusal_does_not_deny_an_earlier_write_that_may_yet_be_committe
     with pytest.raises(CommitTimeout):
         await service.write(command, timeout_s=0)
     waiting = await started(service, PUT)
-    with pytest.raises(InFlight, match=r"may yet be committed.*--writes-in-flight-max 1"):
+    with pytest.raises(InFlight, match=r"may still be committed.*--writes-in-flight-max 1"):
         await service.write(command, timeout_s=5)
     with pytest.raises(InFlight):
         write_all(service, [command, PUT])

@@ -102,7 +102,7 @@ def test_a_list_and_an_id_need_no_cluster_in_a_shared_store(url: str, made: list
 @pytest.mark.parametrize(
     ("store", "code", "word"),
     [
-        ("http://x", 2, "allowed are file:///"),
+        ("http://x", 2, "must be file:///"),
         ("rados://", 2, "rados://POOL"),
         ("rados://p/n?pool=x", 2, "'pool'"),
         ("rados://p/n/m", 2, "rados://POOL"),

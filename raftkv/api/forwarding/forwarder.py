@@ -321,6 +321,6 @@ def _unreachable(cause: str) -> NoLeader:
 
 def _unknown(detail: str) -> CommitTimeout:
     return CommitTimeout(
-        f"the request was passed on to the leader, and no answer says what became of it ({detail}). "
-        "It may have happened, or may yet. Repeat it under an idempotency key of your own to be sure"
+        f"the request was forwarded to the leader, but no response arrived ({detail}). It may have been "
+        "applied, or may still be. Retry with your own idempotency key to be sure"
     )

@@ -84,7 +84,7 @@ def parse_head(head: bytes) -> tuple[int, dict[str, str]]:
     """Returns the status and the headers in `_FIELDS`. Raises ValueError."""
     status = _STATUS.match(head)
     if status is None:
-        raise ValueError(f"{head[:80]!r} begins no answer")
+        raise ValueError(f"{head[:80]!r} is not the start of a response")
     found = _FIELD.findall(head)
     return int(status[1]), {_FIELDS[name.lower()]: value.decode("latin-1") for name, value in found}
 
@@ -143,9 +143,9 @@ class LeaderConnection(asyncio.Protocol):
             self.end("another node leads now")
         for future, deadline in self.unanswered:
             if deadline <= now and not future.done():
-                future.set_exception(NoResponse("no answer in time", sent=True))
+                future.set_exception(NoResponse("no response in time", sent=True))
         if self.unanswered and all(future.done() for future, _ in self.unanswered):
-            self.end("nobody waits for its answers")
+            self.end("no client is waiting for its responses")
 
     def data_received(self, data: bytes) -> None:
         self._received += data
@@ -155,7 +155,7 @@ class LeaderConnection(asyncio.Protocol):
                 if not future.done():  # the client may be gone
                     future.set_result(response)
         except ValueError as error:
-            self.end(f"the leader's answer can't be read: {error}")
+            self.end(f"the leader's response can't be read: {error}")
 
     def _take_answer(self) -> Response | None:
         """Returns the next response, or None if it is incomplete. Raises ValueError."""
@@ -165,7 +165,7 @@ class LeaderConnection(asyncio.Protocol):
             return None
         status, fields = parse_head(bytes(received[: max(end, 0)]))
         if "Content-Length" not in fields or not self.unanswered:
-            raise ValueError("nobody asked for it, or it has no Content-Length")
+            raise ValueError("it is unsolicited, or has no Content-Length")
         body_at = end + len(HEAD_END)
         size = body_at + int(fields["Content-Length"])
         if len(received) < size:
@@ -202,7 +202,7 @@ class Slot:
     def evict(self) -> bool:
         if self.connection is None or not self._repeats:
             return False
-        self.connection.end("another client needed its place")
+        self.connection.end("evicted for another client")
         return True
 
 
@@ -271,9 +271,9 @@ class LeaderStream:
         except BROKEN as error:
             raise self._broken(error) from error
         except asyncio.CancelledError:
-            self.end("nobody waits for its answer")
+            self.end("no client is waiting for its response")
             raise
-        self.end("it was answered")
+        self.end("the response is complete")
         return relayed(status, fields, body)
 
     async def _head(self) -> tuple[int, dict[str, str]]:
@@ -289,7 +289,7 @@ class LeaderStream:
         except BROKEN as error:
             raise self._broken(error) from error
         finally:
-            self.end("it was answered")
+            self.end("the response is complete")
 
     async def _next(self, wanted: Awaitable[bytes]) -> bytes:
         self._asked_at = asyncio.get_running_loop().time()
@@ -308,8 +308,8 @@ class LeaderStream:
         if failure is not None and not (self._passed_on and isinstance(failure, RaftkvError)):
             return failure
         return CommitTimeout(
-            f"the stream to or from the leader was cut ({failure or error}); "
-            "lines without an answer may have been done"
+            f"the stream to or from the leader was interrupted ({failure or error}); lines without a "
+            "response may have been applied"
         )
 
     def check_timeouts(self, now: float, leader_url: str | None) -> None:
@@ -420,7 +420,8 @@ class LeaderConnections:
         slot = self._stream_places.take(caller, client)
         if slot is None:
             raise Overloaded(
-                f"{STREAMS_MAX} batches are on their way to the leader already; try again, or ask it directly"
+                f"{STREAMS_MAX} batches are already being forwarded to the leader; try again, or send it to "
+                "the leader directly"
             )
         to = self._to(url)
         try:

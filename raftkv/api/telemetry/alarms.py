@@ -89,8 +89,8 @@ def _of_history(machine: Machine | None) -> Iterator[Alarm]:
     if machine is not None and machine.history.outran_compaction(machine.log_time_ms):
         yield Alarm(
             "history_cut",
-            f"the history reached its limit and was cut at revision {machine.history.floor}, before the "
-            "client that compacts it had asked for that. Compact more often, or raise --history-bytes-max",
+            f"the history reached its limit and was truncated at revision {machine.history.floor}, before "
+            "the client that compacts it requested it. Compact more often, or raise --history-bytes-max",
         )
 
 

@@ -147,7 +147,7 @@ def http_samples(counts: HttpCounts) -> Iterable[Sample]:
     gauges: list[tuple[str, str, float]] = [
         (
             "http_requests_in_flight",
-            "Requests that were taken and not answered yet.",
+            "Requests in flight.",
             counts.requests_in_flight,
         ),
         ("http_connections", "Connections of clients.", counts.connections_open),

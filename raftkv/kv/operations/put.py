@@ -43,7 +43,7 @@ class Put(KeyWrite, frozen=True, tag="p"):
     def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Put:
         ttl_ms, lease = given["ttl"], given["lease"]
         if ttl_ms and lease:
-            raise BadRequest("ttl and lease: they contradict each other; allowed is one of them")
+            raise BadRequest("ttl and lease: cannot be combined")
         fields = (key, given["value"], given["content_type"], condition, given["prev"])
         return LeasedPut(*fields, lease=lease, ttl_ms=ttl_ms) if ttl_ms or lease else Put(*fields)
 

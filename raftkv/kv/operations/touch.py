@@ -44,7 +44,7 @@ class Touch(KeyWrite, frozen=True, tag="u"):
     @classmethod
     def of(cls, key: Key, condition: Condition | None, given: Given, settings: Settings) -> Self:
         if given["ttl"] and given["lease"]:
-            raise BadRequest("ttl and lease: they contradict each other; allowed is one of them")
+            raise BadRequest("ttl and lease: cannot be combined")
         return cls(key, given["lease"], given["ttl"], condition)
 
     def write(
