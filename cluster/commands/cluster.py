@@ -7,6 +7,7 @@ import click
 from cluster.commands.group import Group
 from cluster.commands.health import health
 from cluster.commands.recover import recover
+from cluster.commands.values import values
 
 
 @click.group(
@@ -23,3 +24,4 @@ def cluster() -> None:
 
 cluster.add_command(health)
 cluster.add_command(recover)
+cluster.add_command(values)

@@ -67,6 +67,26 @@ class Administration:
     async def _describe(self, path: str, endpoint: str | None, timeout_s: float | None) -> Json:
         return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).json()
 
+    # --- values in the store ------------------------------------------------------------------------
+
+    async def values_in_store(self, *, timeout_s: float | None = None) -> Json:
+        """Returns whether the cluster keeps values in the store, in the format of `GET /v1/cluster/values`.
+
+        >>> (await client.values_in_store())["mode"]
+        'on'
+        """
+        return await self._describe(_VALUES, None, timeout_s)
+
+    async def set_values_in_store(self, in_store: bool, *, timeout_s: float | None = None) -> Json:
+        """Turns values in the store on or off. While they move back into memory, the mode is "draining".
+        Raises ClientError if they would not fit there.
+
+        >>> (await client.set_values_in_store(False))["mode"]
+        'draining'
+        """
+        request = json_request("PUT", _VALUES, {"in_store": in_store})
+        return (await self._requests.ask(request, self._requests.deadline(timeout_s), to_leader=True)).json()
+
     # --- members ------------------------------------------------------------------------------------
 
     async def add_member(
@@ -305,6 +325,7 @@ class Administration:
         return result if isinstance(result, dict) else document
 
 
+_VALUES: Final = "/v1/cluster/values"
 _MEMBERS: Final = "/v1/cluster/members"
 
 

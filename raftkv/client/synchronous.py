@@ -448,6 +448,8 @@ class SyncClient(_Synchronous):
     limits = _blocking(Client.limits)
     metrics = _blocking(Client.metrics)
     check_ready = _blocking(Client.check_ready)
+    values_in_store = _blocking(Client.values_in_store)
+    set_values_in_store = _blocking(Client.set_values_in_store)
     add_member = _blocking(Client.add_member)
     remove_member = _blocking(Client.remove_member)
     promote_member = _blocking(Client.promote_member)

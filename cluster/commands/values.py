@@ -1,0 +1,31 @@
+"""`raftkv cluster values`: shows or changes whether the cluster keeps values in the store."""
+
+from __future__ import annotations
+
+import click
+
+from cluster.commands.connection import confirm, output_option, with_client, yes_option
+from cluster.commands.output import print_done
+from raftkv.client import SyncClient
+
+
+@click.command(
+    epilog="""\b
+Examples:
+  raftkv cluster values
+  raftkv cluster values off"""
+)
+@click.argument("switch", type=click.Choice(["on", "off"]), required=False)
+@yes_option
+@output_option
+@with_client
+def values(switch: str | None, yes: bool, output: str, client: SyncClient) -> None:
+    """Show whether values are kept in the store, or turn that on or off.
+
+    `off` moves all values back into memory, and the mode is `draining` until that is done. It is rejected if
+    they would not fit, or if a key has a large value. The setting overrides --values-in-store on every node.
+    """
+    if switch == "on":
+        confirm("The store will then hold the only copy of some values. Continue?", yes=yes)
+    state = client.values_in_store() if switch is None else client.set_values_in_store(switch == "on")
+    print_done(output, **state)

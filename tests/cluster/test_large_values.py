@@ -1,0 +1,37 @@
+"""Large values on real nodes, with a directory as the store."""
+
+import io
+
+import pytest
+
+from cluster.local import LocalCluster, find_base_port
+from raftkv.client import BadRequest, SyncClient
+from tests.contract.large_values import THREE_PARTS
+from tests.unit.test_cli import run
+
+
+def test_a_follower_takes_a_large_value_and_another_node_continues_its_download(tmp_path):
+    flags = ["--values-in-store", "--snapshots", (tmp_path / "store").as_uri()]
+    value = THREE_PARTS * 4  # This is more than the sockets can buffer.
+    with LocalCluster(tmp_path / "nodes", base_port=find_base_port(), extra_args=flags) as nodes:
+        nodes.start_all()
+        nodes.wait_ready()
+        leader = nodes.wait_leader()
+        follower, other = (name for name in nodes.names if name != leader)
+        with SyncClient(nodes.api_url(follower), timeout_s=90) as client:
+            client.put("film", io.BytesIO(value))
+        with SyncClient([nodes.api_url(follower), nodes.api_url(other)], timeout_s=90) as client:
+            with client.open("film") as file:
+                start = file.read(10)
+                nodes.kill(follower)
+                assert start + file.read() == value
+
+            def cli(*words):
+                return run(*words, "--endpoints", nodes.api_url(other), "--timeout", "90")
+
+            assert "mode on" in cli("cluster", "values").stdout
+            assert "large" in cli("cluster", "values", "off").stderr
+            client.delete("film")
+            assert cli("cluster", "values", "off").exit_code == 0
+            with pytest.raises(BadRequest, match="value_too_large"):
+                client.put("film", value)
