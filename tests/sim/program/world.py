@@ -508,7 +508,7 @@ def _close_coroutines() -> None:
     """Closes the coroutines of killed processes. CPython 3.11 can crash if the garbage collector does it."""
     for each in gc.get_objects():
         if type(each) is types.CoroutineType:
-            with contextlib.suppress(Exception, system.Exited, asyncio.CancelledError):
+            with contextlib.suppress(BaseException):  # A task group wraps GeneratorExit.
                 each.close()
 
 
