@@ -66,7 +66,7 @@ class Authority:
         """Raises OSError or ValueError."""
         loaded = serialization.load_pem_private_key(read_pem(key), password=None)
         if not isinstance(loaded, ec.EllipticCurvePrivateKey):
-            raise ValueError(f"{key} is no ECDSA key")
+            raise ValueError(f"{key} is not an ECDSA key")
         return cls(x509.load_pem_x509_certificate(read_pem(certificate)), loaded)
 
     @property

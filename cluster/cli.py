@@ -110,7 +110,9 @@ def main(**settings: Any) -> None:
             raise
         what = error.filename or "the output"
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes stdout at exit
-        click.echo(f"raftkv: can't write {what}: {error.strerror}. What was changed stays changed", err=True)
+        click.echo(
+            f"raftkv: can't write {what}: {error.strerror}. Changes already made are not undone", err=True
+        )
         sys.exit(1)
 
 

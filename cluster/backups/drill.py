@@ -122,7 +122,7 @@ class _Seen:
 def _look(cluster: LocalCluster, name: str, machine: Machine) -> _Seen:
     status = cluster.status(name)
     if status is None:
-        raise NodeFailed(f"{name} does not say its status")
+        raise NodeFailed(f"{name} does not report its status")
     with SyncClient((cluster.api_url(name),), timeout_s=CLIENT_SECONDS_MAX) as client:
         differs = _first_difference(machine, client)
     return _Seen(status["applied_index"], status["keys"], status["agreement"]["hash"], differs)

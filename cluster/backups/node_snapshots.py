@@ -20,7 +20,7 @@ class NodeReader:
     """See `snapshot.store.Reader`. A node's responses are not trusted: the manifest must match its checksum,
     and the caller checks each chunk against the manifest."""
 
-    advice = "Try again; if that doesn't help, `raftkv snapshot verify` says what the node reads itself."
+    advice = "Try again; if that doesn't help, `raftkv snapshot verify` checks the node's own copy."
 
     def __init__(self, client: SyncClient) -> None:
         self._client = client
@@ -35,7 +35,9 @@ class NodeReader:
         self._node = self._client.node
         manifest = decode_manifest(data)
         if manifest.id != snapshot:
-            raise SnapshotDamaged(f"{self._node} gave the manifest of {manifest.id} for that of {snapshot}")
+            raise SnapshotDamaged(
+                f"{self._node} returned the manifest of {manifest.id} instead of that of {snapshot}"
+            )
         return manifest
 
     def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:

@@ -128,7 +128,7 @@ def _read_as_planned(
         plan = restore_plan.make_plan(remote.bucket, membership, asked, recovered)
         if plan.target == recovered.target:
             return recovered
-    bar.say("another machine restores this cluster too: reading the state that it found")
+    bar.say("another machine is also restoring this cluster: reading the state that it found")
     recovered = _read(remote, plan.target, bar)
     restore_plan.check_carried_out(plan, recovered)
     return recovered
@@ -138,8 +138,8 @@ def _refuse_used_id(remote: BackupStore, cluster: str) -> None:
     """Two clusters with the same id would issue the same revisions and mix their backups."""
     if cluster in remote.clusters():
         raise BadRequest(
-            f"{remote.url} has backups of a cluster {cluster} already: a restore makes a new cluster, so "
-            "give --new-cluster-id a new id, as `openssl rand -hex 16` makes it"
+            f"{remote.url} has backups of a cluster {cluster} already: a restore creates a new cluster, so "
+            "give --new-cluster-id a new id, such as one from `openssl rand -hex 16`"
         )
 
 
@@ -149,11 +149,11 @@ def _read(remote: BackupStore, target: Target, bar: ProgressBar) -> Recovered:
     machine = recovered.machine
     if recovered.entries:
         bar.say(
-            f"log: {recovered.entries} entries of {recovered.ranges} ranges behind it, the last of them of "
+            f"log: {recovered.entries} entries of {recovered.ranges} ranges after it, the last one from "
             f"{text_of(recovered.time_ms)}"
         )
     elif recovered.snapshot is not None:
-        bar.say(f"log: nothing behind the snapshot, which is of {text_of(time_of(recovered.snapshot.id))}")
+        bar.say(f"log: nothing after the snapshot, which is from {text_of(time_of(recovered.snapshot.id))}")
     bar.say(
         f"read and verified in {time.monotonic() - began:.1f} s: index {machine.applied_index}, revision "
         f"{machine.revision}, {machine.keys} keys, state hash {machine.state_hash.hex() or 'unknown'}"

@@ -49,7 +49,7 @@ Examples:
   raftkv backup revert --prefix app/ --to-revision 57 --from rados://raftkv/prod
   raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod
 
-Exit codes: 0 done, 2 refused or wrong usage, 3 nothing there, 4 some keys were left alone, 5 the store or the
+Exit codes: 0 done, 2 refused or wrong usage, 3 nothing there, 4 some keys were skipped, 5 the store or the
 nodes can't be reached, 6 outcome unknown, 1 damaged, or anything else.""",
 )
 def backup() -> None:
@@ -179,7 +179,7 @@ def create(url: str, store_id: str) -> None:
     A new cluster doesn't need this: its leader creates the store.
     """
     if not _STORE_ID.fullmatch(store_id):
-        raise click.UsageError("--store-id is 32 hex digits")
+        raise click.UsageError("--store-id must be 32 hex digits")
     with opened(url) as store:
         made = store.create(store_id)
     if made.id != store_id:
@@ -265,13 +265,14 @@ def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
         newest_ms = max((history.as_of_ms, *(each.time_ms for each in snapshots)))
         if newest_ms > store.now_ms() - ENDED_MS:
             raise BadRequest(
-                f"cluster {cluster} sent a backup at {text_of(newest_ms)}. If it has ended, come back an "
-                "hour after that; a running cluster deletes old backups itself (--backup-window)"
+                f"cluster {cluster} sent a backup at {text_of(newest_ms)}. If it is shut down for good, try "
+                "again an hour after that time; a running cluster deletes old backups itself "
+                "(--backup-window)"
             )
         if snapshots and history.newest is None and not yes:
             raise BadRequest(
-                f"the store has no log of cluster {cluster}, so nothing tells whether it still runs: if it "
-                "has ended, add --yes"
+                f"the store has no log of cluster {cluster}, so it is unknown whether it still runs: if it "
+                "is shut down for good, add --yes"
             )
         names = store.bucket.names("")
         values = [each for each in names if each.startswith(Objects(store.bucket, cluster).prefix)]

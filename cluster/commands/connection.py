@@ -59,7 +59,7 @@ _ADVICE = (
     ("wrong version number", "the nodes have no TLS: give http:// addresses"),
     ("certificate verify failed", "--ca-file or RAFTKV_CA_FILE names the CA of the nodes' certificates"),
     ("Server disconnected", "if the nodes use TLS, give https:// addresses and --ca-file"),
-    ("no answer before the deadline", "a longer --timeout waits for more; what was begun may still go on"),
+    ("no answer before the deadline", "a longer --timeout waits longer; the operation may still be running"),
     ("unauthenticated", "--token-file or RAFTKV_TOKEN_FILE names the file with your token"),
     (
         "unreachable",
@@ -114,7 +114,7 @@ def connection_options(command: _Command) -> _Command:
     )(command)
     return endpoints_option(
         default=DEFAULT_HOSTS,
-        help="Nodes to ask. [default: http://127.0.0.1:8400, :8410 and :8420; https with --ca-file]",
+        help="Nodes to connect to. [default: http://127.0.0.1:8400, :8410 and :8420; https with --ca-file]",
     )(command)
 
 
@@ -136,7 +136,7 @@ def security_options(command: _Command) -> _Command:
     `client_settings`, not passed to the command."""
     files = (
         ("--ca-file", _keep, "Trust certificates of this CA. [default: the system's CAs]"),
-        ("--cert-file", _keep, "Your certificate, if the nodes ask for one."),
+        ("--cert-file", _keep, "Your client certificate, if the nodes require one."),
         ("--key-file", _keep, "Its private key. [default: in --cert-file]"),
         ("--token-file", _keep_token, "File with your token. RAFTKV_TOKEN can hold the token itself."),
     )
@@ -162,7 +162,7 @@ def security_options(command: _Command) -> _Command:
         expose_value=False,
         is_eager=True,
         metavar="NAME",
-        help="Cluster to use, of those in `raftkv context list`.",
+        help="Cluster to use, from `raftkv context list`.",
     )(command)
 
 
@@ -173,7 +173,7 @@ def output_option(command: _Command) -> _Command:
         type=click.Choice(["table", "json"]),
         default="table",
         show_default=True,
-        help="For people or for programs. Piped tables have tabs between columns.",
+        help="Output format. Piped tables have tabs between columns.",
     )(command)
 
 

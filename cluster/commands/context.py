@@ -51,7 +51,7 @@ Examples:
 @click.argument("name")
 @click.option("--endpoints", required=True, metavar="URL[,URL…]", help="Nodes of the cluster.")
 @_file("--ca-file", "Trust certificates of this CA.")
-@_file("--cert-file", "Your certificate, if the nodes ask for one.")
+@_file("--cert-file", "Your client certificate, if the nodes require one.")
 @_file("--key-file", "Its private key. [default: in --cert-file]")
 @_file("--token-file", "File with your token.")
 def add(name: str, endpoints: str, **files: str | None) -> None:
@@ -124,7 +124,7 @@ def _stored_with(name: str) -> Contexts:
     known = _stored()
     if name not in known.by_name:
         names = ", ".join(known.by_name) or "none; `raftkv context add` stores one"
-        click.echo(f"raftkv: there is no context {name!r}; stored are: {names}", err=True)
+        click.echo(f"raftkv: there is no context {name!r}; stored contexts: {names}", err=True)
         sys.exit(EXIT_NOT_FOUND)
     return known
 

@@ -71,7 +71,7 @@ Examples:
 )
 @click.argument("key", required=False)
 @click.option("--prefix", help="Watch every key with this prefix. '' is every key.")
-@click.option("--after", type=click.IntRange(0), help="Begin after this revision.")
+@click.option("--after", type=click.IntRange(0), help="Start after this revision.")
 @click.option("--initial", is_flag=True, help="First print what exists now, with the store's revision.")
 @click.option("--count", type=click.IntRange(1), help="Stop after this many changes.")
 @output_option

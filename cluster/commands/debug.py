@@ -36,7 +36,7 @@ Examples:
   raftkv debug bundle -f - | ssh elsewhere 'cat > bundle.tar.gz'
 
 Keys, values, tokens, secrets and private keys are removed, as far as they can be recognized: read the bundle
-before you send it. Exit code 5 if no node answered; the bundle is made all the same."""
+before you send it. Exit code 5 if no node responded; the bundle is still created."""
 )
 @click.option(
     "-f",
@@ -84,7 +84,7 @@ def bundle(
         _write(path, data)
         click.echo(f"{path}: {len(files)} files, {len(data)} bytes")
     if not any(name.endswith("/status.json") for name in files):
-        click.echo("raftkv: no node answered; the bundle says why", err=True)
+        click.echo("raftkv: no node responded; the bundle says why", err=True)
         sys.exit(EXIT_UNAVAILABLE)
 
 

@@ -148,6 +148,6 @@ def _print_difference(old: bytes, new: bytes, names: tuple[str, str]) -> None:
         return
     colors = {"+": "green", "-": "red", "@": "cyan"}
     shown = list(difflib.unified_diff(before, after, *names, lineterm=""))
-    for line in shown or ["they differ in the ends of lines only"]:
+    for line in shown or ["they differ only in line endings"]:
         text = escaped(line, keep="\t") if sys.stdout.isatty() else line
         click.secho(text, fg=colors.get(line[:1]))

@@ -58,11 +58,11 @@ Examples:
   raftkv cluster health --endpoints http://10.0.0.1:8400 --json | jq .problems
   raftkv cluster health -q || page-somebody
 
-Exit codes: 0 healthy; 1 degraded: it works, and something is missing; 2 down: no quorum, or no node can be
+Exit codes: 0 healthy; 1 degraded: it works, but has a problem; 2 down: no quorum, or no node can be
 reached. Wrong usage is 2 as well, with an error on stderr."""
 )
 @click.option("--json", "as_json", is_flag=True, help="The same as -o json.")
-@click.option("-q", "--quiet", is_flag=True, help="Print nothing: the exit code says it.")
+@click.option("-q", "--quiet", is_flag=True, help="Print nothing; only set the exit code.")
 @output_option
 @connection_options
 def health(as_json: bool, quiet: bool, output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:

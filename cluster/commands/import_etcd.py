@@ -39,7 +39,9 @@ def copy(
         try:
             aligned = asyncio.run(_copy(addresses, tls, prefix, endpoints, timeout_s, once, yes))
         except EtcdFailed as error:
-            click.echo(f"raftkv: {error}. What is copied stays; begin again once etcd is well", err=True)
+            click.echo(
+                f"raftkv: {error}. Copied keys are kept; run this again once etcd is healthy", err=True
+            )
             sys.exit(EXIT_UNAVAILABLE)
     if as_json:
         print_json({"keys": aligned.keys, "etcd_revision": aligned.revision})
@@ -76,7 +78,8 @@ def _ask_to_replace(key: str, *, yes: bool) -> None:
     """Unlike other prompts, this one stops a script too: a wrong address would delete every key there."""
     if not yes and not sys.stdin.isatty():
         raise click.UsageError(
-            f"raftkv has keys already, such as {key!r}: those that etcd lacks would be deleted. --yes does so"
+            f"raftkv has keys already, such as {key!r}: those that etcd lacks would be deleted. Pass --yes "
+            "to delete them"
         )
     confirm(f"raftkv has keys already, such as {key!r}. Delete those that etcd lacks?", yes=yes)
 

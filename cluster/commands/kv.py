@@ -91,7 +91,7 @@ _TTL = click.option(
 )
 _LEASE = click.option("--lease", metavar="ID", help="Delete the key when this lease ends.")
 _KEY = click.argument("key")
-_STALE = click.option("--stale", is_flag=True, help="Read one node's own state, which may be behind.")
+_STALE = click.option("--stale", is_flag=True, help="Read one node's local state, which may be stale.")
 
 
 @kv.command(
@@ -118,7 +118,7 @@ Examples:
     "--output",
     type=click.Choice(["raw", "json"]),
     default="raw",
-    help="json has the revisions and the version too.",
+    help="json also includes the revisions and the version.",
 )
 @with_client
 def get(
@@ -248,8 +248,8 @@ Examples:
   raftkv kv del --prefix tmp/""",
 )
 @click.argument("key", required=False)
-@click.option("--prefix", help="Delete every key with this prefix, 10,000 at a time. Asks first.")
-@click.option("--all", "everything", is_flag=True, help="Delete every key. Asks first.")
+@click.option("--prefix", help="Delete every key with this prefix, 10,000 at a time. Asks for confirmation.")
+@click.option("--all", "everything", is_flag=True, help="Delete every key. Asks for confirmation.")
 @click.option("--if-revision", type=click.IntRange(1), help="Only if the key is at this revision.")
 @_LOCK
 @yes_option
@@ -293,10 +293,10 @@ def delete(
 @kv.command(name="list", epilog="Example: raftkv kv list app/ --limit 20")
 @click.argument("prefix", default="")
 @click.option("--prefix", "prefix_option", help="The same as PREFIX.")
-@click.option("--start", help="Begin at this key.")
+@click.option("--start", help="Start at this key.")
 @click.option("--end", help="Stop before this key.")
-@click.option("--limit", type=click.IntRange(1), help="List at most this many.")
-@click.option("--keys-only", is_flag=True, help="Leave out the values.")
+@click.option("--limit", type=click.IntRange(1), help="Maximum number of keys to list.")
+@click.option("--keys-only", is_flag=True, help="Omit the values.")
 @_STALE
 @output_option
 @with_client
@@ -344,7 +344,7 @@ Examples:
 )
 @_KEY
 @VALUE
-@click.option("--expected", callback=bytes_of, help="Only if this is the value now (or @FILE).")
+@click.option("--expected", callback=bytes_of, help="Only if this is the current value (or @FILE).")
 @click.option("--revision", type=click.IntRange(0), help="Only if the key is at this revision (0: absent).")
 @click.option("--absent", is_flag=True, help="Only if the key does not exist.")
 @_LOCK
@@ -370,7 +370,7 @@ def cas(
     compare = {"key": key, "target": "value", "op": "==", "value": expected}
     result = client.txn([compare], [{"put": {"key": key, "value": value}}], lock=lock)
     if not result.succeeded:
-        click.echo("raftkv: precondition_failed: the value is another one; nothing was written", err=True)
+        click.echo("raftkv: precondition_failed: the value differs; nothing was written", err=True)
         sys.exit(EXIT_PRECONDITION)
     print_done(output, revision=result.revision)
 

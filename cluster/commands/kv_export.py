@@ -32,7 +32,7 @@ Examples:
 @click.option("--prefix", default="", help="Only keys with this prefix.")
 @click.option("--strip-prefix", is_flag=True, help="Remove the prefix from the keys.")
 @click.option("--format", type=click.Choice(EXPORT_FORMATS), help="The format to write. [default: ndjson]")
-@click.option("--file", "path", type=click.Path(path_type=Path), help="Write here, not to stdout.")
+@click.option("--file", "path", type=click.Path(path_type=Path), help="Write to this file instead of stdout.")
 @click.option("--with-end", is_flag=True, help="End NDJSON with a checksum, which an import verifies.")
 @with_client
 def export(

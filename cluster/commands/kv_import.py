@@ -52,7 +52,7 @@ Examples:
 )
 @click.argument("file", type=click.Path(exists=True, allow_dash=True), required=False)
 @click.option("--format", type=click.Choice(IMPORT_FORMATS), help="The format of FILE. [default: detect it]")
-@click.option("--prefix", help="Put this in front of every key. With --from-etcd: copy only these keys.")
+@click.option("--prefix", help="Prepend this to every key. With --from-etcd: copy only these keys.")
 @click.option("--dry-run", is_flag=True, help="Show what would change, and write nothing.")
 @click.option("--from-etcd", metavar="URL[,URL…]", help="Copy this running etcd, and follow it until Ctrl+C.")
 @click.option("--once", is_flag=True, help="Copy etcd as it is now, and don't follow it.")
@@ -232,7 +232,7 @@ class _Import:
             also = f", {refused} refused" if refused else ""
             click.echo(f"{written} written{also} in {seconds:.1f} s ({written / seconds:.0f}/s)")
         if leased := self.counts["leased"]:
-            click.echo(f"{leased} keys had a lease where they were exported; now they stay", err=True)
+            click.echo(f"{leased} keys had a lease where they were exported; they no longer expire", err=True)
         if claims := self.counts["claims"]:
             click.echo(f"skipped {claims} claims on locks and queue jobs, which are free again", err=True)
 

@@ -133,7 +133,7 @@ Examples:
   raftkv member promote n4 --dry-run
   raftkv member promote n4 --timeout 60
 
-Keeps trying until the member has caught up or --timeout is over."""
+Keeps trying until the member has caught up or --timeout expires."""
 )
 @_NAME
 @_DRY_RUN
@@ -150,7 +150,7 @@ Examples:
   raftkv member remove n4 --dry-run
   raftkv member remove n4
 
-Its node stops by itself. To have it back, add it and start it again. It can use its old data directory."""
+Its node stops by itself. To rejoin, add it and start it again. It can use its old data directory."""
 )
 @_NAME
 @_DRY_RUN
@@ -274,10 +274,10 @@ Examples:
   raftkv member transfer-leader --to n2
   raftkv member transfer-leader --from n1
 
-Exit code 3 if there is no such member, 2 if it did not take over: then the old leader goes on.""",
+Exit code 3 if there is no such member, 2 if it did not take over: then the old leader remains.""",
 )
-@click.option("--to", metavar="NAME", help="The new leader. [default: the member with most of the log]")
-@click.option("--from", "source", metavar="NAME", help="Do nothing unless this member leads.")
+@click.option("--to", metavar="NAME", help="The new leader. [default: the most up-to-date member]")
+@click.option("--from", "source", metavar="NAME", help="Do nothing unless this member is the leader.")
 @output_option
 @with_client
 def transfer_leader(to: str | None, source: str | None, output: str, client: SyncClient) -> None:

@@ -108,7 +108,7 @@ def _bar() -> ProgressBar:
 def _tell_newest(history: History, target: Target, say: Reporter) -> None:
     """Reports how recent the backup is. It lags behind the cluster if the store was unreachable."""
     if target == Target(cluster=target.cluster) and history.as_of_ms:
-        say(f"the store has what was written up to {text_of(history.as_of_ms)}")
+        say(f"the store has the writes up to {text_of(history.as_of_ms)}")
 
 
 @contextmanager
@@ -131,7 +131,10 @@ Examples:
 )
 @_keys_options
 @click.option(
-    "--file", "path", type=click.Path(path_type=Path, dir_okay=False), help="Write here, not to stdout."
+    "--file",
+    "path",
+    type=click.Path(path_type=Path, dir_okay=False),
+    help="Write to this file instead of stdout.",
 )
 @store_option
 @target_options
@@ -158,7 +161,7 @@ Examples:
 )
 @_keys_options
 @click.option("--from", "begin", required=True, callback=moment, metavar="TIME", help="The moment before.")
-@click.option("--to", "end", callback=moment, metavar="TIME", help="The moment after. [default: the newest]")
+@click.option("--to", "end", callback=moment, metavar="TIME", help="The later moment. [default: the newest]")
 @partial(store_option, flags=("--store",))
 @cluster_option
 @output_option
@@ -216,7 +219,13 @@ Examples:
 )
 @_keys_options
 @click.option("--deletes", is_flag=True, help="Only revisions that deleted a key.")
-@click.option("--count", type=click.IntRange(1), default=1, show_default=True, help="Show so many revisions.")
+@click.option(
+    "--count",
+    type=click.IntRange(1),
+    default=1,
+    show_default=True,
+    help="Maximum number of revisions to show.",
+)
 @store_option
 @target_options
 @output_option
@@ -296,12 +305,14 @@ Examples:
   raftkv backup revert app/config --to-time 2026-01-02T03:04:05Z --from rados://raftkv/prod
   raftkv backup revert --prefix app/ --only-missing --to-revision 57 --from rados://raftkv/prod
 
-Exit code 4 if some keys were left alone because somebody wrote them meanwhile."""
+Exit code 4 if some keys were skipped because they were written concurrently."""
 )
 @_keys_options
 @click.option("--all", "everything", is_flag=True, help="Every key of the cluster.")
 @click.option(
-    "--only-missing", is_flag=True, help="Bring back keys that don't exist now. Change and delete no others."
+    "--only-missing",
+    is_flag=True,
+    help="Restore only keys that don't exist now. Don't change or delete others.",
 )
 @store_option
 @target_options
@@ -327,7 +338,7 @@ def revert(
     if everything == bool(keys.words):
         raise click.UsageError("give one of KEY, --prefix and --all")
     if target == Target(cluster=target.cluster):
-        raise click.UsageError("say which moment: --to-time, --to-revision, --to-index or --id")
+        raise click.UsageError("specify the moment: --to-time, --to-revision, --to-index or --id")
     connect = partial(Client, endpoints, timeout_s=timeout_s, **client_settings())
     with _state(url, target) as (found, objects), exit_on_error():
         made, cluster = asyncio.run(_compared(connect, keys, found.machine, Plan(only_missing)))
@@ -345,9 +356,9 @@ def revert(
 
 def _tell_other_cluster(of_backup: str, here: str, *, yes: bool) -> None:
     """Stops a script that has the wrong address, since `confirm` prompts only on a terminal."""
-    told = f"the backup is of another cluster, {of_backup}: this is {here}"
+    told = f"the backup belongs to another cluster, {of_backup}: this is {here}"
     if not yes and not sys.stdin.isatty():
-        raise click.UsageError(f"{told}. --yes writes it all the same")
+        raise click.UsageError(f"{told}. Pass --yes to write it anyway")
     click.echo(told, err=True)
 
 

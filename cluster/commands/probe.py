@@ -25,14 +25,14 @@ Examples:
   raftkv probe livez
   raftkv probe readyz --address 127.0.0.1:8402
 
-Exit code 0 if the answer is 200, otherwise 1."""
+Exit code 0 if the status is 200, otherwise 1."""
 )
 @click.argument("what", type=click.Choice(["livez", "readyz", "startupz"]))
 @click.option(
     "--address",
     metavar="HOST:PORT",
-    help="Ask here, over plain HTTP. [default: RAFTKV_OPS_LISTEN, else RAFTKV_API, else 127.0.0.1:8400. The "
-    "API is asked over TLS if RAFTKV_TLS_CERT is set]",
+    help="Probe this address, over plain HTTP. [default: RAFTKV_OPS_LISTEN, else RAFTKV_API, else "
+    "127.0.0.1:8400. The API is probed over TLS if RAFTKV_TLS_CERT is set]",
 )
 @click.option(
     "--timeout",
@@ -48,7 +48,7 @@ def probe(what: str, address: str | None, timeout_s: float) -> None:
     try:
         host, port = parse_address(address) if address is not None else address_beside(os.environ)
     except ValueError as error:
-        raise click.UsageError(f"{error}; allowed: HOST:PORT") from None
+        raise click.UsageError(f"{error}; expected HOST:PORT") from None
     connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
     try:
         if address is None and (tls := tls_beside(os.environ)) is not None:
@@ -57,7 +57,7 @@ def probe(what: str, address: str | None, timeout_s: float) -> None:
         response = connection.getresponse()
         text = response.read(BODY_BYTES_MAX).decode(errors="replace").strip()
     except (OSError, ConfigError, http.client.HTTPException) as error:
-        click.echo(f"raftkv: no answer from {host}:{port}: {error}", err=True)
+        click.echo(f"raftkv: no response from {host}:{port}: {error}", err=True)
         sys.exit(1)
     finally:
         connection.close()

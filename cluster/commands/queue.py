@@ -58,7 +58,7 @@ def put(name: str, value: str, client: SyncClient) -> None:
     type=click.IntRange(0),
     default=ATTEMPTS_MAX,
     show_default=True,
-    help="Attempts before a job becomes a dead letter. 0 retries for ever.",
+    help="Attempts before a job becomes a dead letter. 0 retries forever.",
 )
 @click.option(
     "--backoff",

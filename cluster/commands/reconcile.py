@@ -40,8 +40,8 @@ LOOK_SECONDS = 0.5  # the polling interval while members catch up or no leader i
 UNANSWERED_SECONDS_MAX = 20.0  # when it is safe to change nothing; an election takes about a second
 
 ADVICE = (
-    "raftkv: the members are not those of the list yet. Don't stop any node: it may still vote. Bring back "
-    "the nodes that are away, then run this again"
+    "raftkv: the members don't match the list yet. Don't stop any node: it may still vote. Bring back the "
+    "nodes that are down, then run this again"
 )
 
 
@@ -144,7 +144,7 @@ the same --member list and an empty data directory. It can be run again at any t
     "--best-effort",
     is_flag=True,
     help="For a job that runs before nodes are replaced. Succeed if no node runs (--running), or if the "
-    "cluster doesn't answer and every running node is wanted: then no vote is lost.",
+    "cluster doesn't respond and every running node is wanted: then no vote is lost.",
 )
 @click.option(
     "--running",
@@ -176,7 +176,7 @@ def reconcile(
     except click.UsageError as error:  # for example, if a later deployment step creates the token
         if not (best_effort and may_be_left((), wanted, running)):
             raise
-        click.echo(f"raftkv: {error.message}: left as it is", err=True)
+        click.echo(f"raftkv: {error.message}: left unchanged", err=True)
         return
     with SyncClient(endpoints, timeout_s=timeout_s, **settings) as client:
         if sys.stdin.isatty():
@@ -191,7 +191,7 @@ def reconcile(
             if not reconciliation.may_be_left:
                 click.echo(ADVICE, err=True)
                 fail(error)
-            click.echo(f"raftkv: {describe(error)}: left as it is", err=True)
+            click.echo(f"raftkv: {describe(error)}: left unchanged", err=True)
 
 
 def _confirm_removals(client: SyncClient, wanted: Sequence[Member], *, yes: bool) -> None:
@@ -274,9 +274,9 @@ class Reconciliation:
                     timeout_s=self._left_s(),
                 )
             case Waiting(names):
-                raise not_yet(f"{', '.join(names)} can't take over yet: away, or not a voter")
+                raise not_yet(f"{', '.join(names)} can't take over yet: unreachable, or not a voter")
             case HandingOver(to):
-                self._say(f"handing leadership over to {to}")
+                self._say(f"transferring leadership to {to}")
                 try:
                     client.transfer_leadership(to, timeout_s=self._left_s())
                 except ClientError as error:

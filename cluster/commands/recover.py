@@ -23,7 +23,7 @@ from raftkv.node.salvage import Salvaged, read_salvaged
 
 _WARNING = """\
 This loses what only the lost disks held: the newest acknowledged writes may be missing, and writes whose
-outcome was unknown may be there. Two ways are better, if you have them. Bring back lost nodes with their
+outcome was unknown may be there. Prefer one of two alternatives if you can. Bring back lost nodes with their
 disks: with a majority, the cluster continues and loses nothing. Or restore from a backup store that has the
 log: see `raftkv restore`."""
 
@@ -123,7 +123,7 @@ def _best(disks: list[Salvaged]) -> Salvaged:
     clusters."""
     clusters = {each.recovered.cluster for each in disks if each.recovered.cluster}
     if len(clusters) > 1:
-        raise BadRequest(f"these are of different clusters: {', '.join(sorted(clusters))}")
+        raise BadRequest(f"these belong to different clusters: {', '.join(sorted(clusters))}")
     for each in disks:
         click.echo(
             f"found: {each.directory}, log up to index {each.last[1]} of term {each.last[0]}, "

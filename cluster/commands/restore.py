@@ -89,7 +89,9 @@ store can't be reached, 1 this state can't be restored, or anything else."""
     metavar="NAME=RAFT,URL",
     help="A member of the new cluster, as for `raftkv serve`. [default: the members of `raftkv up`]",
 )
-@click.option("--nodes", type=click.IntRange(1, NODES_MAX), help="For `raftkv up`: how many. [default: 3]")
+@click.option(
+    "--nodes", type=click.IntRange(1, NODES_MAX), help="For `raftkv up`: the number of nodes. [default: 3]"
+)
 @click.option(
     "--base-port",
     type=click.IntRange(1024, 65000),
@@ -130,13 +132,15 @@ def restore(
     members of the old one.
     """
     if new_cluster_id and not CLUSTER_ID.fullmatch(new_cluster_id):
-        raise click.UsageError("--new-cluster-id is 32 hex digits, as `openssl rand -hex 16` makes them")
+        raise click.UsageError(
+            "--new-cluster-id must be 32 hex digits, such as the output of `openssl rand -hex 16`"
+        )
     if only is not None and not member:
         raise click.UsageError("--only needs --member for all members")
     if only is not None and len(member) > 1 and not new_cluster_id:
         raise click.UsageError(
-            "restoring one member of several needs --new-cluster-id: make an id with `openssl rand -hex 16`, "
-            "and give the same one on every machine"
+            "restoring one member of several needs --new-cluster-id: generate an id with `openssl rand "
+            "-hex 16`, and give the same one on every machine"
         )
     if member and (nodes or base_port):
         raise click.UsageError("--member names the members; --nodes and --base-port are for `raftkv up`")
@@ -174,7 +178,7 @@ def _restore_members(write: _Write, data_dir: Path, members: tuple[Member, ...],
     directories = {member.name: data_dir / member.name for member in members}
     if only is not None:
         if only not in directories:
-            raise click.UsageError(f"--only {only} is none of {', '.join(directories)}")
+            raise click.UsageError(f"--only {only} is not one of {', '.join(directories)}")
         directories = {only: data_dir}
     store = write(directories, members)
     for name, directory in directories.items():

@@ -333,9 +333,11 @@ Examples:
   raftkv snapshot prune --keep 5 --from rados://raftkv/prod"""
 )
 @click.option(
-    "--keep", type=click.IntRange(1), required=True, metavar="N", help="Keep the newest N sound ones."
+    "--keep", type=click.IntRange(1), required=True, metavar="N", help="Keep the newest N intact snapshots."
 )
-@click.option("--age-seconds", type=click.FloatRange(0), hidden=True, help="Deprecated. Older ones go too.")
+@click.option(
+    "--age-seconds", type=click.FloatRange(0), hidden=True, help="Deprecated. Also delete older snapshots."
+)
 @yes_option
 @_with_snapshots
 def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: _Snapshots) -> None:

@@ -23,7 +23,7 @@ Examples:
   raftkv status
   raftkv status --endpoints http://10.0.0.1:8400 -o json
 
-Exit code 5 where the cluster is down: no quorum, or no node can be reached."""
+Exit code 5 if the cluster is down: no quorum, or no node can be reached."""
 )
 @output_option
 @connection_options

@@ -170,7 +170,7 @@ def target_options(command: Callable[..., None]) -> Callable[..., None]:
 def moment(ctx: click.Context, option: click.Parameter, value: str | None) -> Target:
     """Parses a time, `revision:N` or `index:N`. Without a value, selects the newest state."""
     if "://" in (value or ""):
-        raise click.BadParameter(f"{value} is no moment; --store names the store")
+        raise click.BadParameter(f"{value} is not a moment; --store names the store")
     kind, _, number = (value or "").partition(":")
     if kind in ("revision", "index") and number.isdecimal() and int(number):
         return Target(to_revision=int(number)) if kind == "revision" else Target(to_index=int(number))

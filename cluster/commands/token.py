@@ -50,7 +50,9 @@ def _seconds(ctx: click.Context, option: click.Parameter, text: str | None) -> i
     except ValueError:
         seconds = 0
     if not seconds:  # the node would read 0 as "never expires"
-        raise click.BadParameter(f"{text!r} is not a time; allowed: a number with s, m, h or d, such as 30d")
+        raise click.BadParameter(
+            f"{text!r} is not a duration; expected a number with s, m, h or d, such as 30d"
+        )
     return seconds
 
 
@@ -65,16 +67,16 @@ Examples:
     --subject system:serviceaccount:shop:api
 
 A prefix is plain text, not a path: end it with / to mean a folder. If the outcome is unknown (exit code 6),
-`raftkv token list` shows whether the token was made."""
+`raftkv token list` shows whether the token was created."""
 )
 @click.argument("name")
 @grant_options
-@click.option("--role", "roles", multiple=True, metavar="ROLE", help="Allow what this role allows.")
+@click.option("--role", "roles", multiple=True, metavar="ROLE", help="Grant the permissions of this role.")
 @click.option(
     "--rate",
     type=click.IntRange(0),
     default=0,
-    help="At most so many operations a second on each node. [default: no limit]",
+    help="Maximum operations per second on each node. [default: no limit]",
 )
 @click.option(
     "--expires-in",
@@ -83,16 +85,19 @@ A prefix is plain text, not a path: end it with / to mean a folder. If the outco
     metavar="TIME",
     help="When it expires, such as 12h or 90d. [default: never]",
 )
-@click.option("--issuer", metavar="URL", help="Give it to --subject, as this identity provider calls them.")
+@click.option(
+    "--issuer", metavar="URL", help="Issue the token to --subject, as named by this identity provider."
+)
 @click.option(
     "--subject",
     metavar="NAME",
-    help="Whoever proves to be this has the token. It needs no secret, so none is printed.",
+    help="The identity that holds the token. It needs no secret, so none is printed.",
 )
 @click.option(
     "--certificate",
     metavar="NAME",
-    help="Give it to clients whose TLS certificate has this name. Needs --tls-client-ca on the nodes.",
+    help="Issue the token to clients whose TLS certificate has this name. Needs --tls-client-ca on the "
+    "nodes.",
 )
 @click.option(
     "--out",

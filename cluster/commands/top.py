@@ -43,7 +43,7 @@ Examples:
 
 Ctrl-C ends it. Latencies come from the nodes' histograms, and are as coarse as their buckets."""
 )
-@click.option("--once", is_flag=True, help="Print one look and end, after one interval.")
+@click.option("--once", is_flag=True, help="Print one sample after one interval, and exit.")
 @click.option(
     "--interval",
     "interval_s",
@@ -51,7 +51,7 @@ Ctrl-C ends it. Latencies come from the nodes' histograms, and are as coarse as 
     default=1.0,
     show_default=True,
     metavar="DURATION",
-    help="Time between two looks.",
+    help="Time between samples.",
 )
 @output_option
 @connection_options

@@ -34,7 +34,7 @@ RESTART_DELAYS_SECONDS = (0.5, 1.0, 2.0, 5.0, 10.0)  # per consecutive crash; th
 RESTARTS_MAX = 10  # consecutive crashes; the count resets once a node stays up for STEADY_SECONDS
 STEADY_SECONDS = 60.0
 SILENCE_SECONDS = 3.0  # the grace period before a starting node is reported as unresponsive
-_SILENT = "it does not answer yet"
+_SILENT = "it does not respond yet"
 
 
 @dataclass
@@ -71,20 +71,21 @@ Examples:
     type=click.Path(path_type=Path, file_okay=False),
     default=Path("raftkv-data"),
     show_default=True,
-    help="Where the data is. Start with the same directory again to continue.",
+    help="The data directory. Start with the same directory again to continue.",
 )
 @click.option(
-    "--nodes", type=click.IntRange(1, NODES_MAX), help="How many nodes. [default: 3, or what the data has]"
+    "--nodes", type=click.IntRange(1, NODES_MAX), help="Number of nodes. [default: 3, or what the data has]"
 )
 @click.option(
     "--base-port",
     type=click.IntRange(1024, 65000),
-    help="API port of the first node; the next ones 10 up each. [default: 8400, or what the data has]",
+    help="API port of the first node; each further node adds 10. [default: 8400, or what the data has]",
 )
 @click.option(
     "--tls/--no-tls",
     default=None,
-    help="Use TLS everywhere, with certificates made in DATA_DIR/tls. [default: no, or what the data has]",
+    help="Use TLS everywhere, with certificates generated in DATA_DIR/tls. [default: no, or what the data "
+    "has]",
 )
 @click.option(
     "--auth/--no-auth",
@@ -175,7 +176,7 @@ def _renew_certificates(directory: Path) -> None:
 
     renewed = renew(directory)
     if renewed:
-        say(f"new certificates for {', '.join(renewed)}: the old ones have expired or soon would")
+        say(f"new certificates for {', '.join(renewed)}: the old ones have expired or expire soon")
 
 
 def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path | None, store: str) -> None:

@@ -62,7 +62,7 @@ async def gather(client: Client, logs: Sequence[Path], configs: Sequence[Path]) 
 
 async def _of_node(client: Client, node: Node) -> dict[str, bytes]:
     """If a request fails, its file has the error's text instead."""
-    ready = "not asked" if not node.answers else node.why_not_ready or "yes"
+    ready = "not requested" if not node.answers else node.why_not_ready or "yes"
     about = {"asked.json": _json({"url": node.url, "name": node.name, "error": node.error, "ready": ready})}
     if not node.answers:
         return about

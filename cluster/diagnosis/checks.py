@@ -237,8 +237,8 @@ def secret_check(nodes: Sequence[Node]) -> Check:
         return Check(
             "secret",
             "warn",
-            f"{', '.join(running)} answer here, and not each other: something is before a raft port, such "
-            "as a firewall, or the secret files differ. `peer_unreachable` in their logs says which",
+            f"{', '.join(running)} respond here, but can't reach each other: something blocks a raft port, "
+            "such as a firewall, or the secret files differ. `peer_unreachable` in their logs says which",
         )
     return Check("secret", "ok", "each node accepts one secret")
 
@@ -262,7 +262,7 @@ def disk_key_check(nodes: Sequence[Node]) -> Check:
         return Check(
             "disk encryption",
             "warn",
-            f"{', '.join(silent)} did not answer, and may need an older key than {key}: keep all keys",
+            f"{', '.join(silent)} did not respond, and may need an older key than {key}: keep all keys",
         )
     return Check("disk encryption", "ok", f"every data directory is encrypted with the key {key} alone")
 
@@ -276,7 +276,7 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
     """No guarantee of raftkv depends on synchronized clocks, but logs, backup times and certificates do."""
     timed = [node for node in nodes if "time" in node.status]
     if not timed:
-        return Check("clocks", "ok", "no node says its time")
+        return Check("clocks", "ok", "no node reports its time")
     first, last = (each(timed, key=lambda node: node.offset_s) for each in (min, max))
     apart, unsure = last.offset_s - first.offset_s, (first.answered_s + last.answered_s) / 2
     detail = f"at most {apart * 1000:.0f} ms apart, ± {unsure * 1000:.0f}"
@@ -327,7 +327,7 @@ def late_of(now: Readings, earlier: Readings | None) -> Check | None:
     detail, longest_s = durations(now, earlier, "raftkv_loop_late_seconds")
     if not detail:
         return None
-    detail = f"how late its loop is: {detail}"
+    detail = f"event loop lag: {detail}"
     if longest_s > LATE_S_P99_MAX:
         return Check("cpu", "warn", f"{detail}: the node gets too little CPU, so requests wait")
     return Check("cpu", "ok", detail)

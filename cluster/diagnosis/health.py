@@ -45,7 +45,7 @@ def judge(nodes: Sequence[Node]) -> Health:
     problems = tuple(_problems(nodes))
     state: State = "down"
     if best is None and any(node.turned_away for node in nodes):
-        summary = "nothing is known: the nodes want a token that may ask this; give --token-file"
+        summary = "nothing is known: the nodes require a token with permission for this; give --token-file"
     elif best is None:
         summary = f"none of {len(nodes)} nodes can be reached"
     elif not any(node.serves for node in nodes):
@@ -54,7 +54,7 @@ def judge(nodes: Sequence[Node]) -> Health:
         state = "degraded" if problems else "healthy"
         led = f"{leader} leads in term {term}" if leader else "no leader"
         more = f"{tolerated} more may fail" if tolerated else "none may fail"
-        summary = f"{reachable} of {voters} voters answer, {led}, {more}"
+        summary = f"{reachable} of {voters} voters respond, {led}, {more}"
     return Health(state, summary, problems, leader, term, voters, quorum["quorum"], reachable, tolerated)
 
 

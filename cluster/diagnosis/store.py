@@ -54,7 +54,8 @@ def _reach(bucket: Bucket) -> str:
     place = urlsplit(bucket.url)
     if place.scheme == "file" and not Path(unquote(place.path)).is_dir():
         raise StoreUnavailable(
-            f"{bucket.url}: there is no such directory: is its file system mounted? Make it for a new store",
+            f"{bucket.url}: there is no such directory: is its file system mounted? Create it for a new "
+            "store",
             reason="io",
         )
     return f"responds in {(time.monotonic() - began) * 1000:.0f} ms: configuration, key and pool are right"
@@ -95,7 +96,7 @@ def _content(bucket: Bucket) -> Check:
     except RaftkvError as error:
         return Check(what, "fail", str(error))
     if not catalogues:
-        doubt = "If this cluster has sent some, this is the wrong place, or its file system isn't mounted"
+        doubt = "If this cluster has sent some, this is the wrong location, or its file system isn't mounted"
         return Check(what, "warn", f"no snapshot yet. {doubt}")
     snapshots = [upload for each in catalogues for upload in each.snapshots]
     if not snapshots:

@@ -79,8 +79,8 @@ def shape_of(
     for flag, asked, had in asked_and_had:
         if asked is not None and asked != had:
             raise click.UsageError(
-                f"{flag} {asked}: the cluster in {data_dir} was formed with {flag} {had}, and its members "
-                f"know each other so; leave {flag} out, or choose another --data-dir"
+                f"{flag} {asked}: the cluster in {data_dir} was formed with {flag} {had}, which its members "
+                f"have recorded; omit {flag}, or choose another --data-dir"
             )
     return kept
 
@@ -94,8 +94,8 @@ def _recorded(record: Path) -> Shape | None:
         return None
     except (ValueError, KeyError, TypeError) as error:
         raise click.ClickException(
-            f"{record} is unreadable ({error}); it holds the cluster's shape, as in "
-            '{"nodes": 3, "base_port": 8400}: put it right or choose another --data-dir'
+            f'{record} is unreadable ({error}); it holds the cluster\'s shape, as in {{"nodes": 3, '
+            '"base_port": 8400}: fix it or choose another --data-dir'
         ) from error
 
 
@@ -103,7 +103,7 @@ def refuse_taken_ports(base_port: int, nodes: int) -> None:
     for port in ports_of(base_port, nodes):
         if not port_is_free("127.0.0.1", port):
             owner = port_owner(port)
-            who = f"pid {owner[0]}: {owner[1][:120]}" if owner else "a process that /proc does not show us"
+            who = f"pid {owner[0]}: {owner[1][:120]}" if owner else "a process that is not visible in /proc"
             raise click.ClickException(
                 f"port {port} on 127.0.0.1 is in use by {who}; stop that, or choose another --base-port "
                 "(and --data-dir, where this one's cluster has formed)"

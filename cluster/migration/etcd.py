@@ -82,7 +82,7 @@ class Etcd:
         known_cluster, known_revision = self._known or (cluster, revision)
         if cluster != known_cluster or revision < known_revision:
             raise EtcdFailed(
-                f"{self._endpoint} is another etcd than before, or has lost data: its revision was "
+                f"{self._endpoint} is a different etcd than before, or has lost data: its revision was "
                 f"{known_revision} and is {revision}"
             )
         self._known = cluster, revision
@@ -141,7 +141,7 @@ class Etcd:
                 failures += 1
                 reason = f"{self._endpoint}: {error or type(error).__name__}"
             if loop.time() >= deadline:
-                raise EtcdFailed(f"no answer from etcd in {self._timeout_s:g} s: {reason}")
+                raise EtcdFailed(f"no response from etcd in {self._timeout_s:g} s: {reason}")
             self.next_endpoint()
             if failures % self._count == 0:
                 await asyncio.sleep(PAUSE_SECONDS)
@@ -160,7 +160,7 @@ class Etcd:
                 return msgspec.json.decode(await response.read(), type=Json)
             if response.status == 401 and self._headers:  # etcd's tokens expire after 5 minutes
                 self._headers.clear()
-                raise aiohttp.ClientError("the token has ended")
+                raise aiohttp.ClientError("the token has expired")
             if response.status >= 500:
                 raise aiohttp.ClientError(f"status {response.status}")
             raise await self._refusal(response)

@@ -103,7 +103,7 @@ class Audit:
         file = self.file
         if self._required and file is not None and (file.failure or file.is_full):
             raise NotAudited(
-                f"this request has to be recorded, and this node can't write its audit file "
+                "this request must be audited, and this node can't write its audit file "
                 f"({file.failure or 'the disk is too slow'}); nothing was done"
             )
 

@@ -206,7 +206,8 @@ class Bucket:
         if self._level < 1.0:
             wait_s = (1.0 - self._level) / self._rate
             raise RateLimited(
-                f"this token may do {self._rate} operations a second on a node; try again in {wait_s:.3f} s",
+                f"this token is limited to {self._rate} operations per second on each node; try again in "
+                f"{wait_s:.3f} s",
                 retry_after_s=max(1, math.ceil(wait_s)),
             )
         if self.above is not None:

@@ -75,7 +75,9 @@ class Turn:
     def evict(self) -> bool:
         if self.comes.done():
             return False
-        self.comes.set_exception(Overloaded(f"{WAITING_MAX} tokens wait to be verified; try again shortly"))
+        self.comes.set_exception(
+            Overloaded(f"{WAITING_MAX} tokens are waiting for verification; try again shortly")
+        )
         return True
 
 
@@ -142,7 +144,7 @@ class Hasher:
         turn = Turn()
         place = self._places.take(caller, turn)
         if place is None:
-            raise Overloaded(f"{WAITING_MAX} tokens wait to be verified already; try again shortly")
+            raise Overloaded(f"{WAITING_MAX} tokens are already waiting for verification; try again shortly")
         self._queue[turn] = caller
         self._next()
         try:
@@ -257,8 +259,8 @@ class Guard:
                     await self.settle(authorization, address)
             except TimeoutError:
                 raise NotReady(
-                    f"the leader did not say within {timeout_s:g} s whether it knows this token; try again, "
-                    "or another node"
+                    f"the leader did not confirm within {timeout_s:g} s whether it knows this token; try "
+                    "again, or try another node"
                 ) from None
         try:
             return self.caller(authorization)
@@ -354,7 +356,7 @@ class Guard:
         if caller is None:
             who = " or ".join(f"{subject!r} ({issuer})" for issuer, subject in names)
             raise Unauthenticated(
-                f"this cluster has no token for {who}: `raftkv token create` makes one", presented=True
+                f"this cluster has no token for {who}: `raftkv token create` creates one", presented=True
             )
         self._remember(self._right, mark, caller.until(expires_s))
 
@@ -441,15 +443,13 @@ def bearer(authorization: str | None) -> str:
     """Returns the token in an `Authorization` header (RFC 6750 §2.1). Raises Unauthenticated."""
     if authorization is None:
         raise Unauthenticated(
-            "this cluster wants a token: send `Authorization: Bearer TOKEN`", presented=False
+            "this cluster requires a token: send `Authorization: Bearer TOKEN`", presented=False
         )
     if TOKEN.fullmatch(authorization):  # as etcd's clients send it
         return authorization
     scheme, _, text = authorization.partition(" ")
     if scheme.lower() != "bearer" or not text:
-        raise Unauthenticated(
-            "header Authorization: it is not of the form that is allowed, `Bearer TOKEN`", presented=False
-        )
+        raise Unauthenticated("header Authorization: must have the form `Bearer TOKEN`", presented=False)
     return text.strip(" ")
 
 

@@ -233,7 +233,7 @@ class Reader:
         """Raises OSError, HTTPException, ValueError, RecursionError."""
         found = json.loads(self._read(place))
         if not isinstance(found, dict):
-            raise ValueError(f"{place} is not an object in JSON")
+            raise ValueError(f"{place} is not a JSON object")
         return found
 
     def _read(self, place: str) -> bytes:

@@ -148,7 +148,7 @@ class Admission:
             case "cluster":
                 caller.check_cluster()
             case "nobody":
-                raise Forbidden(f"{route.template} does not say who may use it, so nobody may")
+                raise Forbidden(f"{route.template} declares no access rule, so access is denied")
             case _:
                 assert_never(route.access)
 

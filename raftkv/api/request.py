@@ -330,8 +330,8 @@ class Request(msgspec.Struct, eq=False, gc=False):
                 await self.pipeline.turns.take(self._caller_id)
         except TimeoutError:
             raise Overloaded(
-                f"after {self.timeout_s:g} s, long requests were still before this one; nothing was done, "
-                "try again shortly"
+                f"after {self.timeout_s:g} s, this request was still queued behind large ones; nothing was "
+                "done, try again shortly"
             ) from None
         if self.connection.gone:
             raise ConnectionResetError("the client is gone")

@@ -76,18 +76,18 @@ class Route:
 
 # --- parameters ------------------------------------------------------------------------------------------
 
-KEY = Parameter("key", "key", "The key, if a proxy would change it in the path.")
-TIMEOUT = Parameter("timeout", "seconds", "Longest time to wait, such as 2.5 or 500ms.", default="5")
+KEY = Parameter("key", "key", "The key, for when a proxy would alter it in the path.")
+TIMEOUT = Parameter("timeout", "seconds", "Maximum time to wait, such as 2.5 or 500ms.", default="5")
 CONSISTENCY = Parameter(
     "consistency",
     "choice",
-    "linearizable: sees every write that was acknowledged before. stale: what this node has.",
+    "linearizable: sees every previously acknowledged write. stale: reads this node's local state.",
     choices=("linearizable", "stale"),
     default="linearizable",
 )
-MIN_REVISION = Parameter("min_revision", "integer", "Wait until this node has applied that revision.")
+MIN_REVISION = Parameter("min_revision", "integer", "Wait until this node has applied this revision.")
 MAX_STALENESS = Parameter(
-    "max_staleness_ms", "integer", "503 if this node has not heard from a leader for longer."
+    "max_staleness_ms", "integer", "Fail with 503 if this node has not heard from a leader within this time."
 )
 IF_REVISION = Parameter(
     "if_revision", "integer", "Only if the key is at this revision; 0: only if it doesn't exist."
@@ -99,12 +99,12 @@ FORMAT = Parameter(
     choices=("raw", "json"),
 )
 LIMIT = Parameter(
-    "limit", "integer", "Most items on a page.", least=1, default="1000", limit="list_items_max"
+    "limit", "integer", "Maximum number of items per page.", least=1, default="1000", limit="list_items_max"
 )
 DELETE_LIMIT = Parameter(
-    "limit", "integer", "Most keys to delete.", least=1, default="10000", limit="delete_keys_max"
+    "limit", "integer", "Maximum number of keys to delete.", least=1, default="10000", limit="delete_keys_max"
 )
-PREFIX = Parameter("prefix", "bytes", "Only keys that start with this.")
+PREFIX = Parameter("prefix", "bytes", "Only keys with this prefix.")
 EXCLUDE = Parameter(
     "exclude",
     "text",
@@ -127,8 +127,8 @@ AFTER = Parameter("after", "integer", "Start after this revision. 410 if it is t
 POLL = Parameter("after", "integer", "Wait for a change after this revision. 304 if there is none in time.")
 PREVIOUS = Parameter("previous", "boolean", "Also send the item that each change replaced.")
 
-START = Parameter("start", "bytes", "First key of the range.")
-END = Parameter("end", "bytes", "End of the range; this key is not part of it.")
+START = Parameter("start", "bytes", "Start of the range, inclusive.")
+END = Parameter("end", "bytes", "End of the range, exclusive.")
 RANGE = (Parameter("key", "key", "Only this key."), PREFIX, START, END)
 FENCE = (
     Parameter("lock", "key", "Only while `token` holds this lock."),
@@ -141,7 +141,7 @@ POSTED = {name: kind for name, kind in WRITES.items() if name not in ("put", "de
 OP = Parameter(
     "op",
     "choice",
-    "What to do: " + "; ".join(f"{name} {kind.does}" for name, kind in POSTED.items()) + ".",
+    "The operation: " + "; ".join(f"{name} {kind.does}" for name, kind in POSTED.items()) + ".",
     choices=tuple(POSTED),
 )
 
@@ -206,7 +206,7 @@ _ON_KEY: tuple[Route, ...] = (
         KEY_TEMPLATE,
         "Read one key",
         "read",
-        {200: "The value.", 206: "The bytes that Range names.", 304: "The value has not changed."},
+        {200: "The value.", 206: "The requested byte range.", 304: "The value has not changed."},
         (FORMAT, REVISION, POLL, *FRESHNESS),
         ("If-Match", "If-None-Match", "Range", "If-Range", "Request-Id"),
         produces=("*/*", JSON),
@@ -265,7 +265,7 @@ _ON_KEY: tuple[Route, ...] = (
         KEY_TEMPLATE,
         "Change the value of one key",
         "write",
-        {200: "The revision, and what came of it: the value's length, or the sum.", **REDIRECT},
+        {200: "The revision, and the result: the value's new length, or the sum.", **REDIRECT},
         (OP, *in_query(*POSTED.values()), IF_REVISION, *FENCE, TIMEOUT),
         (*CONDITION_HEADERS, "Content-Type", *WRITE_HEADERS),
         body="*/*",
@@ -283,7 +283,7 @@ def _locks(kind: str, what: str, take: str, get: str, release: str) -> tuple[Rou
             take,
             "POST",
             template,
-            f"Hold the {what}, in the order of asking",
+            f"Acquire the {what}, in request order",
             "write",
             {200: "`token` is the fencing token. Keep `lease` alive, or the lock is lost.", **REDIRECT},
             (TIMEOUT,),
@@ -296,7 +296,7 @@ def _locks(kind: str, what: str, take: str, get: str, release: str) -> tuple[Rou
             get,
             "GET",
             template,
-            f"Who holds the {what}, and who waits",
+            f"Show the holder and the waiters of the {what}",
             "read",
             {200: "`token` is null if nobody holds it."},
             FRESHNESS,
@@ -308,7 +308,7 @@ def _locks(kind: str, what: str, take: str, get: str, release: str) -> tuple[Rou
             release,
             "DELETE",
             template,
-            f"Let go of the {what}",
+            f"Release the {what}",
             "write",
             {200: "`released` is false if the token no longer held it.", **REDIRECT},
             (Parameter("token", "integer", "The holder's fencing token."), TIMEOUT),
@@ -325,17 +325,21 @@ ROUTES: tuple[Route, ...] = (
         "list_keys",
         "GET",
         STORE_TEMPLATE,
-        "Read a range of keys, in key order, by pages",
+        "Read a range of keys, in key order, in pages",
         "read",
-        {200: "One page, as it was at its revision.", 304: "Nothing has changed after `after`."},
+        {200: "One page, as of its revision.", 304: "Nothing has changed after `after`."},
         (
             PREFIX,
-            Parameter("start", "bytes", "First key of the range."),
-            Parameter("end", "bytes", "End of the range; this key is not part of it."),
+            Parameter("start", "bytes", "Start of the range, inclusive."),
+            Parameter("end", "bytes", "End of the range, exclusive."),
             LIMIT,
             Parameter("cursor", "text", "`next_cursor` of the previous page."),
-            Parameter("keys_only", "boolean", "Leave the values out."),
-            Parameter("delimiter", "bytes", "Group keys that are equal up to this, like directories."),
+            Parameter("keys_only", "boolean", "Omit the values."),
+            Parameter(
+                "delimiter",
+                "bytes",
+                "Group keys by their common prefix up to this delimiter, like directories.",
+            ),
             REVISION,
             POLL,
             *FRESHNESS,
@@ -369,9 +373,9 @@ ROUTES: tuple[Route, ...] = (
         "transact",
         "POST",
         "/v1/txn",
-        "Run several operations if conditions hold: all or none",
+        "Run several operations atomically if conditions hold",
         "write",
-        {200: "The branch that ran, and an answer for each of its operations.", **REDIRECT},
+        {200: "The branch that ran, and a response for each of its operations.", **REDIRECT},
         (*FENCE, TIMEOUT),
         ("Content-Type", *WRITE_HEADERS),
         body=JSON,
@@ -395,7 +399,7 @@ ROUTES: tuple[Route, ...] = (
         "/v1/batch",
         "Run many single operations in one stream; not atomic",
         "write",
-        {200: "One result a line, in order, each with its own status.", **REDIRECT},
+        {200: "One result per line, in order, each with its own status.", **REDIRECT},
         (*FENCE, TIMEOUT),
         ("Content-Type", *WRITE_HEADERS),
         body=NDJSON,
@@ -407,9 +411,9 @@ ROUTES: tuple[Route, ...] = (
         "export",
         "GET",
         "/v1/export",
-        "Every key of one revision",
+        "Export all keys at one revision",
         "read",
-        {200: "One item a line, in key order. The last line has _end, count, revision and sha256."},
+        {200: "One item per line, in key order. The last line has _end, count, revision and sha256."},
         (PREFIX, *FRESHNESS),
         ("Request-Id",),
         produces=(NDJSON,),
@@ -435,7 +439,7 @@ ROUTES: tuple[Route, ...] = (
         "/v1/leases",
         "List the leases by id, in pages",
         "read",
-        {200: "Each lease with the time that it has left.", **REDIRECT},
+        {200: "Each lease with its remaining time to live.", **REDIRECT},
         (LIMIT, Parameter("cursor", "lease", "`next_cursor` of the previous page."), *FRESHNESS),
         ("Raftkv-Route", "Request-Id"),
         problems=(*READ, "not_leader", "draining"),
@@ -447,7 +451,7 @@ ROUTES: tuple[Route, ...] = (
         "/v1/leases/{id}",
         "Show a lease and its keys",
         "read",
-        {200: "The lease with the time that it has left.", **REDIRECT},
+        {200: "The lease with its remaining time to live.", **REDIRECT},
         FRESHNESS,
         ("Raftkv-Route", "Request-Id"),
         problems=(*READ, "not_leader", "draining", "lease_not_found"),
@@ -457,7 +461,7 @@ ROUTES: tuple[Route, ...] = (
         "end_lease",
         "DELETE",
         "/v1/leases/{id}",
-        "End a lease, and delete its keys in one revision",
+        "Revoke a lease, and delete its keys in one revision",
         "write",
         {200: "The number of deleted keys.", **REDIRECT},
         (TIMEOUT,),
@@ -469,7 +473,7 @@ ROUTES: tuple[Route, ...] = (
         "keep_lease",
         "POST",
         "/v1/leases/{id}/keepalive",
-        "Keep a lease alive: restart its time",
+        "Keep a lease alive: reset its time to live",
         "write",
         {200: "Its new time to live.", **REDIRECT},
         (TIMEOUT,),
@@ -483,7 +487,7 @@ ROUTES: tuple[Route, ...] = (
         "watch",
         "GET",
         "/v1/watch",
-        "Follow the changes of a key, a prefix or a range",
+        "Watch a key, a prefix or a range for changes",
         "read",
         {200: "An endless stream: one message for each revision, and progress at least every 10 s."},
         (
@@ -503,7 +507,7 @@ ROUTES: tuple[Route, ...] = (
         "get_history",
         "GET",
         "/v1/history",
-        "The latest changes, newest first",
+        "List the latest changes, newest first",
         "read",
         {200: "Each change with its revision and the leader's time."},
         (*RANGE, LIMIT, PREVIOUS, *FRESHNESS),
@@ -527,16 +531,16 @@ ROUTES: tuple[Route, ...] = (
         "status",
         "GET",
         "/v1/status",
-        "This node's view of itself and its cluster",
+        "Show this node's view of itself and its cluster",
         "node",
-        {200: "Answered also without a leader."},
+        {200: "Available even without a leader."},
         access="token",
     ),
     Route(
         "limits",
         "GET",
         "/v1/limits",
-        "Every limit, and the flag that sets it",
+        "List every limit, and the flag that sets it",
         "node",
         {200: "The limits in force."},
         access="token",
@@ -547,7 +551,7 @@ ROUTES: tuple[Route, ...] = (
         "/v1/cluster",
         "The members",
         "node",
-        {200: "The members, and how many may still fail.", **REDIRECT},
+        {200: "The members, and how many more failures the cluster tolerates.", **REDIRECT},
         (VIEW,),
         ("Raftkv-Route", "Request-Id"),
         problems=TO_LEADER,
@@ -557,7 +561,7 @@ ROUTES: tuple[Route, ...] = (
         "add_member",
         "POST",
         "/v1/cluster/members",
-        "Add a member as a learner, without a vote",
+        "Add a member as a non-voting learner",
         "write",
         {200: "The voters and their quorum, before and after.", **REDIRECT},
         (DRY_RUN, TIMEOUT),
@@ -570,7 +574,7 @@ ROUTES: tuple[Route, ...] = (
         "remove_member",
         "DELETE",
         "/v1/cluster/members/{id}",
-        "Remove a member; a leader hands over first",
+        "Remove a member; a leader transfers leadership first",
         "write",
         {200: "The voters and their quorum, before and after.", **REDIRECT},
         (DRY_RUN, TIMEOUT),
@@ -582,7 +586,7 @@ ROUTES: tuple[Route, ...] = (
         "promote_member",
         "POST",
         "/v1/cluster/members/{id}/promote",
-        "Make a learner a voter, once it has caught up",
+        "Promote a learner to a voter, once it has caught up",
         "write",
         {200: "The voters and their quorum, before and after.", **REDIRECT},
         (DRY_RUN, TIMEOUT),
@@ -594,7 +598,7 @@ ROUTES: tuple[Route, ...] = (
         "transfer_leadership",
         "POST",
         "/v1/cluster/leader",
-        "Hand over leadership, to a given member or to the one with the most data",
+        "Transfer leadership to a given member, or to the most up-to-date one",
         "node",
         {200: "Who leads now.", **REDIRECT},
         (),
@@ -648,9 +652,9 @@ ROUTES: tuple[Route, ...] = (
         "list_tokens",
         "GET",
         "/v1/tokens",
-        "The tokens, without their secrets",
+        "List the tokens, without their secrets",
         "read",
-        {200: "Those within the caller's own prefixes."},
+        {200: "The tokens within the caller's own prefixes."},
         (TIMEOUT,),
         ("Request-Id",),
         problems=("no_leader", "not_ready"),
@@ -660,9 +664,9 @@ ROUTES: tuple[Route, ...] = (
         "get_own_token",
         "GET",
         "/v1/tokens/self",
-        "The token of this request, without its secret",
+        "Show the token of this request, without its secret",
         "node",
-        {200: "What the caller may do, by its roles too. Without `--auth tokens`, that is everything."},
+        {200: "The caller's permissions, including its roles. Without `--auth tokens`: everything."},
         access="token",
     ),
     Route(
@@ -671,7 +675,7 @@ ROUTES: tuple[Route, ...] = (
         "/v1/tokens",
         "Make a token",
         "write",
-        {201: "The token. It is shown only here. One for an identity has no text.", **REDIRECT},
+        {201: "The token, which is returned only once. A token for an identity has no secret.", **REDIRECT},
         (TIMEOUT,),
         ("Content-Type", "Raftkv-Route", "Request-Id"),
         body=JSON,
@@ -703,9 +707,9 @@ ROUTES: tuple[Route, ...] = (
         "list_roles",
         "GET",
         "/v1/roles",
-        "The roles that administrators have defined",
+        "List the custom roles",
         "read",
-        {200: "In order of their names."},
+        {200: "The roles, sorted by name."},
         (TIMEOUT,),
         ("Request-Id",),
         problems=("no_leader", "not_ready"),
@@ -717,7 +721,7 @@ ROUTES: tuple[Route, ...] = (
         "/v1/roles/{name}",
         "Define a role, or change it for everyone who has it",
         "write",
-        {200: "The role. It counts at once.", **REDIRECT},
+        {200: "The role. It takes effect immediately.", **REDIRECT},
         (TIMEOUT,),
         ("Content-Type", *WRITE_HEADERS),
         body=JSON,
@@ -730,7 +734,7 @@ ROUTES: tuple[Route, ...] = (
         "/v1/roles/{name}",
         "Delete a role",
         "write",
-        {200: "It permits nothing any more.", **REDIRECT},
+        {200: "The role no longer grants anything.", **REDIRECT},
         (TIMEOUT,),
         WRITE_HEADERS,
         problems=(*WRITE, "role_not_found"),
@@ -740,7 +744,7 @@ ROUTES: tuple[Route, ...] = (
         "list_snapshots",
         "GET",
         "/v1/snapshots",
-        "The snapshots in the store",
+        "List the snapshots in the store",
         "node",
         {200: "Newest first. Without a store, this node's own."},
         problems=STORE,
@@ -770,9 +774,9 @@ ROUTES: tuple[Route, ...] = (
         "get_snapshot_manifest",
         "GET",
         "/v1/snapshots/{id}/manifest",
-        "A snapshot's manifest, as a store keeps it",
+        "Get a snapshot's manifest, as stored",
         "node",
-        {200: "JSON, and in a second line its sha256 in hex."},
+        {200: "JSON, followed by a line with its SHA-256 in hex."},
         produces=(DEFAULT_CONTENT_TYPE,),
         problems=("snapshot_missing", "snapshot_damaged", *STORE),
         access="cluster",
@@ -781,7 +785,7 @@ ROUTES: tuple[Route, ...] = (
         "get_snapshot_chunk",
         "GET",
         "/v1/snapshots/{id}/chunks/{number}",
-        "A chunk of a snapshot, as it is stored",
+        "Get a chunk of a snapshot, as stored",
         "node",
         {200: "Its bytes, verified. The ETag is their sha256 in hex."},
         produces=(DEFAULT_CONTENT_TYPE,),
@@ -822,7 +826,7 @@ ROUTES: tuple[Route, ...] = (
         "livez",
         "GET",
         "/livez",
-        "Is the process alive? Never depends on a quorum",
+        "Check that the process is alive; never depends on a quorum",
         "node",
         {200: "It is."},
         (VERBOSE, EXCLUDE),
@@ -832,7 +836,7 @@ ROUTES: tuple[Route, ...] = (
         "readyz",
         "GET",
         "/readyz",
-        "Does a linearizable read succeed here?",
+        "Check that a linearizable read succeeds on this node",
         "node",
         {200: "It does."},
         (VERBOSE, TIMEOUT, EXCLUDE),
@@ -843,7 +847,7 @@ ROUTES: tuple[Route, ...] = (
         "startupz",
         "GET",
         "/startupz",
-        "Has the node recovered and joined its cluster?",
+        "Check that the node has recovered and joined its cluster",
         "node",
         {200: "It has."},
         (VERBOSE,),
@@ -856,7 +860,7 @@ ROUTES: tuple[Route, ...] = (
         "/metrics",
         "Prometheus text",
         "node",
-        {200: "Labels have a route's template, and never a whole key."},
+        {200: "Labels contain route templates, never full keys."},
         produces=("text/plain",),
         access="token",
     ),
@@ -873,7 +877,7 @@ ROUTES: tuple[Route, ...] = (
         "docs",
         "GET",
         "/docs",
-        "A page to try it",
+        "An interactive page for the API",
         "node",
         {200: "No external resources."},
         produces=("text/html",),
@@ -885,7 +889,7 @@ ROUTES: tuple[Route, ...] = (
         "/",
         "The console, a web page",
         "node",
-        {200: "It asks for a token itself, if one is needed.", 304: "The page has not changed."},
+        {200: "The page prompts for a token if one is needed.", 304: "The page has not changed."},
         headers=("If-None-Match",),
         produces=("text/html",),
         access="open",
@@ -978,8 +982,8 @@ def match(
         if named is not None:
             return Match(_choose(method, BY_TEMPLATE[template], template), b"/".join(named.groups()))
     raise NoSuchRoute(
-        f"there is nothing at {quoted(path)}; keys are at /v1/kv/KEY, "
-        "and /openapi.json and /docs say what else there is"
+        f"no route matches {quoted(path)}; keys are at /v1/kv/KEY, and /openapi.json and /docs list the "
+        "other routes"
     )
 
 
@@ -1000,7 +1004,7 @@ def _choose_by_query(method: str, names: list[bytes]) -> Route:
         return _choose(method, BY_QUERY, STORE_TEMPLATE)
     routes = BY_TEMPLATE[STORE_TEMPLATE]
     if method in ("PUT", "POST"):
-        raise BadRequest(f"{method} needs a key; allowed is /v1/kv/KEY or /v1/kv?key=KEY")
+        raise BadRequest(f"{method} needs a key; use /v1/kv/KEY or /v1/kv?key=KEY")
     return _choose(method, {**BY_QUERY, **routes}, STORE_TEMPLATE)
 
 

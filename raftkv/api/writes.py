@@ -128,7 +128,7 @@ def check_history_and_leases(request: Request, command: Command) -> None:
     if level < WITH_HISTORY:
         return
     if level > WITH_HISTORY and level > request.service.leadership.level:
-        raise NotReady("a member runs a release that doesn't know this yet: upgrade all members first")
+        raise NotReady("a member runs a release that does not support this yet: upgrade all members first")
     check_kept(request.service.machine)
     for lease in command.leases():
         permit_lease(request, lease)
@@ -192,7 +192,7 @@ def fence_of(request: Request) -> tuple[Key, int] | None:
         return None
     lock, token = request.query.get("lock"), request.query.get("token")
     if (lock is None) != (token is None):
-        raise BadRequest("query parameters lock and token: one of them is missing; allowed are both, or none")
+        raise BadRequest("query parameters lock and token: both must be given, or neither")
     return None if lock is None or token is None else (lock_prefix(lock), token)
 
 

@@ -237,7 +237,7 @@ def decode(data: bytes) -> Catalogue:
     """Raises SnapshotDamaged."""
     catalogue = checked(data, Catalogue)
     if not all(is_snapshot_id(each.snapshot) for each in catalogue.uploads):
-        raise SnapshotDamaged("it names a snapshot that is none")
+        raise SnapshotDamaged("it names an invalid snapshot")
     if not all(
         0 <= run.first < run.first + run.count <= each.chunks
         for each in catalogue.uploads
@@ -325,7 +325,7 @@ def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
     if known is not None and known.state == "whole":
         return catalogue  # an earlier commit timed out, but did happen
     if known is None or known.state == "gone":
-        raise StoreFenced(f"{upload.name} was given up by a later publisher")
+        raise StoreFenced(f"{upload.name} was abandoned by a later publisher")
     damaged = [each for each in catalogue.snapshots if each.snapshot == upload.snapshot]
     after = catalogue.with_uploads(
         *(replace(_gone(each, upload.time_ms), finished=True) for each in damaged),

@@ -186,7 +186,9 @@ class DirectoryBucket:
             full = error.errno in (errno.ENOSPC, errno.EDQUOT)
             raise StoreUnavailable(
                 f"snapshot store {self.url}: {error.strerror or error}"
-                + (": make room there, or keep a shorter past" if full else ": is it mounted and writable?"),
+                + (
+                    ": free some space, or shorten the retention" if full else ": is it mounted and writable?"
+                ),
                 reason="full" if full else "refused" if error.errno in (errno.EACCES, errno.EPERM) else "io",
             ) from error
 

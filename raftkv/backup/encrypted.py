@@ -167,7 +167,7 @@ class EncryptedBucket(UnencryptedBucket):
             again = self._encrypted(name, self._decrypted(name, found.data))
             if self._bucket.swap(name, again, found.version) is not None:
                 return True
-        raise StoreUnavailable(f"{name} in {self.url} changes all the time", reason="contended")
+        raise StoreUnavailable(f"{name} in {self.url} keeps changing", reason="contended")
 
     # --- inside ------------------------------------------------------------------------------------
 
@@ -209,6 +209,6 @@ class EncryptedBucket(UnencryptedBucket):
     def _refuse_unencrypted(self) -> NoReturn:
         raise StoreUnavailable(
             f"the store {self.url} is not encrypted, but a backup key is set: send encrypted backups to "
-            f"another, empty place. To read this store, leave out {_WHAT_TO_SET}",
+            f"another, empty store. To read this store, omit {_WHAT_TO_SET}",
             reason="not_encrypted",
         )

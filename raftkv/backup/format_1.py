@@ -112,7 +112,7 @@ def _decoded(key: str, data: bytes) -> dict[str, Any]:
     try:
         return msgspec.json.decode(text, type=dict[str, Any])
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError) as error:
-        raise SnapshotDamaged(f"the store's index: entry {key!r} is no JSON object: {error}") from error
+        raise SnapshotDamaged(f"the store's index: entry {key!r} is not a JSON object: {error}") from error
 
 
 def _digest(key: str, text: bytes) -> bytes:

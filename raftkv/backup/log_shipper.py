@@ -197,9 +197,10 @@ class LogShipper:
             if archived:
                 self.gaps += 1
                 log.error(
-                    "log_archive_gap node=%s archived_index=%d journal_begins=%d: what lies between is "
-                    "restored only by a snapshot behind it, which is made now. The store was away for longer "
-                    "than the journal reaches: see --archive-backlog-bytes-max",
+                    "log_archive_gap node=%s archived_index=%d journal_begins=%d: the entries in between "
+                    "can only be restored from a later snapshot, which is being taken now. The store was "
+                    "unavailable for longer than the journal retains entries: see "
+                    "--archive-backlog-bytes-max",
                     self._node,
                     archived,
                     index,
@@ -218,7 +219,7 @@ class LogShipper:
             self._failed(other_history(self._log.url, what))
             return
         if not _is_own(newest, journal[at], payload_too=at > 0):
-            what = f"has another entry {newest.last} than this cluster's log"
+            what = f"has a different entry {newest.last} than this cluster's log"
             self._failed(other_history(self._log.url, what))
             return
         entries, last = self._slice(journal, at + 1, newest.last, now.applied)

@@ -86,8 +86,8 @@ class BackupMirror:
         found = self._mirror.identify(self._cluster, remembered)
         if found.id == store.id:
             raise StoreUnavailable(
-                f"--mirror {found.url} is the same store as --snapshots {store.url}, or a copy of its files: "
-                "give the mirror an empty place",
+                f"--mirror {found.url} is the same store as --snapshots {store.url}, or a copy of its "
+                "files: give the mirror an empty location",
                 reason="other_store",
             )
         if found != remembered:

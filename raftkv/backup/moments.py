@@ -36,7 +36,7 @@ class NotRestorable(BadRequest):
         self.reason = reason
         self.nearest = tuple(dict.fromkeys(nearest))
         there = "; ".join(map(str, self.nearest))
-        super().__init__(f"{reason}. " + (f"What can be had: {there}" if there else "Nothing can be had"))
+        super().__init__(f"{reason}. " + (f"Restorable: {there}" if there else "Nothing can be restored"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -113,16 +113,16 @@ def index_at(
                 [Moment(following.first - 1, 0, following.earliest_ms)],
             )
         raise NotRestorable(
-            f"{text_of(time_ms)} is where the log in the store has nothing: entries {last + 1} to "
-            f"{following.first - 1} are not there",
+            f"{text_of(time_ms)} falls into a gap in the store's log: entries {last + 1} to "
+            f"{following.first - 1} are missing",
             [Moment(last, blocks[at].revision, blocks[at].latest_ms)] if at >= 0 else [],
         )
     if at < 0:
-        raise NotRestorable("the store has no log of this cluster, so only its snapshots can be had", ())
+        raise NotRestorable("the store has no log of this cluster, so only its snapshots can be restored", ())
     known_ms = max(as_of_ms, blocks[at].latest_ms)
     if time_ms > known_ms:
         raise NotRestorable(
-            f"the store knows what was written up to {text_of(known_ms)}, and nothing of {text_of(time_ms)}",
+            f"the store has the writes up to {text_of(known_ms)}, and nothing for {text_of(time_ms)}",
             [Moment(last, blocks[at].revision, blocks[at].latest_ms)],
         )
     return last
@@ -143,8 +143,8 @@ def _place_in(time_ms: int, blocks: Sequence[Block], at: int, times: Times) -> i
         sure = _last_before(time_ms, passed, times)
     if sure < last:
         raise NotRestorable(
-            f"{text_of(time_ms)} is at more than one place in the log: a leader's clock was set back, or it "
-            "is not known exactly when the entries were made",
+            f"{text_of(time_ms)} matches more than one position in the log: a leader's clock was set back, "
+            "or it is not known exactly when the entries were written",
             (Moment(sure), Moment(last)),
         )
     return last

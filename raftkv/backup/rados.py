@@ -272,7 +272,7 @@ class RadosBucket:
                 if self._generation(io) == generation:
                     entries.pop("generation", None)
                     return generation, entries
-        raise StoreUnavailable(f"the index of {self.url} changes all the time", reason="contended")
+        raise StoreUnavailable(f"the index of {self.url} keeps changing", reason="contended")
 
     def _generation(self, io: Any) -> int:
         """No other key begins with "g", so the generation is the first entry of that page."""
@@ -447,7 +447,7 @@ def explain(error: Exception, location: Location) -> tuple[str, str]:
             return "timed_out", "Ceph did not respond in time: are its monitors and OSDs up? (`ceph -s`)"
         case errno.ENOSPC | errno.EDQUOT:
             return "full", (
-                f"pool {location.pool} is full: make room, raise its quota, or keep a shorter past "
+                f"pool {location.pool} is full: free some space, raise its quota, or shorten the retention "
                 "(--backup-window)"
             )
         case errno.EOPNOTSUPP:

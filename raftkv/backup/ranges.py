@@ -167,12 +167,14 @@ def decode_range(data: bytes) -> Range:
         if not 0 <= head.raw_bytes <= RAW_BYTES_MAX:
             raise SnapshotDamaged(f"it says that it unpacks to {head.raw_bytes} bytes")
         if zstandard.frame_content_size(body) != head.raw_bytes:
-            raise SnapshotDamaged("its body would not unpack to the size in its head")
+            raise SnapshotDamaged("its body would not unpack to the size in its header")
         entries = _entries(zstandard.ZstdDecompressor().decompress(body))
     except (zstandard.ZstdError, struct.error) as error:
-        raise SnapshotDamaged(f"it is no range of log entries: {error}") from error
+        raise SnapshotDamaged(f"it is not a range of log entries: {error}") from error
     if len(entries) != head.last - head.first + 1:
-        raise SnapshotDamaged(f"it holds {len(entries)} entries, its head says {head.first} to {head.last}")
+        raise SnapshotDamaged(
+            f"it holds {len(entries)} entries, but its header says {head.first} to {head.last}"
+        )
     indexes = [index for index, _ in head.times]
     if head.times and (indexes != sorted(set(indexes)) or indexes[-1] != head.last):
         raise SnapshotDamaged("its times are out of order")
@@ -189,12 +191,12 @@ def _decode_head(data: bytes) -> tuple[Head, bytes]:
         written = msgspec.json.decode(text, type=_Format).format
         if written > FORMAT:
             raise SnapshotDamaged(
-                f"it is of format {written}, this release reads formats 1 to {FORMAT}: start the release "
-                "that wrote it, or a newer one"
+                f"it has format {written}, this release reads formats 1 to {FORMAT}: start the release that "
+                "wrote it, or a newer one"
             )
         return msgspec.json.decode(text, type=Head), data[_LENGTH.size + length :]
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, struct.error) as error:
-        raise SnapshotDamaged(f"it is no range of log entries: {error}") from error
+        raise SnapshotDamaged(f"it is not a range of log entries: {error}") from error
 
 
 class _Format(msgspec.Struct, frozen=True):
@@ -208,7 +210,7 @@ def _entries(raw: bytes) -> list[Entry]:
         term, length = _ENTRY.unpack_from(raw, at)
         at += _ENTRY.size
         if at + length > len(raw):
-            raise SnapshotDamaged(f"an entry is cut at byte {at}")
+            raise SnapshotDamaged(f"an entry is truncated at byte {at}")
         found.append((term, raw[at : at + length]))
         at += length
     return found
@@ -225,7 +227,7 @@ def read_range(bucket: Bucket, cluster: str, first: int) -> Range:
     except SnapshotDamaged as error:
         raise SnapshotDamaged(f"{name} in {bucket.url}: {error}") from error
     if (found.head.cluster, found.head.first) != (cluster, first):
-        raise SnapshotDamaged(f"{name} in {bucket.url}: it is the range of another place")
+        raise SnapshotDamaged(f"{name} in {bucket.url}: the range belongs to another position")
     return found
 
 
@@ -243,5 +245,5 @@ def read_head(bucket: Bucket, cluster: str, first: int) -> Head:
     except SnapshotDamaged as error:
         raise SnapshotDamaged(f"{name} in {bucket.url}: {error}") from error
     if (head.cluster, head.first) != (cluster, first) or head.last < first:
-        raise SnapshotDamaged(f"{name} in {bucket.url}: it is the range of another place")
+        raise SnapshotDamaged(f"{name} in {bucket.url}: the range belongs to another position")
     return head

@@ -101,7 +101,7 @@ def read_history(
         except (NotRestorable, SnapshotDamaged, SnapshotMissing):
             if not left or history.is_current():
                 raise
-            say("retention has removed some of what was being read: beginning again")
+            say("retention has removed some of what was being read: starting again")
     raise AssertionError("unreachable")
 
 
@@ -122,7 +122,7 @@ def choose_cluster(store: BackupStore, wanted: str) -> str:
             for time_ms, each in newest_first
         )
         raise BadRequest(
-            f"{store.url} holds {len(matching)} clusters: {told}. Say which one: --cluster ID. `raftkv "
+            f"{store.url} holds {len(matching)} clusters: {told}. Choose one with --cluster ID. `raftkv "
             f"backup status --from {store.url}` shows what each has"
         )
     return matching[0]
@@ -188,7 +188,7 @@ class History:
         try:
             return self._recover(target)
         except NotRestorable as error:
-            self._say("this can't be had: looking for the nearest states that can")
+            self._say("this state can't be restored: looking for the nearest ones that can")
             raise NotRestorable(error.reason, self._confirmed(error.nearest)) from error
 
     def _confirmed(self, nearest: Sequence[Moment]) -> list[Moment]:
@@ -208,7 +208,9 @@ class History:
     def _recover(self, target: Target) -> Recovered:
         ends = [end for end in (target.to_revision, target.to_time_ms, target.to_index) if end is not None]
         if len(ends) + (target.snapshot != LATEST) > 1:
-            raise BadRequest("say which state in one way: a snapshot, a revision, a time or a log entry")
+            raise BadRequest(
+                "specify the state in only one way: a snapshot, a revision, a time or a log entry"
+            )
         if target.snapshot != LATEST:
             return self._of_snapshot(target.snapshot)
         if target.to_revision is not None:
@@ -225,7 +227,7 @@ class History:
         later = max((each.revision for each in self.catalogue.snapshots), default=0)
         later = max(later, self.newest.range.head.revision if self.newest is not None else 0)
         if later > machine.revision:
-            self._say(f"the store has {later - machine.revision} revisions behind this snapshot")
+            self._say(f"the store has {later - machine.revision} revisions after this snapshot")
         return self._recovered(_Replay(machine, manifest.term), manifest)
 
     @property
@@ -365,7 +367,7 @@ class History:
         machine, last = found.machine, index or self._last_index
         revoked = machine.tokens.replace(self._tokens_at(last, found).tokens)
         if revoked:
-            self._say(f"tokens: {revoked} that were revoked since stay so")
+            self._say(f"tokens: {revoked} that were revoked since stay revoked")
         return replace(found, target=replace(found.target, tokens_index=last))
 
     def _tokens_at(self, last: int, found: Recovered) -> Machine:
@@ -471,9 +473,9 @@ class History:
         if self._changes is not None:
             self._changes.begin(machine)
         stretch = self._stretch(machine.applied_index + 1)
-        reason = "the store has no log behind it"
+        reason = "the store has no log after it"
         if not replay.is_there() and stretch is not None:
-            reason = "entries behind it never reached the store" if stretch.last else "the log ends there"
+            reason = "later entries never reached the store" if stretch.last else "the log ends there"
             try:
                 for each in self.log.walk(stretch, machine.applied_index, self.newest):
                     ended = replay.run(each, self._changes)
@@ -612,7 +614,7 @@ class _Replay:
         if each.term_at(index) != self.term:
             raise SnapshotDamaged(
                 f"the log has term {each.term_at(index)} at entry {index}, and the snapshot {self.term}: "
-                "they are not of one history"
+                "they belong to different histories"
             )
 
     def _enough(self) -> bool:

@@ -329,7 +329,10 @@ def explain(error: BotoCoreError | ClientError, bucket: str) -> tuple[str, str]:
     if code in _WRONG_KEY:
         return "wrong_key", "the server doesn't accept these credentials, or they have expired"
     if code in _FULL:
-        return "full", "it is full: make room, raise its quota, or keep a shorter past (--backup-window)"
+        return (
+            "full",
+            "it is full: free some space, raise its quota, or shorten the retention (--backup-window)",
+        )
     if code == "NoSuchBucket":
         return "no_bucket", f"there is no bucket {bucket}: `aws s3 mb s3://{bucket}`"
     if status == 403:
@@ -338,7 +341,7 @@ def explain(error: BotoCoreError | ClientError, bucket: str) -> tuple[str, str]:
             "s3:DeleteObject for its objects"
         )
     if status == 409:
-        return "contended", "others change the same object all the time"
+        return "contended", "other writers keep changing the same object"
     if _is_throttled(error):
         return "busy", "the server is throttling requests"
     if status >= 500:

@@ -62,7 +62,7 @@ class Pruned:
 class PublishedSnapshots:
     """A `Reader` of one cluster's snapshots. Its methods block, and several threads may call them at once."""
 
-    advice = "Restore without it: the one before it and the log behind that lead to the same state."
+    advice = "Restore without it: the previous snapshot and the log after it lead to the same state."
 
     def __init__(self, store: BackupStore, cluster: str) -> None:
         self._store = store
@@ -411,7 +411,7 @@ def _objects(
         whole, size = hashlib.sha256(), 0
         for part, name in enumerate(names):
             if not going_on():
-                raise StoreFenced(f"publishing {manifest.id} was broken off")
+                raise StoreFenced(f"publishing {manifest.id} was interrupted")
             try:
                 data = source.read_chunk(manifest.id, number, part * OBJECT_BYTES_MAX, OBJECT_BYTES_MAX)
             except OSError as error:  # an error of the local disk, not of the store

@@ -106,8 +106,9 @@ class BackupStore:
             key = " --backup-key-file FILE" if isinstance(self.bucket, EncryptedBucket) else ""
             raise StoreUnavailable(
                 f"{self.url}: there is {there} where this cluster's store {remembered.id} was: is the right "
-                "file system mounted? Nothing is sent there. If that store is lost for good, begin an empty "
-                f"one in its place: raftkv backup create --from {self.url} --store-id {remembered.id}{key}",
+                "file system mounted? Nothing is sent there. If that store is lost for good, create an "
+                f"empty one in its place: raftkv backup create --from {self.url} --store-id "
+                f"{remembered.id}{key}",
                 reason="other_store",
             )
 
@@ -181,7 +182,7 @@ class BackupStore:
             return None, register.version
         if found.format not in (FORMAT_WITHOUT_SHARING, FORMAT):
             raise SnapshotDamaged(
-                f"the store {self.url} is of format {found.format}, this release reads format {FORMAT} and "
+                f"the store {self.url} has format {found.format}, this release reads format {FORMAT} and "
                 "older ones: start the release that wrote it, or a newer one"
             )
         return found, register.version
@@ -232,7 +233,7 @@ class BackupStore:
             if self.bucket.swap(f"{cluster}.catalogue", encode(after), version) is not None:
                 return after
         raise StoreUnavailable(
-            f"the catalogue of {self.url} changed {CHANGES_MAX} times while it was to be changed",
+            f"the catalogue of {self.url} changed {CHANGES_MAX} times during an update",
             reason="contended",
         )
 
@@ -260,7 +261,7 @@ class BackupStore:
                 return True
             if self.bucket.swap(RECORD, encode(replace(record, clusters=after)), version) is not None:
                 return True
-        raise StoreUnavailable(f"the record of {self.url} changes all the time", reason="contended")
+        raise StoreUnavailable(f"the record of {self.url} keeps changing", reason="contended")
 
     # --- rebuilding the catalogue ------------------------------------------------------------------
 
@@ -371,7 +372,7 @@ class BackupStore:
             after = decide(before)
             if after == before or self.bucket.swap_format_1(after, before):
                 return True
-        raise StoreUnavailable(f"the index of {self.url} changes all the time", reason="contended")
+        raise StoreUnavailable(f"the index of {self.url} keeps changing", reason="contended")
 
     def _of_format_1(self, index: format_1.Index | None = None) -> Mapping[str, Catalogue]:
         """Returns each cluster's catalogue, with details from the manifests that the old index lacked."""

@@ -128,7 +128,7 @@ class StoredLog:
             same = list(there.entries[:both]) == list(entries[:both])
             if not same or there.head.previous != head.previous:
                 raise other_history(
-                    self.url, f"has other entries in {name} than this cluster's log"
+                    self.url, f"has different entries in {name} than this cluster's log"
                 ) from None
             return there
         return sealed
@@ -137,7 +137,7 @@ class StoredLog:
         written, data = encode_range(head, entries)
         new = self._bucket.swap(self._register, data, version)
         if new is None:
-            raise StoreFenced(f"somebody else has written to {self._register} in {self.url}")
+            raise StoreFenced(f"another writer has written to {self._register} in {self.url}")
         return Newest(written, new)
 
     @property
@@ -273,8 +273,8 @@ class StoredLog:
         known = max(stretch.unsectioned, 0 if newest is None else newest.range.head.first)
         if sealed is None and (stretch.last or first < known):
             raise SnapshotDamaged(
-                f"{object_name(self.cluster, first)} is gone from {self.url}, though the log goes on behind "
-                "it: entries are missing"
+                f"{object_name(self.cluster, first)} is gone from {self.url}, though the log continues "
+                "after it: entries are missing"
             )
         return sealed
 
@@ -330,9 +330,9 @@ class StoredLog:
 def other_history(url: str, what: str) -> StoreUnavailable:
     """Returns the error for a stored log that has diverged from this cluster's log."""
     return StoreUnavailable(
-        f"the log in {url} {what}. Either another cluster runs under the same id, perhaps from copied disks: "
-        "stop it. Or the disks were set back to an older copy: restore the newer state from the store, or "
-        "give --snapshots another, empty place. Nothing is sent until then",
+        f"the log in {url} {what}. Either another cluster runs under the same id, perhaps from copied "
+        "disks: stop it. Or the disks were rolled back to an older copy: restore the newer state from the "
+        "store, or give --snapshots another, empty store. Nothing is sent until then",
         reason=OTHER_HISTORY,
     )
 

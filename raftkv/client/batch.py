@@ -207,7 +207,7 @@ class Batch:
                 continue
             if not chunk:
                 if rest:
-                    raise aiohttp.ClientPayloadError("the last line is cut")
+                    raise aiohttp.ClientPayloadError("the last line is truncated")
                 return
             *lines, rest = (rest + chunk).split(b"\n")
             for line in lines:

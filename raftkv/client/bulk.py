@@ -100,7 +100,7 @@ async def _checked_lines(response: aiohttp.ClientResponse) -> AsyncIterator[byte
             if len(rest) > LINE_BYTES_MAX:
                 raise _cut(f"a line of more than {LINE_BYTES_MAX} bytes")
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
-        raise _cut(f"after {count} items: {str(error) or 'the node says nothing more'}") from error
+        raise _cut(f"after {count} items: {str(error) or 'the node stopped sending'}") from error
     raise _cut(f"after {count} items, before its last line")
 
 
@@ -117,7 +117,7 @@ def _check_end(line: bytes, count: int, checksum: str) -> None:
     except (msgspec.MsgspecError, KeyError, TypeError):
         raise _cut(f"its last line is unreadable: {line[:200]!r}") from None
     if told != (count, checksum):
-        raise _cut(f"{count} items of sha256 {checksum} came; its last line says {told[0]} of {told[1]}")
+        raise _cut(f"{count} items of sha256 {checksum} arrived; its last line says {told[0]} of {told[1]}")
 
 
 def _cut(detail: str) -> StreamCut:

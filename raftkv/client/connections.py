@@ -30,7 +30,7 @@ from raftkv.net.resolver import Resolver
 CONNECT_SECONDS: Final = 1.0
 STREAM_OPEN_SECONDS: Final = 10.0  # until a stream's response headers, which come with its first line
 CONNECTIONS_MAX: Final = 512
-CLOSED: Final = "this client is closed; make another one"
+CLOSED: Final = "this client is closed; create a new one"
 
 
 class NoResponse(Exception):

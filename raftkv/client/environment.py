@@ -67,7 +67,7 @@ def stored_contexts(variables: Mapping[str, str]) -> Contexts:
     except OSError as error:
         raise ValueError(f"contexts file {path}: cannot be read: {error.strerror}") from None
     except (msgspec.MsgspecError, NotText) as error:
-        raise ValueError(f"contexts file {path}: {error}; mend it or delete it") from None
+        raise ValueError(f"contexts file {path}: {error}; fix it or delete it") from None
 
 
 def in_context(variables: Mapping[str, str]) -> Mapping[str, str]:
@@ -81,7 +81,7 @@ def in_context(variables: Mapping[str, str]) -> Mapping[str, str]:
         return variables
     if name not in contexts.by_name:
         known = ", ".join(contexts.by_name) or "none"
-        raise ValueError(f"there is no context {name!r}; stored are: {known}. See `raftkv context list`")
+        raise ValueError(f"there is no context {name!r}; stored contexts: {known}. See `raftkv context list`")
     replaced = {*CONTEXT_VARIABLES, "RAFTKV_TOKEN", "RAFTKV_CONTEXT"}
     others = {each: value for each, value in variables.items() if each not in replaced}
     return {**others, **contexts.by_name[name]}
@@ -161,7 +161,9 @@ def parse_endpoints(endpoints: str | Iterable[str], scheme: str = "http") -> tup
     for text in (text.strip() for text in texts):
         url = text if "://" in text else f"{scheme}://{text}"
         if not _can_be_dialed(url):
-            raise ValueError(f"{text!r} is no endpoint; allowed: http(s)://HOST:PORT, several with commas")
+            raise ValueError(
+                f"{text!r} is not an endpoint; expected http(s)://HOST:PORT, or several separated by commas"
+            )
         found.append(url.rstrip("/"))
     if not found:
         raise ValueError("no endpoint; example: http://127.0.0.1:8400")

@@ -231,7 +231,7 @@ class Response:
         try:
             document = msgspec.json.decode(self.body)
         except msgspec.MsgspecError as error:
-            raise not_a_raftkv(f"status {self.status} with a body that is no JSON: {error}") from None
+            raise not_a_raftkv(f"status {self.status} with a body that is not JSON: {error}") from None
         if not isinstance(document, dict):
             raise not_a_raftkv(f"status {self.status} with a JSON {type(document).__name__}, not an object")
         return document
@@ -402,8 +402,8 @@ def bytes_of(value: object) -> bytes:
     if isinstance(value, bytes):
         return value
     raise TypeError(
-        f"a value is bytes or str, and not {type(value).__name__}: "
-        "for a document, use put_json, or give json.dumps(value)"
+        f"a value must be bytes or str, not {type(value).__name__}: for a document, use put_json, or pass "
+        "json.dumps(value)"
     )
 
 
@@ -433,7 +433,7 @@ def to_json(part: Any) -> Any:
     for name, each in part.items():
         if name in _KEYS:
             if not isinstance(each, str):
-                raise TypeError(f"a key is str, and not {type(each).__name__}")
+                raise TypeError(f"a key must be str, not {type(each).__name__}")
             made |= fields_of_key(each, name)
         elif name == "value" and part.get("target", "value") == "value":
             made |= _shortest_fields_of_value(bytes_of(each))

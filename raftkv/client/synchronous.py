@@ -85,7 +85,7 @@ class _LoopThread:
         if self._thread is threading.current_thread():
             raise RuntimeError("the client's own thread would wait for itself; use another client there")
         if self._process not in (0, os.getpid()) and not self._closed:
-            raise RuntimeError("this client was used before the process was forked; make another one")
+            raise RuntimeError("this client was used before the process was forked; create a new one")
         with self._lock:
             if self._closed:
                 raise RuntimeError(CLOSED)

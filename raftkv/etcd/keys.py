@@ -133,7 +133,7 @@ async def write_keeping(
         except ConditionFailed as failed:
             if not failed.current:  # the key does not exist
                 raise
-    raise Overloaded("others change the key all the time; nothing was written")
+    raise Overloaded("other clients keep changing the key; nothing was written")
 
 
 async def _make_with_values(request: Request, make: Callable[[Find], Command]) -> Command:

@@ -134,7 +134,7 @@ class Connection(ClientSocket):
             self._refuse(
                 Overloaded(
                     f"{places.most} connections are open already, most of them from this address "
-                    f"({server.limits.flag('connections_max')}); try again, or another node"
+                    f"({server.limits.flag('connections_max')}); try again, or try another node"
                 )
             )
 

@@ -221,7 +221,7 @@ class Http2Connection(asyncio.Protocol):
         elif self._closed:
             return
         elif self._is_overdue(now):
-            self._fail(Broken(ENHANCE_YOUR_CALM, "a frame or a header block takes too long"))
+            self._fail(Broken(ENHANCE_YOUR_CALM, "a frame or a header block took too long"))
         elif self._is_idle:
             if self._leaving:
                 self._close()
@@ -274,7 +274,7 @@ class Http2Connection(asyncio.Protocol):
         elif PREFACE.startswith(data):
             self._held = data
         else:
-            self._fail(Broken(PROTOCOL_ERROR, "the connection does not begin as HTTP/2 does"))
+            self._fail(Broken(PROTOCOL_ERROR, "the connection does not begin with the HTTP/2 preface"))
 
     def _take(self, data: bytes) -> None:
         """Handles the complete frames in `data`, and buffers the rest."""
@@ -345,18 +345,18 @@ class Http2Connection(asyncio.Protocol):
         size, ends = len(payload), flags & frames.END_STREAM != 0
         self._room -= size
         if self._room < 0:
-            raise Broken(FLOW_CONTROL_ERROR, "more came than the window of the connection allows")
+            raise Broken(FLOW_CONTROL_ERROR, "the connection's flow-control window was exceeded")
         stream = self._streams.get(number)
         if stream is None or stream.client_ended:
             self._give_back(size)
             if not number or number > self._newest:
-                raise Broken(PROTOCOL_ERROR, "a body came before its request")
+                raise Broken(PROTOCOL_ERROR, "a DATA frame arrived before the request's headers")
             if number not in self._cut:
                 raise Broken(STREAM_CLOSED, "the stream has ended", number)
             return
         stream.room -= size
         if stream.room < 0:
-            raise Broken(FLOW_CONTROL_ERROR, "more came than the window of the stream allows")
+            raise Broken(FLOW_CONTROL_ERROR, "the stream's flow-control window was exceeded")
         if flags & frames.PADDED:
             payload = unpadded(flags, payload)
             self.taken(stream, size - len(payload))
@@ -388,7 +388,7 @@ class Http2Connection(asyncio.Protocol):
 
     def _on_continuation(self, flags: int, payload: bytes) -> None:
         if self._block_of is None:
-            raise Broken(PROTOCOL_ERROR, "a header block continues that has not begun")
+            raise Broken(PROTOCOL_ERROR, "a CONTINUATION frame has no preceding HEADERS frame")
         self._spend_credit()
         self._add_to_block(payload)
         if flags & frames.END_HEADERS:
@@ -441,7 +441,7 @@ class Http2Connection(asyncio.Protocol):
             raise Broken(FRAME_SIZE_ERROR, "a WINDOW_UPDATE frame has the wrong size")
         more = int.from_bytes(payload, "big") & WINDOW_MAX
         if not more:
-            raise Broken(PROTOCOL_ERROR, "a window grows by nothing", number)
+            raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame has an increment of 0", number)
         if not number:
             self.window += more
             if self.window > WINDOW_MAX:
@@ -449,7 +449,7 @@ class Http2Connection(asyncio.Protocol):
             self._push_waiting()
             return
         if number > self._newest:
-            raise Broken(PROTOCOL_ERROR, "a window grows on a stream that is not open")
+            raise Broken(PROTOCOL_ERROR, "a WINDOW_UPDATE frame is on a stream that is not open")
         stream = self._streams.get(number)
         if stream is not None:
             stream.window += more
@@ -474,7 +474,7 @@ class Http2Connection(asyncio.Protocol):
             if size != 4:
                 raise Broken(FRAME_SIZE_ERROR, "a RST_STREAM frame has the wrong size")
             if not number or number > self._newest:
-                raise Broken(PROTOCOL_ERROR, "a stream is reset that is not open")
+                raise Broken(PROTOCOL_ERROR, "a RST_STREAM frame is on a stream that is not open")
             stream = self._streams.get(number)
             if stream is not None:
                 if self.active_at - stream.began > RAPID_RESET_S:
@@ -483,7 +483,7 @@ class Http2Connection(asyncio.Protocol):
                 self._forget(number)
         elif kind == frames.PRIORITY:
             if not number:
-                raise Broken(PROTOCOL_ERROR, "a PRIORITY frame is on no stream")
+                raise Broken(PROTOCOL_ERROR, "a PRIORITY frame is on stream 0")
             if size != 5:
                 raise Broken(FRAME_SIZE_ERROR, "a PRIORITY frame has the wrong size", number)
             _check_dependency(number, payload)
@@ -535,7 +535,7 @@ class Http2Connection(asyncio.Protocol):
     def _set_first_window(self, value: int) -> None:
         """Also adjusts the windows of open streams, which may become negative (RFC 9113 §6.9.2)."""
         if value > WINDOW_MAX:
-            raise Broken(FLOW_CONTROL_ERROR, "the first window is too large")
+            raise Broken(FLOW_CONTROL_ERROR, "the initial window size is too large")
         more, self.first_window = value - self.first_window, value
         self.control_credit -= len(self._streams) // 10  # no other frame causes as much work
         for stream in list(self._streams.values()):

@@ -164,7 +164,7 @@ class RequestStream(Stream):
         if self._left is not None:
             self._left -= size
             if self._left < 0 or (ends and self._left):
-                raise Broken(PROTOCOL_ERROR, "the body is not as long as Content-Length says", self.number)
+                raise Broken(PROTOCOL_ERROR, "the body's length does not match Content-Length", self.number)
 
     # --- what a call needs of its connection -------------------------------------------------------
 

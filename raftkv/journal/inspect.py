@@ -153,13 +153,13 @@ def _conclude(inspection: Inspection, recovered: Recovered) -> None:
     counted = {segment.name for segment in inspection.segments}
     inspection.to_be_removed = [name for name in recovered.ours if name not in counted]
     if recovered.journal_id is None:
-        inspection.message = "There is no journal here: a start would begin an empty one."
+        inspection.message = "There is no journal here: a start would create an empty one."
     elif (torn := recovered.torn) is not None:
         inspection.verdict = "torn"
         inspection.message = (
-            f"A start would leave out the frame that a crash interrupted: {torn.segment} at byte "
-            f"{torn.offset}, {torn.bytes} bytes: {torn.reason}. Nobody was told that it was durable. All "
-            "before it is whole."
+            f"A start would discard the frame that a crash interrupted: {torn.segment} at byte "
+            f"{torn.offset}, {torn.bytes} bytes: {torn.reason}. It was never acknowledged. Everything "
+            "before it is intact."
         )
     else:
         inspection.verdict = "whole"

@@ -222,7 +222,7 @@ def _decode_encryption(data: bytes) -> Encryption:
     if checksum != zlib.crc32(data[: HEADER_BYTES_MAX - _CHECKSUM.size]):
         raise Unreadable("the checksum of the header's second part is wrong")
     if reserved:
-        raise Unreadable("the segment is encrypted in another way than this release knows", newer=True)
+        raise Unreadable("the segment is encrypted with a scheme that this release does not know", newer=True)
     return Encryption(key, salt)
 
 

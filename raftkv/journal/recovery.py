@@ -231,8 +231,8 @@ def _chain(numbers: Sequence[int], read: Callable[[str, int], bytes]) -> list[Se
             raise damaged(
                 name,
                 16,
-                f"it belongs to journal {header.journal_id.hex()}, "
-                f"the segment behind it to {chain[-1].journal_id.hex()}",
+                f"it belongs to journal {header.journal_id.hex()}, the next segment to "
+                f"{chain[-1].journal_id.hex()}",
             )
         if chain and chain[-1].number != number + 1:
             raise damaged(segment_name(number + 1), 0, f"the segment is missing, and {name} is there")
@@ -271,7 +271,7 @@ class _Scan:
             raise damaged(
                 self.name,
                 len(self._data),
-                f"the file ends here, though it was made with {self.header.preallocated_bytes} bytes",
+                f"the file ends here, though it was created with {self.header.preallocated_bytes} bytes",
             )
         at = self.header.bytes
         while True:
@@ -330,14 +330,14 @@ def look(data: bytes, at: int, used: int, seed: int, expected: int) -> tuple[Wha
         return *_look_without_head(data, at, used, seed), None
     end = at + head.frame_bytes
     if head.sequence != expected:
-        return What.JUMP, f"frame {head.sequence} stands where frame {expected} must be", head
+        return What.JUMP, f"frame {head.sequence} is where frame {expected} must be", head
     if is_whole(data, at, head):
         return What.FRAME, "", head
     if used > end:
-        return What.DAMAGE, f"frame {expected} does not fit its checksum and is not the last one", head
+        return What.DAMAGE, f"frame {expected} does not match its checksum and is not the last one", head
     if end > len(data) or used < end or _lacks_a_sector(data, at, end):
         return What.TORN, f"frame {expected} of {end - at} bytes was not written to its end", head
-    return What.DAMAGE, f"frame {expected} is all there and does not fit its checksum", head
+    return What.DAMAGE, f"frame {expected} is all there and does not match its checksum", head
 
 
 def _look_without_head(data: bytes, at: int, used: int, seed: int) -> tuple[What, str]:
@@ -345,7 +345,7 @@ def _look_without_head(data: bytes, at: int, used: int, seed: int) -> tuple[What
     sectors_end = min(used, end + -end % SECTOR_BYTES)  # end of the last sector that the head touches
     blank = data.count(0, at, end) == FRAME_HEAD_BYTES
     if used > end and not blank and not _lacks_a_sector(data, at, sectors_end):
-        return What.DAMAGE, "a frame's head does not fit its checksum"
+        return What.DAMAGE, "a frame's head does not match its checksum"
     if (behind := _find_frame(data, at + 1, seed)) is not None:
         return What.DAMAGE, f"a frame's head is missing, yet a whole frame follows at byte {behind}"
     return What.TORN, "a frame's head was not written"

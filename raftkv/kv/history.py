@@ -570,7 +570,7 @@ def _loaded(place: bytes, stored: bytes, last: dict[Key, Record], items: Table) 
         revision, _ = _KEY.unpack(place)
         time, key_length, old_length = _RECORD.unpack_from(stored)
     except struct.error as error:
-        raise ValueError(f"the history holds what is no change: {error}") from error
+        raise ValueError(f"the history contains a record that is not a change: {error}") from error
     key_end = _RECORD.size + key_length
     new_at = key_end + max(old_length - 1, 0)
     key, new = stored[_RECORD.size : key_end], stored[new_at:]

@@ -71,7 +71,7 @@ class Resolver:
             return response.result()
         if host in self._last:
             return self._last[host]
-        raise socket.gaierror(socket.EAI_AGAIN, f"no name server knew the address of {host} in time")
+        raise socket.gaierror(socket.EAI_AGAIN, f"no name server resolved {host} in time")
 
     def _ask(self, host: str) -> asyncio.Future[list[Address]]:
         """Starts a lookup in a daemon thread, so that it can't keep the process from exiting."""

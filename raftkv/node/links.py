@@ -239,11 +239,10 @@ def _excluded(name: str, goes_on: Membership, code: str) -> IdentityRefused:
     """Returns the error for a disk that is no longer a member. `code` is the peers' rejection code."""
     if code == "unknown_name":
         return IdentityRefused(
-            f"{name} was removed from cluster {goes_on.cluster}, which goes on with "
-            f"{', '.join(goes_on.names)}. To have it back, add it (raftkv member add {name} …) and start it "
-            "again"
+            f"{name} was removed from cluster {goes_on.cluster}, which continues with "
+            f"{', '.join(goes_on.names)}. To rejoin, add it (raftkv member add {name} …) and start it again"
         )
     return IdentityRefused(
-        f"{name} was added to cluster {goes_on.cluster} with another disk: this data directory is no "
-        "member any more. Remove it, or keep it away from the node"
+        f"{name} was added to cluster {goes_on.cluster} with another disk: this data directory no longer "
+        "belongs to a member. Remove it, or keep it away from the node"
     )

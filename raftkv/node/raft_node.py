@@ -535,7 +535,8 @@ class RaftNode:
         engine = self._running()
         if not engine.transfer_leadership(to):
             raise TransferFailed(
-                f"{to or 'every other voter'} is not connected, or no voter: nothing was handed over"
+                f"{to or 'every other voter'} is not connected, or not a voter: leadership was not "
+                "transferred"
             )
         core = engine.core
         until = asyncio.get_running_loop().time() + self._settings.timing.election_timeout_s_max

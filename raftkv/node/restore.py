@@ -121,8 +121,9 @@ def refuse_unless_empty(directory: Path, *, alone: bool = False) -> None:
         )
     if not directory.is_dir() or any(each.name != NEW_DISK for each in directory.iterdir()):
         raise BadRequest(
-            f"{directory} is not empty: a restore makes a new cluster and overwrites nothing. To go on with "
-            "what is there, start it without a restore. Otherwise give another directory, or move this away"
+            f"{directory} is not empty: a restore creates a new cluster and overwrites nothing. To continue "
+            "with the existing data, start it without a restore. Otherwise give another directory, or move "
+            "this away"
         )
 
 

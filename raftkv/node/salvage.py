@@ -77,7 +77,7 @@ def _at_the_end(
     if verdict == "refuse" or (entries and entries[0][1] > start):
         raise JournalDamaged(
             f"the journal in {directory} starts at index {entries[0][1] if entries else 'none'}, its newest "
-            f"snapshot ends at {start}: entries between are missing, so this disk can't give the state back"
+            f"snapshot ends at {start}: entries between are missing, so this disk can't restore the state"
         )
     replayed = 0
     for payload, index, entry_term in entries if verdict == "keep" else ():
@@ -94,7 +94,7 @@ def _at_the_end(
     elif entries:
         cluster = decode_membership(entries[0][0]).cluster
     else:
-        raise BadRequest(f"{directory} is of a node that was never part of a cluster")
+        raise BadRequest(f"{directory} belongs to a node that was never part of a cluster")
     last = (term, machine.applied_index)
     recovered = Recovered(machine, max(term, journal_term), cluster, manifest, replayed, 0, 0, Target())
     return Salvaged(directory, last, max(committed, start), recovered)

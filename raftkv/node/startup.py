@@ -80,9 +80,9 @@ def open_state(
         if snapshot is not None:
             if wal.recovery.created:
                 raise JournalDamaged(
-                    f"{disk.directory} holds no journal, but snapshot {snapshot.id} lies beside it: the "
-                    "votes and entries of this node are lost. Restore the journal, or re-admit the node with "
-                    "an empty disk"
+                    f"{disk.directory} holds no journal, but snapshot {snapshot.id} is next to it: the "
+                    "votes and entries of this node are lost. Restore the journal, or re-admit the node "
+                    "with an empty disk"
                 )
             align(wal, snapshot, disk.directory)
         configurations = configurations_of(wal, snapshot, disk.directory)

@@ -57,7 +57,7 @@ class Executors:
         """
         if self._store_calls >= STORE_CALLS_MAX:
             raise Overloaded(
-                f"{self._store_calls} requests wait for the snapshot store already; try again shortly"
+                f"{self._store_calls} requests are already waiting for the snapshot store; try again shortly"
             )
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
         tell = callback_for(future)

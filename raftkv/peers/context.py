@@ -16,7 +16,7 @@ from raftkv.raft.messages import Message
 logger = logging.getLogger("raftkv.peers.transport")
 
 RELEASE = metadata.version("raftkv")
-SECRET_REVOKED = "the secret that it was made with is no longer accepted"
+SECRET_REVOKED = "the secret that it was established with is no longer accepted"
 
 # The first bytes of a TLS handshake, and of an alert in response to one.
 _TLS_PREFIXES = (b"\x16\x03", b"\x15\x03")
@@ -77,8 +77,9 @@ class PeerContext:
             return None
         return Refusal(
             "wrong_certificate",
-            f"the certificate shown is not that of {name}: it names {', '.join(names) or 'nobody'}, but must "
-            f"name {name} or {name}{PEER_SUFFIX}; give {name} a certificate of its own as --peer-tls-cert",
+            f"the certificate presented is not that of {name}: it names {', '.join(names) or 'nobody'}, but "
+            f"must name {name} or {name}{PEER_SUFFIX}; give {name} a certificate of its own as "
+            "--peer-tls-cert",
         )
 
 

@@ -345,4 +345,4 @@ def _check_members(name: str, names: tuple[str, ...]) -> None:
             f"add --member {name}=…, or correct --name"
         )
     if len(set(names)) != len(names):
-        raise ConfigError(f"the members {', '.join(names)} name one twice")
+        raise ConfigError(f"the members {', '.join(names)} contain a duplicate")

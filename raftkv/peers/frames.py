@@ -106,7 +106,7 @@ class Opener:
                 break
             payload = view[body : body + length]
             if not hmac.compare_digest(self._mac(self._sequence, payload), view[start + 4 : body]):
-                raise FrameError(f"frame {self._sequence} was not made by the peer, or not in this place")
+                raise FrameError(f"frame {self._sequence} was not sent by the peer, or is out of sequence")
             self._sequence += 1
             start = body + length
             yield payload

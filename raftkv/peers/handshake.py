@@ -197,20 +197,20 @@ def admit(
     if peer == me:
         return Refusal(
             "own_name",
-            f"a node called {peer} is calling the node {me}: give each node a name of its own, "
-            "and check that no member's address leads back to the node itself",
+            f"a node called {peer} is dialing the node {me}: give each node a name of its own, and check "
+            "that no member's address leads back to the node itself",
         )
     if hello.target != me:
         return Refusal(
             "wrong_target",
-            f"{peer} called {hello.target} but reached {me}: correct the raft address of {hello.target} "
-            f"in the members that {peer} was given",
+            f"{peer} dialed {hello.target} but reached {me}: correct the raft address of {hello.target} in "
+            f"the members that {peer} was given",
         )
     if own.cluster and hello.cluster and own.cluster != hello.cluster:
         return Refusal(
             "other_cluster",
-            f"{peer} belongs to cluster {hello.cluster}, {me} to cluster {own.cluster}: correct the "
-            "members or the data directory of the one that is in the wrong place",
+            f"{peer} belongs to cluster {hello.cluster}, {me} to cluster {own.cluster}: correct the members "
+            "or the data directory of the one that is misconfigured",
         )
     refusal = _admit_protocol(hello, me, membership)
     if refusal is not None:
@@ -248,7 +248,7 @@ def _admit_unformed(
         joiner = me if joining else hello.name
         return Refusal(
             "joining",
-            f"{joiner} was started with --join: it waits for a cluster that stands, and founds none with "
+            f"{joiner} was started with --join: it waits for an existing cluster, and founds none with "
             f"{hello.name if joining else me}, which has not formed",
         )
     if joining:
@@ -286,9 +286,9 @@ def _admit_formed(hello: Hello, me: str, membership: Membership) -> Refusal | No
         return Refusal(
             "empty_disk",
             f"the disk of {peer} is empty, but cluster {membership.cluster} knows {peer} with another disk "
-            f"(instance {known}): restore the old data directory, or re-admit {peer} to the cluster "
-            f"(raftkv member replace {peer}). It may not go on under its old name by itself, for it has "
-            "forgotten its votes and entries",
+            f"(instance {known}): restore the old data directory, or re-admit {peer} to the cluster (raftkv "
+            f"member replace {peer}). It may not continue under its old name by itself, because it has lost "
+            "its votes and entries",
         )
     return Refusal(
         "other_instance",

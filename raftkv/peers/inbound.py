@@ -115,7 +115,7 @@ class Listener:
             # Evict from the host with the most connections, so that a flood cannot push out a member.
             ((host, _),) = Counter(each.host for each in self.unauthenticated).most_common(1)
             oldest = next(each for each in self.unauthenticated if each.host == host)
-            oldest.reject("too many connections wait for their handshake; this is the oldest")
+            oldest.reject("too many connections are waiting for their handshake; this is the oldest")
         self.unauthenticated[connection] = None
 
     def admit(self, connection: InboundConnection, peer: Hello) -> None:

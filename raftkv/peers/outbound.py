@@ -226,7 +226,7 @@ class Connector:
         if link is None or link.sealer is None or link.transport is None or link.lost.done():
             return False
         if link.backlog_bytes() > self._context.limits.backlog_bytes_max:
-            link.end("the peer takes its messages too slowly: cut for its backlog")
+            link.end("the peer reads its messages too slowly: disconnected because of its backlog")
             return False
         header = link.sealer.seal(payload)
         if len(payload) <= _JOIN_BYTES_MAX:
@@ -298,7 +298,7 @@ class OutboundConnection(asyncio.Protocol):
         if self.lost.done():
             return
         if self.ready.done():
-            self.end("the peer sent bytes on a connection that is not its own to speak on")
+            self.end("the peer sent bytes on a connection that it may only read from")
             return
         try:
             events = self._handshake.feed(data)

@@ -79,9 +79,9 @@ class Agreement:
         if self.divergence is None:
             self.divergence = Divergence(message.index, own.hex(), message.hash.hex(), peer)
             log.error(
-                "state_diverged node=%s index=%d hash=%s leader=%s leaders_hash=%s: the replicas are not the "
-                "same any more. Compare `raftkv kv export` of all members; then let the one that is wrong "
-                "start with an empty data directory",
+                "state_diverged node=%s index=%d hash=%s leader=%s leaders_hash=%s: the replicas have "
+                "diverged. Compare `raftkv kv export` of all members; then let the one that is wrong start "
+                "with an empty data directory",
                 self._core.name,
                 message.index,
                 own.hex(),

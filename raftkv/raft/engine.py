@@ -295,11 +295,11 @@ class Engine:
     def _check_leads(self) -> None:
         """Raises Draining, NotLeader or NoLeader if this node does not accept writes."""
         if self.stopped or self.draining:
-            raise Draining(f"{self.name} is stopping and takes no new writes")
+            raise Draining(f"{self.name} is stopping and accepts no new writes")
         if not self.core.is_leader:
             raise self.not_leading()
         if self.transfer.to is not None:
-            raise NoLeader(f"{self.name} is handing leadership to {self.transfer.to}; try again at once")
+            raise NoLeader(f"{self.name} is transferring leadership to {self.transfer.to}; try again at once")
 
     def not_leading(self) -> RaftkvError:
         leader = self.core.leader

@@ -210,12 +210,14 @@ class Forwarder:
         if unsent:
             self._queue = deque(each for each in self._queue if each.deadline > now)
         for write in unsent:
-            write.done(NoLeader("no leader took the write in time; nothing was written, try again shortly"))
+            write.done(
+                NoLeader("no leader accepted the write in time; nothing was written, try again shortly")
+            )
         for write in self._take([each.number for each in self._in_flight.values() if each.deadline <= now]):
             write.done(
                 CommitTimeout(
-                    "the write was forwarded to the leader, but was not committed in time. It may still be: "
-                    "repeat it under its idempotency key, or read the key"
+                    "the write was forwarded to the leader, but was not committed in time. It may still "
+                    "be: retry with the same idempotency key, or read the key"
                 )
             )
 

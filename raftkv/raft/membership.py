@@ -176,7 +176,7 @@ def _moved(before: Membership, member: Member) -> Membership:
 def _removed(before: Membership, name: str) -> Membership:
     _check_known(before, name)
     if before.voters == (name,):
-        raise QuorumAtRisk(f"{name} is the only voter: without it there is no cluster")
+        raise QuorumAtRisk(f"{name} is the only voter: it cannot be removed")
     return replace(
         _without_learner_status(before, name),
         members=tuple(member for member in before.members if member.name != name),

@@ -70,7 +70,9 @@ class MembershipChanges:
         after = self.plan(change)
         name = self._core.name
         if name not in after.voters:
-            raise NoLeader(f"{name} leads, and hands over before it is removed; try again at once")
+            raise NoLeader(
+                f"{name} is the leader, and transfers leadership before it is removed; try again at once"
+            )
         self._proposals.append_alone(encode_membership(after), done, timeout_s)
         log.info("membership_proposed node=%s change=%s index=%d", name, change, after.index)
         self._core.broadcast_due = True

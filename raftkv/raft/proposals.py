@@ -93,8 +93,8 @@ class Proposals:
         """
         if self._waiting_commands >= self._commands_max or self._waiting_bytes >= self._bytes_max:
             raise Overloaded(
-                f"{self._waiting_commands} writes of {self._waiting_bytes} bytes wait already "
-                f"(at most {self._commands_max} and {self._bytes_max} bytes); try again shortly"
+                f"{self._waiting_commands} writes of {self._waiting_bytes} bytes are already queued (at "
+                f"most {self._commands_max} and {self._bytes_max} bytes); try again shortly"
             )
         count, size = len(commands), sum(map(len, commands))
         self._waiting.append(Ticket(commands, count, size, done, self._clock() + timeout_s, timeout_s))
@@ -195,7 +195,7 @@ class Proposals:
 
     def skipped_to(self, index: int) -> None:
         """Fails the proposals that a snapshot at `index` has skipped. Their outcome is unknown."""
-        unknown = LeaderChanged("the node caught up through a snapshot while the write was on its way")
+        unknown = LeaderChanged("the node caught up through a snapshot while the write was in flight")
         for at in [at for at in self._proposed if at <= index]:
             for tickets in self._proposed.pop(at).values():
                 for ticket in tickets:

@@ -123,7 +123,7 @@ class ReadIndex:
             return
         if message.term != current.term or message.index < 0:
             self._round = None
-            self._fail(current.reads, NotReady(f"{peer} could not confirm that it leads; try again"))
+            self._fail(current.reads, NotReady(f"{peer} could not confirm that it is the leader; try again"))
             return
         self._round = None
         self._confirmed.append((message.index, current.reads))

@@ -238,9 +238,7 @@ class Batch:
         """Returns the time until the deadline. Raises Overloaded if it has passed."""
         left_s = round(self._deadline - monotonic(), 3)
         if left_s <= 0:
-            raise Overloaded(
-                "the lines before it took all of its time; nothing was done for this one, send it again"
-            )
+            raise Overloaded("earlier lines used up its timeout; this line was not applied, send it again")
         return left_s
 
     async def _until(self, condition: Callable[[], bool]) -> None:
@@ -374,7 +372,7 @@ class Batch:
         request_id = self._request.request_id
         log.error("internal_error request_id=%s route=/v1/batch line=%d", request_id, number, exc_info=bug)
         return self._refused(
-            InternalErrorOnWrite(f"something went wrong on this node; its log has it under {request_id}")
+            InternalErrorOnWrite(f"internal error; see request id {request_id} in this node's log")
         )
 
     def _refused(self, error: RaftkvError, **more: Any) -> bytes:

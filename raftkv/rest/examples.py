@@ -187,23 +187,22 @@ REQUESTS: Final[dict[str, tuple[Any, Any]]] = {
 
 # Example details by problem code, taken from real nodes. A code without one shows its title.
 PROBLEM_DETAILS: dict[str, str] = {
-    "bad_request": "query parameter consistency: 'sometimes' is not allowed; allowed is linearizable or "
-    "stale",
+    "bad_request": "query parameter consistency: must be linearizable or stale, not 'sometimes'",
     "body_too_large": "body: it has 5242880 bytes; at most 4194304 are allowed (--body-bytes-max)",
-    "draining": "this node is shutting down and takes no more writes; try another node",
+    "draining": "this node is shutting down and accepts no more writes; try another node",
     "forbidden": "token 5f0d4c7a91b2e836:ci has no read for the key or prefix 'secrets/db'; it has read for "
     "the prefixes nothing",
-    "foreign_origin": "a web page of http://example.com sent this request; allowed are pages of this node's "
-    "own origin, and of those given with --allow-origin. Behind a proxy that changes the Host header, give "
-    "its name with --allow-host",
+    "foreign_origin": "a web page from http://example.com sent this request; only this node's own origin "
+    "and those given with --allow-origin are allowed. Behind a proxy that changes the Host header, "
+    "give its name with --allow-host",
     "headers_too_large": "the headers have more than 32768 bytes (--header-bytes-max)",
-    "http_version": "HTTP/0.9 is not supported; allowed: HTTP/1.1, HTTP/1.0",
-    "idempotency_expired": "the outcome under this idempotency key is no longer kept: the request may have "
-    "been done long ago, so read before writing again. The lowest n accepted from this client is 3977",
-    "idempotency_mismatch": "this idempotency key came before with a different request; use a new key for a "
-    "new request",
-    "in_flight": "the first request under this idempotency key is still on its way; ask again for its "
-    "outcome",
+    "http_version": "HTTP/0.9 is not supported; use HTTP/1.1 or HTTP/1.0",
+    "idempotency_expired": "the outcome for this idempotency key is no longer kept: the request may have "
+    "been applied long ago, so read before writing again. The lowest n accepted from this client is "
+    "3977",
+    "idempotency_mismatch": "this idempotency key was already used for a different request; use a new key "
+    "for a new request",
+    "in_flight": "the first request with this idempotency key is still in progress; retry to get its outcome",
     "key_not_found": "no key 'hello' at revision 57",
     "key_too_large": "path: key: the key has 4097 bytes; at most 4096 are allowed (--key-bytes-max)",
     "method_not_allowed": "/v1/kv/{key} does not take PATCH; allowed: DELETE, GET, HEAD, POST, PUT",
@@ -211,27 +210,27 @@ PROBLEM_DETAILS: dict[str, str] = {
     "shortly",
     "member_exists": "n2 is a member of this cluster already. If its disk is lost, remove it and add it "
     "again",
-    "quorum_at_risk": "n1 is the only voter: without it there is no cluster",
+    "quorum_at_risk": "n1 is the only voter: it cannot be removed",
     "last_admin": "it is the last administrator of every key that neither expires nor ends with another "
-    "token; make another one first",
+    "token; create another one first",
     "no_leader": "no leader is known to this node; nothing was written, try again shortly",
     "no_such_member": "the cluster has no member n9; it has n1, n2, n3",
     "no_such_operation": "no operation 'snapshot-9' on this node; the last 100 are kept",
-    "no_such_route": "there is nothing at '/v2'; keys are at /v1/kv/KEY, and /openapi.json and /docs say "
-    "what else there is",
+    "no_such_route": "no route matches '/v2'; keys are at /v1/kv/KEY, and /openapi.json and /docs list the "
+    "other routes",
     "not_implemented": "method 'PROPFIND' is not implemented; allowed: DELETE, GET, HEAD, POST, PUT",
     "precondition_failed": "nothing was written: the condition on the key does not hold, its mod_revision is "
     "57",
     "quota_exceeded": "keys and values have 104857588 bytes; with this write they would have more than the "
-    "quota of 104857600 (--quota-bytes): delete keys, which always passes, or raise it",
+    "quota of 104857600 (--quota-bytes): delete keys, which is always allowed, or raise it",
     "range_not_satisfiable": "the range is outside of the value, which has 5 bytes",
-    "rate_limited": "this token may do 100 operations a second on a node; try again in 0.010 s",
+    "rate_limited": "this token is limited to 100 operations per second on each node; try again in 0.010 s",
     "role_not_found": "there is no such role",
-    "token_exists": "this identity has a token already: revoke that first",
+    "token_exists": "this identity already has a token: revoke it first",
     "token_not_found": "there is no token with the id '5f0d4c7a91b2e836'",
-    "unauthenticated": "this cluster wants a token: send `Authorization: Bearer TOKEN`",
-    "unsupported_media_type": "header Content-Encoding: 'gzip' is not supported; allowed is identity, or "
-    "none",
+    "unauthenticated": "this cluster requires a token: send `Authorization: Bearer TOKEN`",
+    "unsupported_media_type": "header Content-Encoding: 'gzip' is not supported; use identity, or omit the "
+    "header",
     "wrong_host": "browsers may not reach this node as 'example.com'; add the name with --allow-host",
     "value_too_large": "body: the value has 2097152 bytes; at most 1048576 are allowed (--value-bytes-max)",
 }

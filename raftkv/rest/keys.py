@@ -149,7 +149,7 @@ async def _receive_write(request: Request) -> bytes:
     kind, _, takes_value = _operation(request.method, request.parsed)
     if not takes_value:
         example = "".join(f"&{each.name}={each.default}" for each in kind.takes)
-        posted = f"the rest goes into the query, as in ?op={kind.name}{example}"
+        posted = f"other arguments belong in the query, as in ?op={kind.name}{example}"
         await no_body(request, posted if request.method == "POST" else "send an empty body")
         return b""
     refuse_encoding(request)

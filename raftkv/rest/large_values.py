@@ -213,7 +213,7 @@ def _transferring(request: Request, size: int) -> Iterator[None]:
         if not all(part.resize(min(size, share.most)) for part in parts):
             raise Overloaded(
                 f"transfers of large values use {share.taken} bytes, and may use half of "
-                f"{request.limits.flag('buffered_body_bytes_max')}; try again shortly, or another node"
+                f"{request.limits.flag('buffered_body_bytes_max')}; try again shortly, or try another node"
             )
         yield
     finally:

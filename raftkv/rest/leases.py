@@ -101,7 +101,7 @@ async def get_lease(request: Request) -> Response:
     await read_barrier(request)
     found = request.service.machine.leases.get(lease)
     if found is None:
-        raise NoSuchLease(f"there is no lease {lease:x}, or no more")
+        raise NoSuchLease(f"there is no lease {lease:x}; it may have expired or been revoked")
     described = _described(request, found)
     return json_response(200, {**described, **key_lists(await visible_keys(request, lease), "keys")})
 

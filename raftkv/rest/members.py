@@ -21,7 +21,9 @@ class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 async def transfer_leadership(request: Request) -> Response:
-    body = await read_body(request, TransferBody, '{"to": NAME}, or nothing for the member that is furthest')
+    body = await read_body(
+        request, TransferBody, '{"to": NAME}, or nothing for the member that is most up to date'
+    )
     leadership = await request.service.transfer_leadership(body.to)
     return json_response(200, schemas.Leadership(leader=leadership.leader, term=leadership.term))
 

@@ -32,22 +32,22 @@ COMMON_HEADERS = {
 # Headers that only some responses have; see `headers_of`.
 RESPONSE_HEADERS = {
     "Accept-Ranges": "bytes, on a large value.",
-    "Allow": "The methods that the route takes.",
-    "Content-Range": "The bytes that the body has, and the size of the whole value.",
-    "Content-Security-Policy": "What a browser may do with it: with a value, nothing.",
-    "ETag": "The key's mod_revision in quotes; of a part of a snapshot, its sha256.",
+    "Allow": "The methods that the route supports.",
+    "Content-Range": "The byte range in the body, and the size of the whole value.",
+    "Content-Security-Policy": "Restricts what a browser may do with the body. A value may do nothing.",
+    "ETag": "The key's mod_revision in quotes. For part of a snapshot, its SHA-256.",
     "Location": "The leader's URL, or the operation's status.",
     "Raftkv-Applied-Revision": "On a stale read: the revision that this node had applied.",
-    "Raftkv-Consistency": "linearizable or stale: what the read was.",
-    "Raftkv-Next-Cursor": "Of a list by lines: for the next page.",
-    "Raftkv-Replayed": "true: the outcome kept under this idempotency key.",
+    "Raftkv-Consistency": "The consistency of the read: linearizable or stale.",
+    "Raftkv-Next-Cursor": "The cursor of the next page, for an NDJSON list.",
+    "Raftkv-Replayed": "true if this is the stored outcome for this idempotency key.",
     "Repr-Digest": "The SHA-256 of a whole large value, as in RFC 9530.",
     "Retry-After": "Seconds.",
     "WWW-Authenticate": "Bearer: a token, or another one, is needed.",
     "X-Content-Type-Options": "nosniff: browsers must not guess the type.",
 }
 HEADER_HELP = {
-    "Accept": "application/x-ndjson for one item a line.",
+    "Accept": "application/x-ndjson for one item per line.",
     "Content-Type": "Stored with the value, and returned with it.",
     "Idempotency-Key": "1 to 128 printable bytes. A repeated request gets the first response.",
     "If-Match": 'Only if the key\'s revision is this ETag, such as "57", or * for any.',
@@ -95,7 +95,7 @@ def document(version: str, *, tokens: bool = False) -> dict[str, Any]:
                 "token": {
                     "type": "http",
                     "scheme": "bearer",
-                    "description": "Where nodes run with --auth tokens.",
+                    "description": "Required if the nodes run with --auth tokens.",
                 }
             },
         },

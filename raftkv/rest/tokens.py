@@ -40,7 +40,7 @@ TOKENS_KEPT = TOKENS_MAX // 4
 IDENTITY_CHARACTERS_MAX = 255  # OpenID Connect Core 1.0, section 2
 _ALLOWED = (
     '{"name": NAME, "grants": [{"role": "read|write|admin", "prefix": PREFIX}, {"role": ROLE}, …], "rate": '
-    'OPERATIONS A SECOND, "expires_in_seconds": SECONDS, "identity": {"issuer": URL, "subject": NAME}}'
+    'OPERATIONS PER SECOND, "expires_in_seconds": SECONDS, "identity": {"issuer": URL, "subject": NAME}}'
 )
 
 

@@ -75,14 +75,15 @@ class Capacity:
         if self._is_low("disk", free, least):
             self._low["disk"] = (
                 f"the data directory's file system has {free} bytes left; below {least} "
-                "(--disk-free-bytes-min) nothing that grows is taken: make room on it, or delete keys"
+                "(--disk-free-bytes-min) writes that add data are rejected: free some space, or delete keys"
             )
         available, least = reading.memory_available, self.memory_available_bytes_min
         reusable = min(self._reusable_bytes(data_bytes), int(least * REUSABLE_SHARE_MAX))
         if self._is_low("memory", None if available is None else available + reusable, least):
             self._low["memory"] = (
                 f"the node has {available} bytes of memory left; below {least} "
-                "(--memory-available-bytes-min) nothing that grows is taken: give it more, or delete keys"
+                "(--memory-available-bytes-min) writes that add data are rejected: add memory, or delete "
+                "keys"
             )
         self.bounded = self.quota_bytes > 0 or bool(self._low)
 
@@ -158,7 +159,7 @@ class Capacity:
     def _beyond(self, state_bytes: int) -> QuotaExceeded:
         return QuotaExceeded(
             f"keys and values have {state_bytes} bytes; with this write they would have more than the quota "
-            f"of {self.quota_bytes} (--quota-bytes): delete keys, which always passes, or raise it",
+            f"of {self.quota_bytes} (--quota-bytes): delete keys, which is always allowed, or raise it",
             limit=self.quota_bytes,
             size=state_bytes,
             flag="--quota-bytes",

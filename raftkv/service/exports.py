@@ -37,8 +37,8 @@ class Exports:
         place = self._places.take(caller, holder)
         if place is None:
             raise Overloaded(
-                f"{self.count} exports are under way already (--exports-max {self._places.most}); "
-                "try again when one has ended"
+                f"{self.count} exports are already in progress (--exports-max {self._places.most}); try "
+                "again when one has ended"
             )
         return place
 

@@ -289,12 +289,14 @@ class KVService:
         if not status.ready:
             raise NotReady(status.ready_reason or "the node is not ready yet")
         if not self.takes_clients():
-            raise NotReady("no worker process runs, so clients get no answer: the log says why (worker_…)")
+            raise NotReady(
+                "no worker process is running, so clients get no response: see the worker_… events in the log"
+            )
         await self.read_barrier(LINEARIZABLE, timeout_s=timeout_s)
         if self.lacks_token:
             raise NotReady(
-                "the cluster has no token yet, so nobody is let in: its leader makes the first one, "
-                "where it was started with --bootstrap-token-file as well"
+                "the cluster has no token yet, so all requests are denied: its leader creates the first "
+                "one if it was also started with --bootstrap-token-file"
             )
 
     def retire(self) -> None:

@@ -321,7 +321,7 @@ class _Waiter:
         with suppress(StoreUnavailable, ValueLost):  # locks work without the store; the holder is only a hint
             holder = await self._service.resolver.items(holder, HOLDER_FETCH_S)
         return LockHeld(
-            f"the lock is held with token {token}, and {len(queue) - 2} others wait for it",
+            f"the lock is held with token {token}, and {len(queue) - 2} others are waiting for it",
             token=token,
             holder=holder.value.decode(errors="replace"),
         )

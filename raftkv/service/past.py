@@ -30,7 +30,7 @@ def check_kept(machine: Machine) -> None:
     """Raises NotReady if no history is kept."""
     if machine.history.window is None:
         raise NotReady(
-            "the cluster keeps no history yet: it begins when every member runs a release that knows it"
+            "the cluster keeps no history yet: it begins when every member runs a release that supports it"
         )
 
 

@@ -82,8 +82,8 @@ class Reads:
     def _check_in_flight(self) -> None:
         if self.in_flight >= self._in_flight_max:
             raise Overloaded(
-                f"{self.in_flight} reads wait already "
-                f"(--reads-in-flight-max {self._in_flight_max}); try again shortly"
+                f"{self.in_flight} reads are already waiting (--reads-in-flight-max {self._in_flight_max}); "
+                "try again shortly"
             )
 
     async def _reach_revision(self, revision: int, timeout_s: float) -> None:

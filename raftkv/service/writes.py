@@ -99,7 +99,7 @@ class Writes:
 
     def _check_draining(self) -> None:
         if self.draining:
-            raise Draining("this node is shutting down and takes no more writes; try another node")
+            raise Draining("this node is shutting down and accepts no more writes; try another node")
 
     def write_soon(
         self,
@@ -343,12 +343,12 @@ class Writes:
         free = self._in_flight_max - self.in_flight
         if free <= 0:
             raise Overloaded(
-                f"{self.in_flight} writes wait for their commit already "
-                f"(--writes-in-flight-max {self._in_flight_max}); try again shortly"
+                f"{self.in_flight} writes are already waiting to be committed (--writes-in-flight-max "
+                f"{self._in_flight_max}); try again shortly"
             )
         if self.bytes_in_flight + size_bytes > self._bytes_in_flight_max and self.in_flight:
             raise Overloaded(
-                f"writes of {self.bytes_in_flight} bytes wait for their commit already "
+                f"writes of {self.bytes_in_flight} bytes are already waiting to be committed "
                 f"(--write-bytes-in-flight-max {self._bytes_in_flight_max}); try again shortly"
             )
         return free
@@ -368,7 +368,7 @@ def not_leading(leadership: Leadership, name: str, why: Callable[[], str]) -> No
     if leader is None or url is None or leader == name:
         reason = why() or "no leader is known to this node"
         return NoLeader(f"{reason}. This write was not applied; try again shortly")
-    return NotLeader(f"{leader} leads; writes go to {url}", leader=leader, leader_url=url)
+    return NotLeader(f"{leader} is the leader; send writes to {url}", leader=leader, leader_url=url)
 
 
 def response_too_large(limit: int) -> BadRequest:

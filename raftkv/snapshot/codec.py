@@ -194,12 +194,12 @@ def decode_manifest(data: bytes) -> Manifest:
         written = msgspec.json.decode(_decode_format(text)["format"], type=int)
         if written not in FORMATS:
             raise SnapshotTooNew(
-                f"the manifest is of format {written}, this release reads formats {FORMAT} to {FORMATS[-1]}: "
+                f"the manifest has format {written}, this release reads formats {FORMAT} to {FORMATS[-1]}: "
                 "start the release that wrote it, or a newer one"
             )
         manifest = _decode_json(text)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError, KeyError) as error:
-        raise SnapshotDamaged(f"the manifest is not one of a snapshot: {error}") from error
+        raise SnapshotDamaged(f"the manifest is not a snapshot manifest: {error}") from error
     _check(manifest)
     return manifest
 
@@ -208,7 +208,7 @@ def _check(manifest: Manifest) -> None:
     if not is_snapshot_id(manifest.id):
         raise SnapshotDamaged(f"the manifest's id {manifest.id!r} is not a snapshot's")
     if not _STATE_HASH.fullmatch(manifest.state_hash):
-        raise SnapshotDamaged(f"the manifest's state hash {manifest.state_hash!r} is not one")
+        raise SnapshotDamaged(f"the manifest's state hash {manifest.state_hash!r} is invalid")
     for number, chunk in enumerate(manifest.chunks):
         if chunk.name != chunk_name(manifest.id, number):
             raise SnapshotDamaged(f"the manifest calls chunk {number} {chunk.name!r}")
@@ -289,7 +289,7 @@ def decode_pages(raw: bytes) -> Iterator[Page]:
     at = 0
     while at < len(raw):
         if len(raw) - at < _PAGE_HEAD.size:
-            raise ValueError(f"a page's head is cut at byte {at}")
+            raise ValueError(f"a page's header is truncated at byte {at}")
         section, count = _PAGE_HEAD.unpack_from(raw, at)
         if section not in _SECTIONS:
             raise ValueError(
@@ -317,5 +317,5 @@ def _slices(raw: bytes, lengths_at: int, data_at: int, count: int) -> tuple[list
         lengths.byteswap()
     bounds = list(accumulate(lengths, initial=data_at))
     if bounds[-1] > len(raw):
-        raise ValueError(f"the page's data at byte {data_at} is cut")
+        raise ValueError(f"the page's data at byte {data_at} is truncated")
     return [raw[begin:end] for begin, end in pairwise(bounds)], bounds[-1]

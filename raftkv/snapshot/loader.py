@@ -29,7 +29,7 @@ def load_machine(store: Reader, snapshot: str, progress: Progress = lambda done,
     counted = (machine.keys, machine.idempotency_records)
     if counted != (manifest.keys, manifest.idempotency_records):
         raise damaged(
-            store, manifest_name(snapshot), f"it counts other records than its chunks hold: {counted}"
+            store, manifest_name(snapshot), f"its record counts differ from those of its chunks: {counted}"
         )
     return machine
 
@@ -52,7 +52,7 @@ def verify(store: Reader, snapshot: str) -> Manifest:
     counted = (counts[Section.ITEMS], counts[Section.PLAIN] + counts[Section.OUTCOMES])
     if counted != (manifest.keys, manifest.idempotency_records):
         raise damaged(
-            store, manifest_name(snapshot), f"it counts other records than its chunks hold: {counted}"
+            store, manifest_name(snapshot), f"its record counts differ from those of its chunks: {counted}"
         )
     return manifest
 
@@ -124,4 +124,4 @@ def read_raw(store: Reader, manifest: Manifest) -> Iterator[tuple[Chunk, bytes]]
         whole.update(raw)
         yield chunk, raw
     if whole.hexdigest() != manifest.sha256:
-        raise damaged(store, manifest_name(manifest.id), "the chunks together don't have its sha256")
+        raise damaged(store, manifest_name(manifest.id), "the combined chunks don't match its sha256")

@@ -354,7 +354,7 @@ class Body:
                 except TimeoutError:
                     slow, stalled = f"at less than {least} a second ({flag})", f"then none for {stall_s:g} s"
                     how = slow if left_s < stall_s else stalled
-                    self.fail(RequestTimeout(f"body: {self._taken} bytes came, {how}"))
+                    self.fail(RequestTimeout(f"body: {self._taken} bytes arrived, {how}"))
 
     def _take(self) -> bytes:
         piece = self._ahead[0] if len(self._ahead) == 1 else b"".join(self._ahead)

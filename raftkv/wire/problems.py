@@ -188,9 +188,9 @@ class Status:
 # If one type derives from another, the more specific one comes first.
 TABLE: dict[type[RaftkvError], Status] = {
     BadRequest: Status(400, "The request is malformed"),
-    Unauthenticated: Status(401, "A token is needed"),
+    Unauthenticated: Status(401, "A token is required"),
     Forbidden: Status(403, "The token does not permit this"),
-    ForeignOrigin: Status(403, "A web page of another site may not do this"),
+    ForeignOrigin: Status(403, "Cross-origin requests are not allowed"),
     KeyNotFound: Status(404, "No such key"),
     NoSuchRoute: Status(404, "No such route"),
     NoSuchOperation: Status(404, "No such operation"),
@@ -200,20 +200,20 @@ TABLE: dict[type[RaftkvError], Status] = {
     NoSuchLease: Status(404, "No such lease"),
     SnapshotMissing: Status(404, "No such snapshot"),
     MethodNotAllowed: Status(405, "The method is not allowed here"),
-    RequestTimeout: Status(408, "The request came too slowly"),
+    RequestTimeout: Status(408, "The request timed out"),
     ValueIsNotANumber: Status(409, "The value is not a number"),
     ValueNotInline: Status(409, "The value is too large for this response"),
-    InFlight: Status(409, "The first request under this idempotency key is still in progress", 1),
-    ChangeInFlight: Status(409, "Another change of membership is in progress", 1),
+    InFlight: Status(409, "The first request with this idempotency key is still in progress", 1),
+    ChangeInFlight: Status(409, "Another membership change is in progress", 1),
     QuorumAtRisk: Status(409, "The change would cost the cluster its quorum"),
     NotCaughtUp: Status(409, "The learner has not caught up", 1),
-    MemberExists: Status(409, "The member exists already"),
-    TransferFailed: Status(409, "Leadership was not taken over"),
+    MemberExists: Status(409, "The member already exists"),
+    TransferFailed: Status(409, "The leadership transfer failed"),
     LastAdmin: Status(409, "This is the last administrator"),
-    LeaseExists: Status(409, "The lease exists already"),
+    LeaseExists: Status(409, "The lease already exists"),
     TooManyLeases: Status(409, "The limit of leases, or of keys on this lease, is reached"),
-    LockHeld: Status(409, "Somebody else holds the lock"),
-    TokenExists: Status(409, "The identity has a token"),
+    LockHeld: Status(409, "Another client holds the lock"),
+    TokenExists: Status(409, "The identity already has a token"),
     TooManyTokens: Status(409, "The limit of tokens is reached"),
     TooManyRoles: Status(409, "The limit of roles is reached"),
     Compacted: Status(410, "This revision is too old"),
@@ -225,9 +225,9 @@ TABLE: dict[type[RaftkvError], Status] = {
     RequestLineTooLarge: Status(414, "The request line is too large"),
     UnsupportedMediaType: Status(415, "The media type is not supported"),
     RangeNotSatisfiable: Status(416, "The range is outside of the value"),
-    WrongHost: Status(421, "The node is not called so"),
+    WrongHost: Status(421, "The host name is not allowed"),
     IdempotencyKeyMismatch: Status(422, "The idempotency key was used for a different request"),
-    IdempotencyKeyExpired: Status(422, "The outcome under this idempotency key is forgotten"),
+    IdempotencyKeyExpired: Status(422, "The outcome for this idempotency key is no longer kept"),
     Overloaded: Status(429, "The node is overloaded", 1),
     RateLimited: Status(429, "The token is over its rate limit", 1),
     HeadersTooLarge: Status(431, "The headers are too large"),
@@ -244,9 +244,9 @@ TABLE: dict[type[RaftkvError], Status] = {
     LeaderChanged: Status(504, "Leadership changed during the write"),
     ResultUnavailable: Status(504, "The write was committed, but its result can't be read"),
     HttpVersionNotSupported: Status(505, "The HTTP version is not supported"),
-    QuotaExceeded: Status(507, "The quota is used up"),
+    QuotaExceeded: Status(507, "The quota is exceeded"),
     DiskSpaceLow: Status(507, "The leader's disk is nearly full"),
-    MemoryLow: Status(507, "The leader's memory is nearly used up"),
+    MemoryLow: Status(507, "The leader is nearly out of memory"),
     SnapshotDamaged: Status(500, "The snapshot is damaged"),
     ValueLost: Status(500, "The value is missing from the store, or damaged"),
     InternalErrorOnWrite: Status(500, "Internal error"),
@@ -294,13 +294,13 @@ def _refusal(result: Result) -> RaftkvError | None:
             )
         case TooMuchToRead(what="keys", limit=limit):
             return BadRequest(
-                f"nothing was done: more than {limit:,} keys lie in the ranges that the transaction would "
-                "search through or delete; allowed are smaller ranges"
+                "nothing was done: the ranges that the transaction would scan or delete have more than "
+                f"{limit:,} keys; use smaller ranges"
             )
         case TooMuchToRead(limit=limit):
             return BadRequest(
-                f"nothing was done: the transaction would answer with more than {limit:,} bytes of values; "
-                "allowed is to read less in one transaction"
+                f"nothing was done: the transaction would return more than {limit:,} bytes of values; read "
+                "less in one transaction"
             )
         case Cold():
             return NotReady(
@@ -312,7 +312,7 @@ def _refusal(result: Result) -> RaftkvError | None:
             return idempotency_mismatch()
         case IdempotencyExpired(lowest=lowest):
             return IdempotencyKeyExpired(
-                "the outcome under this idempotency key is no longer kept: the request may have been done "
+                "the outcome for this idempotency key is no longer kept: the request may have been applied "
                 f"long ago, so read before writing again. The lowest n accepted from this client is {lowest}"
             )
         case NotInHistory(revision=revision, oldest=oldest, newest=newest):
@@ -322,16 +322,16 @@ def _refusal(result: Result) -> RaftkvError | None:
         case LeaseRefused(reason="missing"):
             return NoSuchLease("there is no such lease; if it has ended, its keys are deleted")
         case LeaseRefused(reason="exists"):
-            return LeaseExists("there is a lease with this id already; choose another one, or none")
+            return LeaseExists("a lease with this id already exists; choose another id, or omit it")
         case LeaseRefused():
-            return TooManyLeases("the limit of leases, or of keys on this lease, is reached; end some")
+            return TooManyLeases("the limit of leases, or of keys on this lease, is reached; revoke some")
         case fenced.LockLost(holder=holder):
             state = f"the holder's is {holder}" if holder else "nobody holds it"
             return LockLost(f"nothing was written: this token does not hold the lock, {state}", token=holder)
         case TokenRefused(reason="last_admin"):
             return LastAdmin(
-                "it is the last administrator of every key that neither expires nor ends with another token; "
-                "make another one first"
+                "it is the last administrator of every key that neither expires nor ends with another "
+                "token; create another one first"
             )
         case TokenRefused(reason="root"):
             return LastAdmin("the user root and its role are needed until `etcdctl auth disable`")
@@ -340,7 +340,7 @@ def _refusal(result: Result) -> RaftkvError | None:
         case TokenRefused(reason="too_many"):
             return TooManyTokens(f"there are {TOKENS_MAX} tokens already; revoke some first")
         case TokenRefused(reason="taken"):
-            return TokenExists("this identity has a token already: revoke that first")
+            return TokenExists("this identity already has a token: revoke it first")
         case TokenRefused():
             return InternalErrorOnWrite("a token with this id exists; try again")
         case RoleRefused(reason="missing"):
@@ -353,7 +353,7 @@ def _refusal(result: Result) -> RaftkvError | None:
 
 def idempotency_mismatch() -> IdempotencyKeyMismatch:
     return IdempotencyKeyMismatch(
-        "this idempotency key came before with a different request; use a new key for a new request"
+        "this idempotency key was already used for a different request; use a new key for a new request"
     )
 
 

@@ -259,7 +259,7 @@ class Link:
             else:
                 self._fail(
                     number,
-                    Overloaded("other long values were before this one for too long; try again shortly"),
+                    Overloaded("this request waited too long behind other large values; try again shortly"),
                 )
 
     async def _send_cold(self, number: int, key: bytes, caller: str, timeout_s: float) -> None:

@@ -71,7 +71,7 @@ class WorkerWatcher:
             return None
         except Exception:  # top-level handler, as for a watch that this process serves
             log.exception("watch_failed position=%d", self.position)
-            self.fail(InternalError("something went wrong on this node; its log has it"))
+            self.fail(InternalError("internal error; see this node's log"))
             return None
         self.position = piece.position
         whole = self.feed.is_whole(piece.position)

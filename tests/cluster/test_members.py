@@ -123,7 +123,7 @@ def test_members_are_listed_as_the_leader_sees_them(nodes: LocalCluster) -> None
     assert [name for name in nodes.names if rows[name].startswith("leader\t")] == [leader]
     assert nodes.raft_address("n2") in rows["n2"]
     assert "\t-\t-\t" not in rows["n1"], "how far it is, only the leader knows"
-    assert "3 of 3 voters answer" in shown.stderr
+    assert "3 of 3 voters respond" in shown.stderr
 
 
 def test_a_member_comes_is_promoted_and_goes(tmp_path: Path) -> None:
@@ -152,7 +152,7 @@ def test_a_member_comes_is_promoted_and_goes(tmp_path: Path) -> None:
             removed = changed(member(cluster, "remove", leader, "-o", "json"))
             assert leader not in removed["after"]["voters"]
             assert cluster.wait_stopped(leader) == 1
-            assert "To have it back, add it" in "\n".join(cluster.last_log_lines(leader))
+            assert "To rejoin, add it" in "\n".join(cluster.last_log_lines(leader))
             client.put("after", b"it went")
             assert leader not in [each["name"] for each in client.cluster()["members"]]
 

@@ -73,13 +73,13 @@ def test_any_bytes_come_back_equal(client: SyncClient, way_in: str, value: bytes
 @pytest.mark.parametrize("way_in", WAYS_IN)
 def test_what_is_neither_bytes_nor_text_is_refused(client: SyncClient, way_in: str, value: Any) -> None:
     client.delete("k")
-    with pytest.raises(TypeError, match=r"bytes or str, and not .*json\.dumps"):
+    with pytest.raises(TypeError, match=r"bytes or str, not .*json\.dumps"):
         WAYS_IN[way_in](client, value)
     assert list(client.list("k")) == []
 
 
 def test_bytes_are_refused_where_json_has_none(client: SyncClient) -> None:
-    with pytest.raises(TypeError, match="a key is str, and not bytes"):
+    with pytest.raises(TypeError, match="a key must be str, not bytes"):
         client.txn(success=[{"put": {"key": b"k", "value": b"v"}}])
     with pytest.raises(TypeError, match="not JSON serializable"):
         client.txn(success=[{"put": {"key": "k", "json": {"a": b"v"}}}])

@@ -270,7 +270,7 @@ def test_a_full_pool_refuses_at_once_and_lets_room_be_made(
             except StoreUnavailable as refused:
                 error = refused
         assert error is not None
-        assert (error.reason, "keep a shorter past" in str(error)) == ("full", True)
+        assert (error.reason, "shorten the retention" in str(error)) == ("full", True)
         assert manifests(store) == there
     finally:
         for name, ratio in zip(reversed(ratios), ("0.95", "0.94", "0.93"), strict=True):

@@ -166,7 +166,7 @@ def test_disks_that_were_set_back_send_nothing(member: Member, mount: Path, tmp_
     older.newest = publish(older.local, a_machine(1), term=TERM)
     older.pass_time(70)
     status = older.backup.status()
-    assert (status.state, "set back to an older copy" in status.error) == ("failing", True)
+    assert (status.state, "rolled back to an older copy" in status.error) == ("failing", True)
     assert member.restored() == [b"a", b"b", b"c", b"d", b"e"]
 
 

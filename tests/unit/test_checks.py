@@ -141,7 +141,7 @@ def test_different_keys_of_data_directories_are_told() -> None:
     nodes = [node(number, disk_key="ab") for number in (1, 2, 3)]
     assert disk_key_check(nodes).state == "ok"
     found = disk_key_check(nodes[:2])
-    assert (found.state, found.detail.startswith("n3 did not answer")) == ("warn", True)
+    assert (found.state, found.detail.startswith("n3 did not respond")) == ("warn", True)
     found = disk_key_check([node(1, disk_key="ab"), node(2, disk_key=None)])
     assert (found.state, "n1 ab, n2 with none" in found.detail) == ("warn", True)
 

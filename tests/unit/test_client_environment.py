@@ -76,7 +76,7 @@ async def test_a_context_gives_its_cluster_and_no_other_ones_token(
             await client.put("k", b"v")
         assert prod.requests[0].headers["authorization"] == "Bearer of-prod"
     environment.setenv("RAFTKV_CONTEXT", "prd")
-    with pytest.raises(ValueError, match="there is no context 'prd'; stored are: prod, test"):
+    with pytest.raises(ValueError, match="there is no context 'prd'; stored contexts: prod, test"):
         Client()
 
 
@@ -86,7 +86,7 @@ async def test_a_context_gives_its_cluster_and_no_other_ones_token(
 def test_malformed_endpoints_name_the_variable(text: str, environment: pytest.MonkeyPatch) -> None:
     environment.setenv("RAFTKV_ENDPOINTS", text)
     with pytest.raises(
-        ValueError, match=r"RAFTKV_ENDPOINTS: .* is no endpoint; allowed: http\(s\)://HOST:PORT"
+        ValueError, match=r"RAFTKV_ENDPOINTS: .* is not an endpoint; expected http\(s\)://HOST:PORT"
     ):
         SyncClient()
 

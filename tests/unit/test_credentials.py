@@ -209,7 +209,7 @@ def test_a_certificate_that_came_too_early_is_taken_when_its_time_begins(
     put(files, early(certificates, monkeypatch))
     outcome = look(credentials)
     assert isinstance(outcome, ConfigError)
-    assert "begins at" in str(outcome)
+    assert "not valid before" in str(outcome)
     assert credentials.look() is None
 
     class Later(datetime):

@@ -100,7 +100,7 @@ def test_diff_is_the_exit_code() -> None:
         assert shown.exit_code == 1
         assert shown.stdout.splitlines()[3:] == [" one", "-two", "+three"]
         assert on(fake, "kv", "diff", "k", "one\ntwo\n").exit_code == 0
-        assert "ends of lines" in on(fake, "kv", "diff", "k", "one\ntwo").stdout
+        assert "line endings" in on(fake, "kv", "diff", "k", "one\ntwo").stdout
         assert on(fake, "kv", "diff", "k").exit_code == 2
 
 

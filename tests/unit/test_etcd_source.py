@@ -22,7 +22,7 @@ async def test_an_etcd_that_lost_its_data_does_not_take_the_copy_with_it(cluster
         etcd = Etcd([str(server.make_url("")).rstrip("/")], tls=None, user=None, timeout_s=5)
         try:
             assert [await etcd.revision(b"", None) for _ in range(2)] == [7, 7]
-            with pytest.raises(EtcdFailed, match="is another etcd than before, or has lost data"):
+            with pytest.raises(EtcdFailed, match="is a different etcd than before, or has lost data"):
                 await etcd.revision(b"", None)
         finally:
             await etcd.close()

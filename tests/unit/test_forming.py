@@ -454,7 +454,7 @@ def test_waiting_says_for_whom_and_why() -> None:
 def test_a_node_outside_its_own_members_is_a_configuration_error() -> None:
     with pytest.raises(ConfigError, match="n9"):
         forming("n9")
-    with pytest.raises(ConfigError, match="twice"):
+    with pytest.raises(ConfigError, match="duplicate"):
         Forming(Identity("n1", "1" * 32, ""), members(2) + members(1), founding=None, draw=lambda: "0" * 32)
 
 

@@ -63,7 +63,7 @@ def gone(number: int) -> Node:
 def test_all_there_is_healthy() -> None:
     found = judge([node(1, leads=True), node(2), node(3)])
     assert (found.state, found.problems, found.failures_tolerated) == ("healthy", (), 1)
-    assert "3 of 3 voters answer, n1 leads in term 3" in found.summary
+    assert "3 of 3 voters respond, n1 leads in term 3" in found.summary
 
 
 @pytest.mark.parametrize(
@@ -210,7 +210,7 @@ def test_top_draws_nodes_that_are_there_and_that_are_not() -> None:
     console.print(drawn(now, history))
     text = console.export_text()
     assert "n1 leads in term 3" in text
-    assert "3 of 3 voters answer" in text
+    assert "3 of 3 voters respond" in text
     assert "unreachable" in text
 
 

@@ -183,7 +183,7 @@ async def test_a_probe_exits_0_for_200_alone() -> None:
 def test_a_probe_of_nobody_fails(unused_tcp_port: int) -> None:
     result = CliRunner().invoke(cli, ["probe", "livez", "--address", f"127.0.0.1:{unused_tcp_port}"])
     assert result.exit_code == 1
-    assert "no answer from 127.0.0.1" in result.output
+    assert "no response from 127.0.0.1" in result.output
 
 
 def test_a_probe_refuses_what_is_no_address() -> None:

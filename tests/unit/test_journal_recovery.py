@@ -407,7 +407,7 @@ def test_records_that_do_not_follow_are_refused(name: str) -> None:
 
 def test_a_jump_in_the_sequence_is_refused() -> None:
     data = made([(Entry(1, 1, b""),), (Entry(2, 1, b""),)], sequences=[1, 3])
-    with pytest.raises(JournalDamaged, match="frame 3 stands where frame 2 must be"):
+    with pytest.raises(JournalDamaged, match="frame 3 is where frame 2 must be"):
         recovered({segment_name(1): data})
 
 

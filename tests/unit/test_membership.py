@@ -338,7 +338,7 @@ def test_a_leader_refuses_a_change_that_would_stop_the_cluster(leader: Node) -> 
 
 
 def test_a_leader_does_not_remove_itself(leader: Node) -> None:
-    with pytest.raises(NoLeader, match="hands over"):
+    with pytest.raises(NoLeader, match="transfers leadership"):
         propose(leader, Remove(leader.name))
 
 

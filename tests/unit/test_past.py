@@ -72,21 +72,21 @@ def test_a_script_writes_no_backup_into_another_cluster(url: str) -> None:
     empty = Reply(200, b'{"items": [], "next_cursor": null}')
     with node(Reply(200, b'{"cluster_id": "other"}'), empty) as fake:
         shown = on(fake, "backup", "revert", "last", "--to-index", "9", "--from", url)
-    assert (shown.exit_code, "--yes writes it all the same" in shown.stderr) == (2, True), shown.stderr
+    assert (shown.exit_code, "--yes to write it anyway" in shown.stderr) == (2, True), shown.stderr
     assert {each.method for each in fake.requests} == {"GET"}
 
 
 @pytest.mark.parametrize(
     ("words", "exit_code", "said"),
     [
-        ("export --to-index 99 --from URL", 1, "What can be had: --to-index 25"),
-        ("diff --from index:99 --store URL", 1, "What can be had: index:25"),
+        ("export --to-index 99 --from URL", 1, "Restorable: --to-index 25"),
+        ("diff --from index:99 --store URL", 1, "Restorable: index:25"),
         ("diff --from URL", 2, "--store names the store"),
         ("diff --from yesterday --store URL", 2, "neither ISO 8601"),
         ("export last --prefix key/ --from URL", 2, "either a KEY or a --prefix"),
         ("revert --to-index 9 --from URL", 2, "one of KEY, --prefix and --all"),
         ("revert last --all --to-index 9 --from URL", 2, "one of KEY, --prefix and --all"),
-        ("revert last --from URL", 2, "say which moment"),
+        ("revert last --from URL", 2, "specify the moment"),
         ("export nothing --from URL", 3, "nothing did not exist"),
         ("changes nothing --from URL", 3, "the whole log was searched"),
         ("changes --deletes --from URL", 3, "the whole log was searched"),

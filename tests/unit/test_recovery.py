@@ -180,7 +180,7 @@ def test_the_end_of_the_log_is_not_taken_from_before_a_gap(source: Source) -> No
     source.archive(23, newest=source.begin(20, newest))
     assert source.recover(to_time_ms=TIME_MS + 23_000).machine.applied_index == 23
     source.bucket.remove([object_name(CLUSTER, 21)])
-    assert "nothing of" in refused(source, to_time_ms=TIME_MS + 23_000).reason
+    assert "nothing for" in refused(source, to_time_ms=TIME_MS + 23_000).reason
 
 
 def test_ranges_that_only_the_catalogue_knows_are_missed(source: Source) -> None:

@@ -69,7 +69,7 @@ async def test_nobody_waits_long_for_a_name_that_never_resolved() -> None:
     server = NameServer(n1="10.0.0.1")
     server.there.clear()
     resolver = Resolver(server.lookup, wait_seconds_max=AT_ONCE)
-    with pytest.raises(socket.gaierror, match="no name server knew the address of n1 in time"):
+    with pytest.raises(socket.gaierror, match="no name server resolved n1 in time"):
         await resolver.resolve("n1")
     server.there.set()
 

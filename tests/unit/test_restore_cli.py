@@ -40,7 +40,7 @@ def test_times_are_iso_8601_or_unix_seconds(text: str | None, time_ms: int | Non
         (("--to-revision", "0"), "--to-revision"),
         (("--only", "n1"), "--only needs --member"),
         ((*MEMBER, "--member", "n2=h:1,http://h:2", "--only", "n1"), "--new-cluster-id"),
-        ((*MEMBER, "--only", "n9", "--new-cluster-id", "ab" * 16), "none of n1"),
+        ((*MEMBER, "--only", "n9", "--new-cluster-id", "ab" * 16), "not one of n1"),
         (("--new-cluster-id", "abc"), "32 hex digits"),
         ((*MEMBER, "--nodes", "3"), "--member names the members"),
         (("--member", "n1"), "--member"),

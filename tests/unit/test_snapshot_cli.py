@@ -65,7 +65,7 @@ def test_verify_tells_sound_from_damaged(url: str, made: list[Manifest], tmp_pat
     shown = run("snapshot", "verify", "latest", "--from", url)
     assert shown.exit_code == 1
     assert chunk.name in shown.stderr
-    assert "the one before it and the log behind that" in shown.stderr
+    assert "the previous snapshot and the log after it" in shown.stderr
 
 
 def test_a_download_is_a_store_of_its_own(url: str, made: list[Manifest], tmp_path: Path) -> None:

@@ -122,7 +122,7 @@ def test_a_manifest_with_any_bit_turned_or_any_end_cut_is_refused() -> None:
     [
         ({"format": 9}, "format 9"),
         ({"id": "../../etc"}, "not a snapshot's"),
-        ({"index": "x"}, "not one of a snapshot"),
+        ({"index": "x"}, "not a snapshot manifest"),
         ({"bytes": 1}, "add up"),
         ({"chunks": [{"name": "../x", "bytes": 1, "raw_bytes": 1, "sha256": ""}]}, "calls chunk 0"),
         ({"chunks": [{"name": chunk_name(ID, 0), "bytes": 1, "raw_bytes": 1 << 40, "sha256": ""}]}, "size"),

@@ -104,7 +104,7 @@ def test_what_waits_for_a_slow_peer_is_counted_over_tls_too(loop: str, certifica
 
 # Each with what the log of the port says of it.
 CALLERS = {
-    "no certificate": "no certificate, and this port wants one",
+    "no certificate": "no certificate, and this port requires one",
     "expired": "certificate has expired",
     "wrong CA": "the certificate was refused",
     "a client's": "it names nobody",

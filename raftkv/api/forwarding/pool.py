@@ -132,7 +132,7 @@ class LeaderConnection(asyncio.Protocol):
         """Sends the requests of one loop iteration in a single write. Sends nothing if this process was
         paused in the meantime; see `pause_detector.py`."""
         if now_s() - self._unsent_since > AWAY_S:
-            self.end("this process was away")
+            self.end("this process was paused")
         elif self._unsent:
             self._transport.write(b"".join(self._unsent))
             self._unsent.clear()
@@ -140,7 +140,7 @@ class LeaderConnection(asyncio.Protocol):
     def check_timeouts(self, now: float, leader_url: str | None) -> None:
         """Fails requests on a timeout or a leader change. A paused leader never responds, and is replaced."""
         if self.leaves and leader_url is not None and self.to[0] != leader_url:
-            self.end("another node leads now")
+            self.end("the leader changed")
         for future, deadline in self.unanswered:
             if deadline <= now and not future.done():
                 future.set_exception(NoResponse("no response in time", sent=True))
@@ -303,7 +303,7 @@ class LeaderStream:
         the body implies that nothing was applied, which is true only if none of it was relayed."""
         self.end("it is broken")
         if self._sending is None:
-            return NoResponse(f"the leader took none of it: {error}", sent=False)
+            return NoResponse(f"the leader received none of it: {error}", sent=False)
         failure = failure_of(self._sending) if self._sending.done() else None
         if failure is not None and not (self._passed_on and isinstance(failure, RaftkvError)):
             return failure
@@ -316,9 +316,9 @@ class LeaderStream:
         """Closes the stream on a leader change, or if the leader is silent. A paused leader would hang the
         batch forever, and no other may be elected."""
         if leader_url is not None and self.to[0] != leader_url:
-            self.end("another node leads now")
+            self.end("the leader changed")
         elif now - max(self._asked_at, self._sent_at) > self._silence_s_max:
-            self.end("the leader is silent")
+            self.end("the leader is not responding")
 
     def end(self, why: str) -> None:
         self.usable = False
@@ -391,7 +391,7 @@ class LeaderConnections:
                 return await connection.send(request, deadline)
             finally:
                 if fresh:  # it is never reused
-                    connection.end("it was for one request")
+                    connection.end("the connection was for a single request")
         finally:
             slot.part.release()
             self._freed.set()

@@ -104,7 +104,7 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
         Parameter(
             "limit",
             "integer",
-            "Most keys to delete. Without it, the whole range is deleted.",
+            "Maximum number of keys to delete. Without it, the whole range is deleted.",
             least=1,
             limit="delete_keys_max",
             unbounded=True,

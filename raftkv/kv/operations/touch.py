@@ -30,7 +30,9 @@ class Touch(KeyWrite, frozen=True, tag="u"):
     """Attaches the key to `lease`, or to a new lease with `ttl_ms`. If both are 0, the key never expires."""
 
     name: ClassVar[str] = "touch"
-    does: ClassVar[str] = "gives an existing key another time to live; without `ttl` and `lease` it stays"
+    does: ClassVar[str] = (
+        "gives an existing key a new time to live; without `ttl` and `lease` the key no longer expires"
+    )
     takes: ClassVar[tuple[Parameter, ...]] = (TTL, LEASE)
     result_type: ClassVar[type[Result]] = Written
     since: ClassVar[int] = 2

@@ -304,7 +304,7 @@ class Credentials:
         own = loaded.certificates[0]
         if own.not_before > now >= self.certificates[0].not_before:
             self._usable_from = own.not_before
-            return ConfigError(f"{own.file}: the certificate begins at {time_text(own.not_before)}")
+            return ConfigError(f"{own.file}: the certificate is not valid before {time_text(own.not_before)}")
         if own.seconds_left(now) <= 0 < self.certificates[0].seconds_left(now):
             return ConfigError(f"{own.file}: the certificate expired at {time_text(own.not_after)}")
         return loaded

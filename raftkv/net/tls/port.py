@@ -52,15 +52,15 @@ SHUTDOWN_S = 2.0
 _REASONS = {
     "HTTP_REQUEST": "plain HTTP on a port that speaks TLS: use https://",
     "WRONG_VERSION_NUMBER": "plain text on a port that speaks TLS",
-    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "no certificate, and this port wants one",
+    "PEER_DID_NOT_RETURN_A_CERTIFICATE": "no certificate, and this port requires one",
     "UNSUPPORTED_PROTOCOL": "a version of TLS below 1.2",
     "VERSION_TOO_LOW": "a version of TLS below 1.2",
     "TLSV1_ALERT_UNKNOWN_CA": "the other end does not trust the CA of this node's certificate",
-    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the other end finds this node's certificate expired",
+    "SSLV3_ALERT_CERTIFICATE_EXPIRED": "the other end reports that this node's certificate has expired",
     "SSLV3_ALERT_BAD_CERTIFICATE": "the other end refuses this node's certificate",
     "SSLV3_ALERT_CERTIFICATE_UNKNOWN": "the other end refuses this node's certificate",
     "SSLV3_ALERT_UNSUPPORTED_CERTIFICATE": "the other end refuses this node's certificate for this use",
-    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other end wants a certificate, and this node has shown none",
+    "TLSV13_ALERT_CERTIFICATE_REQUIRED": "the other end requires a certificate, and this node presented none",
     "TLSV1_ALERT_PROTOCOL_VERSION": "the other end does not speak this version of TLS",
 }
 

@@ -146,7 +146,7 @@ def _string(block: bytes, at: int) -> tuple[bytes, int]:
     try:
         return huffman.decode(text), end
     except ValueError:
-        raise _broken("a string is not in Huffman's code") from None
+        raise _broken("a string is not valid Huffman code") from None
 
 
 def _broken(reason: str) -> Broken:
