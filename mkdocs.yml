@@ -66,7 +66,9 @@ nav:
       - Upgrading: upgrading.md
       - Containers: containers.md
       - Kubernetes: kubernetes.md
-      - Status, metrics and logs: reading-a-node.md
+      - Health, logs and traces: reading-a-node.md
+      - Status and alarms: status.md
+      - Metrics: metrics.md
       - Backup and restore: backup-and-restore.md
       - Snapshots in Ceph: ceph.md
       - Values in the store: values-in-store.md

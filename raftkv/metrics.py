@@ -213,7 +213,7 @@ class Metrics:
         for labels, request in answered:
             times = HistogramMetricFamily(
                 "raftkv_http_request_seconds",
-                "Time from a request's headers to its response.",
+                "Request latency, excluding waits for a change or a lock.",
                 labels=["route", "method"],
             )
             times.add_metric(labels, cumulated(BUCKETS, request.buckets), request.seconds)

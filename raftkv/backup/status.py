@@ -8,73 +8,104 @@ from typing import Literal
 
 @dataclass(frozen=True, slots=True)
 class LogArchiveStatus:
-    """The state of the log archive, which is the leader's work. The store has the log up to `index`. `lag_s`:
-    the loss of all disks would cost this many seconds. `gaps`: how often entries were compacted before the
-    store had them. `open_gap`: no newer snapshot is in the store yet."""
+    """The log in the backup store, which the leader sends."""
 
     state: Literal["standby", "current", "lagging", "failing"]
+    """`standby` on followers; `current`, `lagging` or `failing` on the leader."""
     index: int
+    """The store has the committed log up to this entry."""
     lag_entries: int
+    """The entries that the store lacks."""
     lag_s: float
+    """The seconds of writes that the loss of all disks would lose."""
     ranges: int = 0
+    """The ranges that this node has sent since it started."""
     bytes: int = 0
+    """The size of those ranges."""
     gaps: int = 0
+    """Store outages that left revisions unrestorable."""
     open_gap: bool = False
+    """No snapshot follows the last gap yet, so a restore would end before it."""
     failures: int = 0
+    """Failed attempts."""
     failures_in_row: int = 0
+    """Failed attempts since the last success."""
     error: str = ""
+    """Why the last attempt failed, or empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class ArchiveStatus:
-    """The state of publishing snapshots, which is the leader's work; the others are `standby`. `error`: why
-    the last attempt failed, or "". `restorable_since`: every moment since this Unix time can be restored."""
+    """The snapshots in the backup store, which the leader publishes."""
 
     store: str
+    """The store's URL without its options."""
     state: Literal["standby", "idle", "publishing", "failing"]
+    """`standby` on followers; `idle`, `publishing` or `failing` on the leader."""
     id: str | None
+    """The ID of the newest published snapshot."""
     index: int
+    """The last log entry that it covers."""
     age_s: float | None
+    """Its age."""
     restorable_since: float | None
+    """On the leader, the Unix time since which every moment is restorable. `raftkv backup status` also shows
+    earlier ones."""
     uploads: int
+    """The snapshots that this node has published since it started."""
     bytes: int
+    """The size of those snapshots."""
     seconds_last: float | None
+    """The duration of the last upload."""
     failures: int
+    """Failed attempts."""
     failures_in_row: int
+    """Failed attempts since the last success."""
     error: str
+    """Why the last attempt failed, or empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class DrillStatus:
-    """The restores for practice that this node did. `succeeded_at`: when the last good one ended, as Unix
-    time; 0: none since the start. `error`: why the last one failed, or ""."""
+    """This node's restore drills. The first follower by name runs them."""
 
     interval_s: float
+    """The time between drills."""
     succeeded_at: float = 0.0
+    """The Unix time of the last success since the node started, or 0."""
     seconds_last: float | None = None
+    """The duration of the last drill."""
     successes: int = 0
+    """Successful drills."""
     failures: int = 0
+    """Failed drills."""
     error: str = ""
+    """Why the last drill failed, or empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class ScrubStatus:
-    """The scrub of the values in the store, which the leader runs. `bytes` and `repaired` count since this
-    node started. `lost` objects are damaged beyond repair, and `damage` describes one of them. `error` says
-    why the scrub can't run, or is ""."""
+    """The leader's checks of the values in the store."""
 
     bytes: int
+    """The bytes verified since this node started."""
     repaired: int
+    """The objects repaired since this node started."""
     lost: int
+    """The number of objects that are damaged beyond repair."""
     damage: str
+    """What is wrong with one of them."""
     error: str
+    """Why the scrub can't run, or empty."""
 
 
 @dataclass(frozen=True, slots=True)
 class MirrorStatus:
-    """The mirror has what the store had `lag_s` ago. That is None on a follower, and until the leader's first
-    round has ended. `error` says why the last round failed, or is ""."""
+    """The second store, which the leader keeps as a copy of the first."""
 
     store: str
+    """The mirror's URL."""
     lag_s: float | None
+    """How far it is behind. None on followers, and until the leader's first round has ended."""
     error: str
+    """Why the last round failed, or empty."""

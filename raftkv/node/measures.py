@@ -72,9 +72,9 @@ def engine_samples(engine: Engine | None) -> Samples:
     for name, help, value in _COUNTERS:
         yield Sample(name, help, 0.0 if engine is None else float(value(engine)), {}, counter=True)
     batches = _NO_BATCHES if engine is None else engine.proposals.batch_commands
-    yield Distribution("batch_commands", "Client commands in one log entry of this leader.", batches)
+    yield Distribution("batch_commands", "Client commands per log entry, on the leader.", batches)
     applying = _NONE if engine is None else engine.apply_seconds
-    yield Distribution("apply_seconds", "What was applied in one go.", applying)
+    yield Distribution("apply_seconds", "Time to apply one batch, which blocks the event loop.", applying)
 
 
 def _snapshot_time_s(engine: Engine) -> float:
@@ -87,44 +87,52 @@ Numbers = tuple[tuple[str, str, Callable[[Engine], float]], ...]
 _GAUGES: Numbers = (
     (
         "proposals_in_flight",
-        "Commands that this node proposed, or is about to, and that are not applied yet.",
+        "Commands accepted and not yet applied.",
         lambda engine: engine.proposals.outstanding,
     ),
-    ("snapshot_running", "1 while a snapshot is being made.", lambda engine: engine.compaction.running),
+    (
+        "snapshot_running",
+        "1 while a local snapshot is being taken.",
+        lambda engine: engine.compaction.running,
+    ),
     (
         "snapshot_failing",
-        "1 where the last attempt to make a local snapshot failed.",
+        "1 if the last local snapshot failed.",
         lambda engine: engine.compaction.failures_in_row > 0,
     ),
     (
         "snapshot_seconds",
-        "What the last local snapshot took.",
+        "Duration of the last local snapshot.",
         lambda engine: engine.compaction.seconds_last,
     ),
     (
         "snapshot_time_seconds",
-        "When the newest local snapshot was made, in Unix time; 0 before there is one.",
+        "Unix time of the newest local snapshot, or 0 if there is none.",
         _snapshot_time_s,
     ),
 )
 _COUNTERS: Numbers = (
-    ("campaigns", "Terms in which this node stood for election.", lambda engine: engine.campaigns),
-    ("commands_applied", "Client commands applied here.", lambda engine: engine.applied_commands),
+    ("campaigns", "Elections in which this node was a candidate.", lambda engine: engine.campaigns),
+    ("commands_applied", "Client commands applied.", lambda engine: engine.applied_commands),
     (
         "writes_forwarded",
-        "Writes that this node has forwarded to a leader as operations.",
+        "Writes forwarded to the leader.",
         lambda engine: engine.forwarder.writes,
     ),
     (
         "read_rounds",
-        "Rounds that confirmed reads, or questions to the leader for them.",
+        "ReadIndex rounds. Each serves all waiting reads.",
         lambda engine: engine.reads.rounds,
     ),
-    ("snapshots_made", "Local snapshots made.", lambda engine: engine.compaction.made),
-    ("snapshot_failures", "Attempts to make one that failed.", lambda engine: engine.compaction.failures),
+    ("snapshots_made", "Local snapshots taken.", lambda engine: engine.compaction.made),
+    (
+        "snapshot_failures",
+        "Failed attempts to take a local snapshot.",
+        lambda engine: engine.compaction.failures,
+    ),
     (
         "snapshots_installed",
-        "Snapshots taken over from a leader.",
+        "Snapshots received from a leader.",
         lambda engine: engine.catch_up.installed,
     ),
 )
@@ -133,24 +141,24 @@ _COUNTERS: Numbers = (
 def shell_samples(measures: Measures) -> Samples:
     yield Sample(
         "leader_changes",
-        "Times that another leader or term followed.",
+        "New leaders, or new terms of the same leader.",
         measures.leader_changes,
         {},
         counter=True,
     )
-    yield Distribution("journal_sync_seconds", "fdatasync of one group commit.", measures.sync_seconds)
-    yield Distribution("journal_sync_bytes", "Bytes of one group commit.", measures.sync_bytes)
+    yield Distribution("journal_sync_seconds", "Duration of one journal fdatasync.", measures.sync_seconds)
+    yield Distribution("journal_sync_bytes", "Size of one synced journal write.", measures.sync_bytes)
     yield Distribution(
-        "loop_late_seconds", "How late the 20 ms timer of the loop was.", measures.late_seconds
+        "loop_late_seconds",
+        "Delay of a 20 ms timer. A blocked event loop delays every request.",
+        measures.late_seconds,
     )
     yield Sample(
-        "gc_seconds", "Time that the garbage collector held.", measures.collector_seconds, {}, counter=True
+        "gc_seconds", "Time spent in garbage collection.", measures.collector_seconds, {}, counter=True
     )
     for generation, known in enumerate(gc.get_stats()):
         labels = {"generation": str(generation)}
-        yield Sample(
-            "gc_collections", "Of the garbage collector.", known["collections"], labels, counter=True
-        )
+        yield Sample("gc_collections", "Garbage collections.", known["collections"], labels, counter=True)
 
 
 def membership_samples(known: NodeStatus) -> Samples:
@@ -158,24 +166,29 @@ def membership_samples(known: NodeStatus) -> Samples:
     for peer in known.peers:
         roles["learner" if peer.role == "learner" else "voter"] += 1
     for role, count in roles.items():
-        yield Sample("members", "Members of the cluster.", float(count), {"role": role})
-    help = "More voters that may fail, by what the leader hears; below 0 there is no quorum."
+        yield Sample("members", "Number of voters and learners.", float(count), {"role": role})
+    help = "How many more voters may fail. Below 0 there is no quorum."
     yield Sample("failures_tolerated", help, float(known.quorum.tolerance), {})
     for role in ("leader", "follower", "candidate", "learner"):
-        yield Sample("role", "1 for the role that this node has.", float(known.role == role), {"role": role})
+        yield Sample("role", "1 for this node's role.", float(known.role == role), {"role": role})
     for peer in known.peers:
         labels = {"peer": peer.name}
         if peer.name != known.name:
-            yield Sample("peer_reachable", "1 where a member is reachable.", float(peer.reachable), labels)
+            yield Sample(
+                "peer_reachable",
+                "1 if the member is connected and responds to the leader.",
+                float(peer.reachable),
+                labels,
+            )
         if peer.lag is not None:
             yield Sample(
-                "peer_lag", "Entries that a member is behind; known to the leader.", peer.lag, labels
+                "peer_lag", "Entries that the member lacks. Only the leader reports this.", peer.lag, labels
             )
         if peer.match_index is not None:
-            help = "A member's disk has the log up to there; known to the leader."
+            help = "Last index on the member's disk. Only the leader reports this."
             yield Sample("peer_match_index", help, peer.match_index, labels)
         if peer.last_contact_ms is not None:
-            help = "Since the last authenticated message of a member."
+            help = "Time since the member's last message."
             yield Sample("peer_contact_seconds", help, peer.last_contact_ms / 1000, labels)
 
 
@@ -183,19 +196,19 @@ def link_samples(links: Iterable[tuple[str, float | None, int]]) -> Samples:
     """Yields the metrics of the peer connections, given the output of `Transport.links`."""
     for peer, seconds, backlog in links:
         labels = {"peer": peer}
-        help = "Bytes for a member that the kernel has not taken yet."
+        help = "Bytes queued for the member."
         yield Sample("peer_backlog_bytes", help, float(backlog), labels)
         if seconds is not None:
-            help = "The network's round trip to a member: the least of the last five minutes."
+            help = "Shortest network round trip to the member in the last five minutes."
             yield Sample("peer_round_trip_seconds", help, seconds, labels)
 
 
 def disk_samples(data_dir: Path) -> Samples:
     free, total = disk_room(data_dir)
     if free is not None and total is not None:
-        help = "What the node may still write in the file system of its data directory."
+        help = "Free space in the data directory's file system."
         yield Sample("disk_free_bytes", help, float(free), {})
-        yield Sample("disk_bytes", "The size of that file system.", float(total), {})
+        yield Sample("disk_bytes", "Size of the data directory's file system.", float(total), {})
 
 
 def disk_room(data_dir: Path) -> tuple[int, int] | tuple[None, None]:

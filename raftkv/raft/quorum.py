@@ -25,16 +25,18 @@ def quorum_index(matches: Collection[int]) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Quorum:
-    """`quorum` of the `voters` must respond, `reachable` of them do, and `tolerance` more may fail.
-
-    A negative tolerance means that the quorum is lost.
-    """
+    """The members, and how many of them may fail."""
 
     voters: tuple[str, ...]
+    """The names of the voters."""
     learners: tuple[str, ...]
+    """The names of the learners."""
     quorum: int
+    """How many voters must respond."""
     reachable: int
+    """How many voters do respond."""
     tolerance: int
+    """How many more voters may fail. Below 0 the quorum is lost."""
 
 
 def quorum_of(voters: Sequence[str], learners: Sequence[str], reachable: Collection[str]) -> Quorum:

@@ -32,117 +32,152 @@ class Leadership:
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """A member of the cluster as this node sees it. The node itself is one of them.
-
-    `match_index` and `lag`, the number of entries that the member lacks, are None except on the leader.
-    `reachable` means that this node is connected to it and that it responds to the leader or, without one, to
-    this node. `last_contact_ms` is None if no message has arrived from it since startup. `old_secret` means
-    that a connection with it does not use the newest secret. `client_url_error` says why requests cannot be
-    forwarded to it although it is connected.
-    """
+    """A member of the cluster, as this node sees it. The node itself is one of them."""
 
     name: str
+    """The member's name."""
     peer: str
+    """Its address for other members."""
     client_url: str
+    """Its URL for clients."""
     role: Role
+    """Its role."""
     match_index: int | None
+    """The last index on its disk. Only the leader knows this."""
     lag: int | None
+    """The number of entries that it lacks. Only the leader knows this."""
     reachable: bool
+    """It is connected to this node, and responds to the leader or, without one, to this node."""
     last_contact_ms: int | None
+    """The time since its last message, or None if there was none since startup."""
     old_secret: bool = False
+    """A connection to it does not use the newest secret."""
     client_url_error: str = ""
+    """Why requests can't be forwarded to it. Checked every 15 s, except with `--route redirect`."""
 
 
 @dataclass(frozen=True, slots=True)
 class JournalStatus:
-    """Indexes are inclusive, and `bytes` is the size of all segments on disk.
-
-    `disk_free_bytes` and `disk_bytes` describe the file system, and are None if it could not be queried.
-    """
+    """The log on this node's disk."""
 
     first_index: int
+    """The first entry in the journal. Older ones are in the snapshot."""
     last_index: int
+    """The last entry in the journal."""
     last_term: int
+    """The term of the last entry."""
     durable_index: int
+    """The last entry that is synced."""
     bytes: int
+    """The size of all segments, which falls after each snapshot."""
     segments: int
+    """The number of segment files."""
     sync_ms_last: float | None = None
+    """The duration of the last fdatasync."""
     disk_free_bytes: int | None = None
+    """The free space of its file system, or None if unknown."""
     disk_bytes: int | None = None
+    """The size of its file system, or None if unknown."""
 
 
 @dataclass(frozen=True, slots=True)
 class SnapshotStatus:
-    """The latest local snapshot. `id` is None before the first.
-
-    `state` is the current activity, and `failures_in_row` counts the failed attempts since the last success.
-    """
+    """The newest local snapshot."""
 
     id: str | None
+    """Its ID, or None before the first snapshot."""
     index: int
+    """The last log entry that it covers."""
     term: int
+    """The term of that entry."""
     bytes: int
+    """Its size."""
     state: Literal["idle", "writing", "sending", "installing"] = "idle"
+    """`idle`, `writing`, `sending` to a follower, or `installing` from the leader."""
     store: str = ""
+    """Its directory."""
     failures_in_row: int = 0
+    """Failed attempts since the last success."""
 
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """An alarm: at `index`, this node's state hash differed from its leader's. Hashes are in hex."""
+    """A difference between this node's state hash and its leader's."""
 
     index: int
+    """The log index at which they differed."""
     hash: str
+    """This node's hash, in hex."""
     leaders_hash: str
+    """The leader's hash, in hex."""
     leader: str
+    """The leader's name."""
 
 
 @dataclass(frozen=True, slots=True)
 class AgreementStatus:
-    """`hash` is the state hash at the applied index, or "" if it is unknown.
-
-    It was last compared with the leader's at `checked_index`, which is 0 on the leader itself.
-    """
+    """The comparison of this node's data with the leader's."""
 
     hash: str = ""
+    """The state hash at the applied index, or empty if unknown. Nodes at the same index have the same one."""
     checked_index: int = 0
+    """The index of the last comparison. It is 0 on the leader."""
     checks: int = 0
+    """The number of comparisons."""
     mismatches: int = 0
+    """The number of comparisons that failed."""
     divergence: Divergence | None = None
+    """Only the first one is kept. None without any."""
 
 
 @dataclass(frozen=True, slots=True)
 class NodeStatus:
-    """The status of one node.
-
-    `ready_reason` says what is missing, and is "" if the node is `ready`. `quorum` describes who responds to
-    the leader, so it is the same on all of its followers. `cluster_secrets` counts the accepted secrets, and
-    exceeds 1 during a rotation. `disk_key` identifies the key that encrypts the data directory, or is None
-    without encryption.
-    """
+    """The status of one node."""
 
     name: str
+    """The node's name."""
     cluster_id: str
+    """The cluster's ID, or empty until the cluster has formed."""
     role: Role
+    """`leader`, `follower`, `candidate` or `learner`."""
     term: int
+    """The Raft term. If it keeps rising, look for slow disks, long pauses or short election timeouts."""
     leader: str | None
+    """The leader's name, or None if unknown."""
     leader_url: str | None
+    """The leader's client URL, or None if unknown."""
     commit_index: int
+    """The last entry known to be committed."""
     applied_index: int
+    """The last entry applied to this node's data."""
     journal: JournalStatus
     snapshot: SnapshotStatus
     peers: tuple[PeerStatus, ...]
+    """There is one entry per member."""
     quorum: Quorum
+    """It describes who responds to the leader, so it is the same on all of its followers."""
     ready: bool
+    """The node can serve linearizable reads."""
     ready_reason: str
-    started: bool = True  # recovered, formed, and once ready
+    """Why the node is not ready, or empty."""
+    started: bool = True
+    """The node has been ready once."""
     draining: bool = False
-    protocol_level: int = 0  # of the cluster; 0 before it has formed
+    """The node is stopping."""
+    protocol_level: int = 0
+    """The cluster's protocol level, or 0 until it has formed."""
     agreement: AgreementStatus = AgreementStatus()
-    archive: ArchiveStatus | None = None  # None: no store is configured
-    log_archive: LogArchiveStatus | None = None  # None: no store, or an interval of 0
-    drill: DrillStatus | None = None  # None: without --drill-interval
-    scrub: ScrubStatus | None = None  # None without values in the store
-    mirror: MirrorStatus | None = None  # None without --mirror
+    archive: ArchiveStatus | None = None
+    """None without `--snapshots`."""
+    log_archive: LogArchiveStatus | None = None
+    """None without `--snapshots`, or with `--archive-interval 0`."""
+    drill: DrillStatus | None = None
+    """None without `--drill-interval`."""
+    scrub: ScrubStatus | None = None
+    """None without values in the store."""
+    mirror: MirrorStatus | None = None
+    """None without `--mirror`."""
     cluster_secrets: int = 1
+    """The number of accepted secrets, which exceeds 1 during a rotation."""
     disk_key: str | None = None
+    """The ID of the key that encrypts the data directory, or None without encryption."""

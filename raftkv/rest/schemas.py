@@ -331,45 +331,52 @@ class Health(TypedDict):
 
 
 class Room(TypedDict):
+    """The resources that writes need."""
+
     refusing: Annotated[
         list[Resource],
         doc("The exhausted resources that block writes that add data.", []),
     ]
     quota_bytes: Annotated[Count, doc("The maximum of `bytes`. 0 means no quota.", 0)]
-    disk_free_bytes: Annotated[Count | None, example(60 << 30)]
-    disk_free_bytes_min: Annotated[Count, example(64 << 20)]
-    memory_available_bytes: Annotated[Count | None, example(8 << 30)]
-    memory_available_bytes_min: Annotated[Count, example(64 << 20)]
-    memory_resident_bytes: Annotated[Count | None, example(150 << 20)]
+    disk_free_bytes: Annotated[Count | None, doc("The free disk space.", 60 << 30)]
+    disk_free_bytes_min: Annotated[Count, doc("The disk space that must stay free.", 64 << 20)]
+    memory_available_bytes: Annotated[Count | None, doc("The available memory.", 8 << 30)]
+    memory_available_bytes_min: Annotated[Count, doc("The memory that must stay available.", 64 << 20)]
+    memory_resident_bytes: Annotated[Count | None, doc("The node's resident memory.", 150 << 20)]
 
 
 class Certificate(TypedDict):
-    use: str
-    names: list[str]
-    not_after: str
-    seconds_left: int
+    use: Annotated[str, doc("What the certificate is used for.")]
+    names: Annotated[list[str], doc("The names in it.")]
+    not_after: Annotated[str, doc("When it expires.")]
+    seconds_left: Annotated[int, doc("The time until it expires.")]
 
 
 class Security(TypedDict):
+    """TLS and authentication."""
+
     tls: Annotated[bool, doc("Whether the API port uses TLS.")]
     peer_tls: Annotated[bool, doc("Whether the Raft port uses TLS.")]
-    auth: Annotated[str, example("off")]
-    certificates: Annotated[list[Certificate], example([])]
-    reload_problems: Annotated[list[str], example([])]
+    auth: Annotated[str, doc("Whether clients need tokens.", "off")]
+    certificates: Annotated[list[Certificate], doc("The certificates in use.", [])]
+    reload_problems: Annotated[list[str], doc("Why changed certificate or secret files were not loaded.", [])]
 
 
-class ServiceStatus(_AtRevision):
+class ServiceStatus(TypedDict):
     """The part of `/v1/status` that is not about Raft."""
 
-    time: Annotated[float, doc("This node's clock, in Unix seconds.", 1763920702.4)]
-    alarms: Annotated[list[Alarm], example([])]
+    revision: Annotated[Count, doc("The latest applied revision.", 57)]
+    time: Annotated[
+        float, doc("This node's clock, in Unix seconds. No guarantee depends on it.", 1763920702.4)
+    ]
+    alarms: Annotated[list[Alarm], doc("There is one entry per raised alarm.", [])]
     room: Room
     security: Security
-    keys: Annotated[Count, example(50)]
-    bytes: Annotated[Count, example(50_163)]
-    version: Annotated[str, example("1.2.3")]
+    keys: Annotated[Count, doc("The number of keys.", 50)]
+    bytes: Annotated[Count, doc("The size of the data in memory.", 50_163)]
+    version: Annotated[str, doc("The release.", "1.2.3")]
     workers: Annotated[Count, doc("The number of worker processes.", 0)]
-    acknowledged_means: Annotated[str, example(ACKNOWLEDGED_MEANS)]
+    acknowledged_means: Annotated[str, doc("What a successful write guarantees.", ACKNOWLEDGED_MEANS)]
 
 
 class Limit(TypedDict):

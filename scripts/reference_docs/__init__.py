@@ -1,15 +1,16 @@
-"""What the documentation takes from the code: the command line, the HTTP interface, the table of settings.
+"""Generates the reference pages: the command line, the HTTP API, the settings, the status and the metrics.
 
-They are kept in docs/, so that they can be read without building anything; a test compares them with what
-this makes, and `scripts/docs write` writes them.
+The pages are committed, so that they can be read without building anything. `scripts/docs write` writes them,
+and a test checks that they are current.
 """
 
 from __future__ import annotations
 
 import copy
 import json
+import re
 from collections import Counter
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import groupby
 from pathlib import Path
 from typing import Any
@@ -19,9 +20,12 @@ import click
 from cluster.cli import cli
 from cluster.commands.connection import EXIT_CODES_HELP
 from raftkv.api.routes import EVERYWHERE
+from raftkv.api.telemetry.alarms import ALARMS
 from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
 from raftkv.rest.openapi import STATUS_BY_CODE, document
 from raftkv.wire.responses import JSON, NDJSON
+from scripts.reference_docs.metrics import PROCESS_METRICS, metrics
+from scripts.reference_docs.status import Field, fields
 
 DOCS = Path(__file__).parents[2] / "docs"
 WIDTH = 100
@@ -31,7 +35,13 @@ NOTE = "<!-- Made from the code by `scripts/docs write`: change it there. -->"
 
 def pages() -> dict[str, str]:
     """Every page that is made, by its file's name."""
-    return {"api.md": api_page(), "cli.md": cli_page(), "configuration.md": configuration_page()}
+    return {
+        "api.md": api_page(),
+        "cli.md": cli_page(),
+        "configuration.md": configuration_page(),
+        "metrics.md": metrics_page(),
+        "status.md": status_page(),
+    }
 
 
 def write() -> None:
@@ -55,6 +65,59 @@ def configuration_page() -> str:
         )
         parts += [f"### {group}", _table(("flag", "default", "value", "description"), rows)]
     return "\n\n".join(parts) + "\n"
+
+
+def metrics_page() -> str:
+    rows = (
+        (f"`{each.name}`", each.kind, ", ".join(each.labels), _with_code_spans(each.help))
+        for each in metrics()
+    )
+    parts = [
+        "# Metrics",
+        NOTE,
+        "`GET /metrics` returns these in Prometheus' text format. A metric is absent on nodes whose role or "
+        "settings it does not apply to. [Alerts](operations.md) has rules and a dashboard.",
+        _table(("name", "type", "labels", "description"), rows),
+        "The standard process metrics cover the main process only: "
+        + ", ".join(f"`{name}`" for name in PROCESS_METRICS)
+        + ". "
+        "Nodes also export some of [etcd's metrics](etcd.md).",
+    ]
+    return "\n\n".join(parts) + "\n"
+
+
+def _with_code_spans(help: str) -> str:
+    return re.sub(r"--[\w-]+|\w+_\w+", r"`\g<0>`", help)
+
+
+def status_page() -> str:
+    top = fields()
+    parts = [
+        "# Status and alarms",
+        NOTE,
+        "`GET /v1/status` returns one node's view, and works without a leader. `raftkv status` shows it "
+        "for all nodes.",
+        _field_table(field for field in top if not field.members),
+    ]
+    for field in top:
+        if field.members:
+            parts += [f"## `{field.path}`", field.description, _field_table(_flattened(field.members))]
+    parts += [
+        "## Alarm names",
+        "Alarms appear in `alarms`, and as the metric `raftkv_alarm`. See [alerts](operations.md).",
+        _table(("alarm", "description"), ((f"`{name}`", text) for name, text in ALARMS.items())),
+    ]
+    return "\n\n".join(parts) + "\n"
+
+
+def _flattened(members: Iterable[Field]) -> Iterator[Field]:
+    for field in members:
+        yield field
+        yield from _flattened(field.members)
+
+
+def _field_table(shown: Iterable[Field]) -> str:
+    return _table(("field", "description"), ((f"`{each.path}`", each.description) for each in shown))
 
 
 # --- the command line ------------------------------------------------------------------------------------

@@ -21,8 +21,8 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from cluster.local import LocalCluster, find_base_port
 from raftkv.client import SyncClient
+from scripts.reference_docs.metrics import PROCESS_METRICS, metrics
 from tests.unit.test_alerts import MONITORING, RULES
-from tests.unit.test_docs import READING
 
 DASHBOARD = json.loads((MONITORING / "dashboard.json").read_text())
 PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
@@ -72,11 +72,10 @@ OF_WORKERS = {"raftkv_workers", "raftkv_worker_restarts_total", "raftkv_workers_
 
 
 def documented() -> set[str]:
-    section = READING.partition("## `GET /metrics`")[2].partition("## Alarms")[0]
-    return set(re.findall(r"`(raftkv_\w+)(?:\{[\w,]+\})?`", section))
+    return {metric.name for metric in metrics()} | set(PROCESS_METRICS)
 
 
-def test_reading_a_node_lists_exactly_what_nodes_expose(nodes: LocalCluster) -> None:
+def test_the_reference_lists_exactly_what_nodes_expose(nodes: LocalCluster) -> None:
     leader = nodes.wait_leader()
     with SyncClient(nodes.api_urls(), tls=nodes.client_tls) as client:
         client.put("a", b"1")

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 import ast
-import dataclasses
 import re
+from collections import Counter
 from pathlib import Path
-from typing import Any
 
 import pytest
 
 from raftkv import errors
-from raftkv.api.telemetry.alarms import ALARMS
-from raftkv.raft import status
+from scripts.reference_docs.metrics import metrics
+from scripts.reference_docs.status import fields
 
 ROOT = Path(__file__).parents[2]
 PAGES = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted((ROOT / "docs").glob("*.md"))]
@@ -58,17 +57,20 @@ def test_troubleshooting_explains_everything_that_stops_a_node() -> None:
     assert {code for code in fatal_codes() if f"`{code}`" not in TROUBLESHOOTING} == set()
 
 
-@pytest.mark.parametrize(
-    "shape",
-    [status.NodeStatus, status.JournalStatus, status.SnapshotStatus, status.PeerStatus, status.ArchiveStatus],
-)
-def test_reading_a_node_explains_every_field(shape: Any) -> None:
-    missing = [field.name for field in dataclasses.fields(shape) if f"`{field.name}`" not in READING]
-    assert not missing, f"docs/reading-a-node.md says nothing of {shape.__name__}: {missing}"
+def test_every_field_of_the_status_has_a_description() -> None:
+    pending, described = fields(), {}
+    while pending:
+        field = pending.pop()
+        described[field.path] = field.description
+        pending += field.members
+    assert {"revision", "peers.lag", "agreement.divergence.index"} <= described.keys()
+    assert [path for path, description in described.items() if not description] == []
 
 
-def test_reading_a_node_explains_every_alarm() -> None:
-    assert {name for name in ALARMS if f"`{name}`" not in READING} == set()
+def test_every_metric_has_one_description() -> None:
+    names = Counter(metric.name for metric in metrics())
+    assert {"raftkv_term", "raftkv_campaigns_total", "raftkv_http_request_seconds"} <= names.keys()
+    assert [name for name, count in names.items() if count > 1] == []
 
 
 def log_events() -> set[str]:

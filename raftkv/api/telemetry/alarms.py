@@ -18,35 +18,41 @@ from raftkv.raft.status import NodeStatus
 DISK_RESERVE_BYTES = 256 << 20
 QUOTA_SHARE_MAX = 0.85
 
-ALARMS = (
-    "no_leader",
-    "client_url_failing",
-    "state_diverged",
-    "disk_low",
-    "no_room",
-    "quota_near",
-    "history_cut",
-    "snapshot_failing",
-    "archive_failing",
-    "log_archive_failing",
-    "log_archive_gap",
-    "drill_failing",
-    "values_lost",
-    "scrub_failing",
-    "mirror_failing",
-    "certificate_expiring",
-    "certificate_reload_failing",
-    "issuer_failing",
-    "audit_failing",
-)
+ALARMS = {
+    "no_leader": "No leader is known. The detail names the unreachable members if they are a majority.",
+    "client_url_failing": "Requests can't be forwarded to a member.",
+    "state_diverged": "This node's data differs from the leader's.",
+    "disk_low": "The disk may not hold the next snapshot.",
+    "no_room": "The leader rejects writes that add data.",
+    "quota_near": "The data exceeds 85% of `--quota-bytes`; large writes may already fail.",
+    "history_cut": (
+        "The history reached its limit before a client compacted it, so lists and watches may fail."
+    ),
+    "snapshot_failing": "The last local snapshot failed, so the journal grows.",
+    "archive_failing": "The last snapshot could not be sent to the store.",
+    "log_archive_failing": "The log could not be sent to the store.",
+    "log_archive_gap": "The store lacks a part of the log and has no newer snapshot yet.",
+    "drill_failing": "A restore drill failed, so the backup may not be restorable.",
+    "values_lost": "An object of values is missing or damaged, and could not be repaired.",
+    "scrub_failing": "The values in the store can't be checked.",
+    "mirror_failing": "The mirror can't be updated.",
+    "certificate_expiring": (
+        "A certificate has less than 14 days left, or if short-lived, a quarter of its life."
+    ),
+    "certificate_reload_failing": "The certificate files are invalid, so the node would not restart.",
+    "issuer_failing": "An `--issuer`'s keys can't be fetched; cached keys stay in use.",
+    "audit_failing": "The audit file can't be written.",
+}
 
 
 @dataclass(frozen=True, slots=True)
 class Alarm:
-    """`name` is one of `ALARMS`; `detail` a sentence."""
+    """A problem that needs an operator."""
 
     name: str
+    """Which alarm this is."""
     detail: str
+    """The cause, in one sentence."""
 
 
 def alarms(

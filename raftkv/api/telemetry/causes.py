@@ -60,8 +60,9 @@ class Causes:
         for cause, count in self._requests.items():
             continued = self._continued.get(cause)
             if continued is None or count - continued >= SHOWN_FROM:
-                labels = dict(zip(("caller", "prefix"), cause, strict=True))
-                yield Sample("requests_by_cause", "Requests, estimated.", float(count), labels, counter=True)
+                help = "Requests of the top 50 sources by token and key prefix, estimated by sampling."
+                labels = {"caller": cause[0], "prefix": cause[1]}
+                yield Sample("requests_by_cause", help, float(count), labels, counter=True)
 
 
 def prefix_of(key: bytes) -> str:

@@ -46,42 +46,50 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     known: NodeStatus = service.consensus.status()
     machine = service.machine
     numbers: list[tuple[str, str, float]] = [
-        ("term", "Raft term.", known.term),
-        ("is_leader", "1 where this node leads.", known.role == "leader"),
-        ("has_leader", "1 where this node knows a leader.", known.leader is not None),
-        ("ready", "1 where the node says it is ready.", known.ready),
-        ("commit_index", "Index of the last committed entry.", known.commit_index),
+        ("term", "The current Raft term.", known.term),
+        ("is_leader", "1 if this node is the leader.", known.role == "leader"),
+        ("has_leader", "1 if this node knows a leader.", known.leader is not None),
+        ("ready", "1 if this node can serve linearizable reads.", known.ready),
+        ("commit_index", "Index of the last entry known to be committed.", known.commit_index),
         ("applied_index", "Index of the last applied entry.", known.applied_index),
-        ("revision", "Revision of the store.", machine.revision),
-        ("keys", "Keys in the store.", machine.keys),
-        ("store_bytes", "Bytes of keys and values.", machine.bytes),
-        ("idempotency_records", "Outcomes of keyed writes that are kept.", machine.idempotency_records),
-        ("idempotency_bytes", "Bytes that they take.", machine.idempotency_bytes),
-        ("history_oldest_revision", "The oldest revision that can still be read.", machine.history.floor),
-        ("history_changes", "Changes that are kept.", machine.history.count),
-        ("history_bytes", "Bytes that they take.", machine.history.bytes_kept),
-        ("leases", "Leases, those of single keys among them.", machine.leases.count),
+        ("revision", "The latest applied revision.", machine.revision),
+        ("keys", "Number of keys.", machine.keys),
+        ("store_bytes", "Size of the keys and values in memory.", machine.bytes),
+        (
+            "idempotency_records",
+            "Number of stored outcomes of writes with an idempotency key.",
+            machine.idempotency_records,
+        ),
+        (
+            "idempotency_bytes",
+            "Size of the stored outcomes. Near --idempotency-bytes-max, keyed writes get 429.",
+            machine.idempotency_bytes,
+        ),
+        ("history_oldest_revision", "The oldest revision that can be read.", machine.history.floor),
+        ("history_changes", "Number of past changes that can be read and watched.", machine.history.count),
+        ("history_bytes", "Size of the history of changes.", machine.history.bytes_kept),
+        ("leases", "Number of leases, including those of single keys.", machine.leases.count),
         ("watches", "Watches on this node.", service.watches.count),
-        ("journal_first_index", "First entry of the journal.", known.journal.first_index),
-        ("journal_last_index", "Last entry of the journal.", known.journal.last_index),
-        ("journal_durable_index", "Last entry that is synced.", known.journal.durable_index),
-        ("journal_bytes", "Bytes of the journal on disk.", known.journal.bytes),
-        ("journal_segments", "Segments of the journal.", known.journal.segments),
+        ("journal_first_index", "Index of the journal's first entry.", known.journal.first_index),
+        ("journal_last_index", "Index of the journal's last entry.", known.journal.last_index),
+        ("journal_durable_index", "Index of the last synced entry.", known.journal.durable_index),
+        ("journal_bytes", "Size of the journal on disk.", known.journal.bytes),
+        ("journal_segments", "Number of journal segments.", known.journal.segments),
         ("snapshot_index", "Index of the newest local snapshot.", known.snapshot.index),
-        ("snapshot_bytes", "Bytes of the newest local snapshot.", known.snapshot.bytes),
+        ("snapshot_bytes", "Size of the newest local snapshot.", known.snapshot.bytes),
         (
             "state_diverged",
-            "1 where this node's state was found to differ from its leader's.",
+            "1 if this node's state hash has differed from the leader's.",
             known.agreement.divergence is not None,
         ),
-        ("state_hash_checked_index", "Where it was last compared.", known.agreement.checked_index),
-        ("writes_in_flight", "Writes that wait for their commit.", service.writes.in_flight),
-        ("write_bytes_in_flight", "Bytes of those.", service.writes.bytes_in_flight),
-        ("reads_in_flight", "Reads that wait for their read index.", service.reads.in_flight),
-        ("exports", "Exports under way.", service.exports.count),
+        ("state_hash_checked_index", "Index of the last comparison.", known.agreement.checked_index),
+        ("writes_in_flight", "Writes waiting to be committed.", service.writes.in_flight),
+        ("write_bytes_in_flight", "Size of the writes in flight.", service.writes.bytes_in_flight),
+        ("reads_in_flight", "Reads waiting for their read index.", service.reads.in_flight),
+        ("exports", "Exports in progress.", service.exports.count),
         (
             "staleness_seconds",
-            "Since the last contact with a leader.",
+            "Time since the last contact with a leader.",
             service.consensus.staleness_ms() / 1000,
         ),
     ]
@@ -89,7 +97,11 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
         yield Sample(name, help, float(value), {})
     missing = readiness_problem(known, lacks_token=service.lacks_token)
     for reason in MISSING:
-        help = "1 for what keeps this node from being ready."
+        help = (
+            "1 for the reason why this node is not ready: stopping, other_members (the cluster has not "
+            "formed), leader (none is known), catching_up, disk (it hangs), first_token, or leader_url "
+            "(requests can't be forwarded)."
+        )
         yield Sample("not_ready", help, float(reason == missing), {"reason": reason})
     if known.log_archive is not None:
         yield from _log_archive_samples(known.log_archive)
@@ -101,9 +113,15 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
         yield from _scrub_samples(known.scrub)
     if known.mirror is not None and known.mirror.lag_s is not None:
         yield Sample("mirror_lag_seconds", "How far the mirror is behind the store.", known.mirror.lag_s, {})
-    yield Sample("info", "Who this is, and of which release.", 1.0, info_labels(known, version))
+    labels = {
+        "node": known.name,
+        "cluster_id": known.cluster_id,
+        "version": version,
+        "python": platform.python_version(),
+    }
+    yield Sample("info", "Always 1. The labels identify the node and its release.", 1.0, labels)
     for what in ("tls", "peer_tls", "auth"):
-        help = "1 where it is on: TLS for clients, between members, and tokens."
+        help = "1 if tls, peer_tls or auth is on."
         yield Sample("security_on", help, float(what not in security.off), {"what": what})
     refusing = service.capacity.refusing(machine.bytes)
     yield from capacity_samples(service.capacity, refusing)
@@ -111,20 +129,23 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     found = alarms(known, machine.bytes, security, refusing, quota_bytes, audit.failure, machine)
     raised = {alarm.name for alarm in found}
     for name in ALARMS:
-        help = "1 where the node says that something needs a person, by what."
+        help = "1 while this alarm is raised."
         yield Sample("alarm", help, float(name in raised), {"alarm": name})
     checks = known.agreement
-    yield Sample("state_hash_checks", "Comparisons with the leader.", checks.checks, {}, counter=True)
-    yield Sample("state_hash_mismatches", "Those that differed.", checks.mismatches, {}, counter=True)
-
-
-def info_labels(known: NodeStatus, version: str) -> dict[str, str]:
-    return {
-        "node": known.name,
-        "cluster_id": known.cluster_id,
-        "version": version,
-        "python": platform.python_version(),
-    }
+    yield Sample(
+        "state_hash_checks",
+        "Comparisons of this node's state hash with the leader's.",
+        checks.checks,
+        {},
+        counter=True,
+    )
+    yield Sample(
+        "state_hash_mismatches",
+        "Comparisons in which the state hashes differed. This must be 0.",
+        checks.mismatches,
+        {},
+        counter=True,
+    )
 
 
 def readiness_problem(known: NodeStatus, *, lacks_token: bool) -> str | None:
@@ -147,23 +168,26 @@ def http_samples(counts: HttpCounts) -> Iterable[Sample]:
     gauges: list[tuple[str, str, float]] = [
         (
             "http_requests_in_flight",
-            "Requests in flight.",
+            "Requests in progress.",
             counts.requests_in_flight,
         ),
-        ("http_connections", "Connections of clients.", counts.connections_open),
+        ("http_connections", "Open client connections, plus HTTP/2 requests.", counts.connections_open),
     ]
     for name, help, value in gauges:
         yield Sample(name, help, float(value), {})
     counters: list[tuple[str, str, float]] = [
-        ("http_connections_accepted", "Connections that clients made.", counts.connections_accepted),
-        ("http_received_bytes", "From clients, heads and bodies.", counts.bytes_received),
-        ("http_sent_bytes", "To clients, heads and bodies.", counts.bytes_sent),
+        ("http_connections_accepted", "Client connections accepted.", counts.connections_accepted),
+        ("http_received_bytes", "Bytes received from clients, including headers.", counts.bytes_received),
+        ("http_sent_bytes", "Bytes sent to clients, including headers.", counts.bytes_sent),
         ("http_slow", "Requests that took --slow-request-ms or longer.", counts.requests.slow),
     ]
     for name, help, value in counters:
         yield Sample(name, help, float(value), {}, counter=True)
     for method in FORWARDED_METHODS:
-        help = "Requests that were sent on to the leader, which counts them too."
+        help = (
+            "Requests relayed whole, such as membership changes. The leader counts them too, so subtract "
+            "them from sums."
+        )
         count = counts.forwarded.get(method, 0)
         yield Sample("http_forwarded", help, float(count), {"method": method}, counter=True)
 
@@ -171,16 +195,16 @@ def http_samples(counts: HttpCounts) -> Iterable[Sample]:
 def tls_samples(security: Security) -> Iterable[Sample]:
     for port in security.ports:
         for each in port.certificates:
-            help = "Seconds until the certificate expires; below 0 it has."
+            help = "Time until the certificate expires, negative once it has."
             yield Sample("tls_certificate_expiry_seconds", help, each.seconds_left(), {"use": each.use})
     for files in security.watched:
-        help = "1 where the files on disk are wrong and the old ones serve."
+        help = "1 while the files on disk are invalid. The port 'secret' is --secret-file."
         yield Sample("tls_reload_failing", help, float(bool(files.problem)), {"port": files.use})
     for port in security.ports:
         at = {"port": port.use}
-        yield Sample("tls_reloads", "Certificates and keys read again.", port.reloads, at, counter=True)
+        yield Sample("tls_reloads", "Reloads of certificates and keys.", port.reloads, at, counter=True)
         yield Sample(
-            "tls_reload_failures", "Times that the files were wrong.", port.failures, at, counter=True
+            "tls_reload_failures", "Reloads that found invalid files.", port.failures, at, counter=True
         )
         yield Sample("tls_handshakes_refused", "TLS handshakes that failed.", port.refused, at, counter=True)
 
@@ -188,19 +212,23 @@ def tls_samples(security: Security) -> Iterable[Sample]:
 def _log_archive_samples(known: LogArchiveStatus) -> Iterable[Sample]:
     """`log_archive_lag_seconds` is how much would be lost if all disks failed."""
     gauges: list[tuple[str, str, float]] = [
-        ("log_archive_failing", "1 where the last attempt failed.", known.state == "failing"),
-        ("log_archive_lagging", "1 where it is behind or failing.", known.state in ("failing", "lagging")),
-        ("log_archive_index", "The log is in the store up to there.", known.index),
+        ("log_archive_failing", "1 if sending the log failed last time.", known.state == "failing"),
+        (
+            "log_archive_lagging",
+            "1 if the log in the store is behind or failing.",
+            known.state in ("failing", "lagging"),
+        ),
+        ("log_archive_index", "Index of the last log entry in the store.", known.index),
         ("log_archive_lag_entries", "Entries that are not in the store yet.", known.lag_entries),
-        ("log_archive_lag_seconds", "How long the oldest of those has waited.", known.lag_s),
+        ("log_archive_lag_seconds", "Age of the oldest entry that the store lacks.", known.lag_s),
     ]
     for name, help, value in gauges:
         yield Sample(name, help, float(value), {})
     counters: list[tuple[str, str, float]] = [
-        ("log_archive_ranges", "Ranges of the log sent.", known.ranges),
-        ("log_archive_bytes", "Bytes of those.", known.bytes),
-        ("log_archive_gaps", "Times that entries were compacted before they were sent.", known.gaps),
-        ("log_archive_failures", "Attempts that failed.", known.failures),
+        ("log_archive_ranges", "Log ranges sent to the store.", known.ranges),
+        ("log_archive_bytes", "Bytes of log sent to the store.", known.bytes),
+        ("log_archive_gaps", "Store outages that left revisions unrestorable.", known.gaps),
+        ("log_archive_failures", "Failed attempts to send the log.", known.failures),
     ]
     for name, help, value in counters:
         yield Sample(name, help, float(value), {}, counter=True)
@@ -211,10 +239,10 @@ def _archive_samples(known: ArchiveStatus) -> Iterable[Sample]:
     numbers = [
         (
             "archive_publishing",
-            "1 where this node publishes to the snapshot store.",
+            "1 if this node publishes snapshots to the store.",
             known.state != "standby",
         ),
-        ("archive_failing", "1 where its last attempt failed.", known.state == "failing"),
+        ("archive_failing", "1 if publishing a snapshot failed last time.", known.state == "failing"),
     ]
     for name, help, value in numbers:
         yield Sample(name, help, float(value), {})
@@ -224,11 +252,13 @@ def _archive_samples(known: ArchiveStatus) -> Iterable[Sample]:
         help = "Every moment since this Unix time can be restored."
         yield Sample("archive_restorable_since_timestamp_seconds", help, known.restorable_since, {})
     if known.seconds_last is not None:
-        yield Sample("archive_upload_seconds", "What the last upload took.", known.seconds_last, {})
+        yield Sample(
+            "archive_upload_seconds", "Duration of the last snapshot upload.", known.seconds_last, {}
+        )
     counts = [
         ("archive_uploads", "Snapshots published.", known.uploads),
-        ("archive_upload_bytes", "Bytes of those.", known.bytes),
-        ("archive_failures", "Attempts that failed.", known.failures),
+        ("archive_upload_bytes", "Bytes of snapshots published.", known.bytes),
+        ("archive_failures", "Failed attempts to publish a snapshot.", known.failures),
     ]
     for name, help, count in counts:
         yield Sample(name, help, float(count), {}, counter=True)
@@ -236,14 +266,14 @@ def _archive_samples(known: ArchiveStatus) -> Iterable[Sample]:
 
 def _drill_samples(known: DrillStatus) -> Iterable[Sample]:
     """Only the member that runs the drills knows more than their interval."""
-    yield Sample("drill_interval_seconds", "Time between two drills.", known.interval_s, {})
+    yield Sample("drill_interval_seconds", "Time between restore drills.", known.interval_s, {})
     if known.succeeded_at:
-        help = "When a drill last restored the backup; Unix time."
+        help = "Unix time of the last successful restore drill."
         yield Sample("drill_succeeded_timestamp_seconds", help, known.succeeded_at, {})
     if known.seconds_last is not None:
-        yield Sample("drill_seconds", "What the last drill took.", known.seconds_last, {})
-    yield Sample("drills", "Drills that restored the backup.", known.successes, {}, counter=True)
-    yield Sample("drill_failures", "Drills that failed.", known.failures, {}, counter=True)
+        yield Sample("drill_seconds", "Duration of the last restore drill.", known.seconds_last, {})
+    yield Sample("drills", "Successful restore drills.", known.successes, {}, counter=True)
+    yield Sample("drill_failures", "Failed restore drills.", known.failures, {}, counter=True)
 
 
 def _scrub_samples(known: ScrubStatus) -> Iterable[Sample]:
@@ -255,24 +285,26 @@ def _scrub_samples(known: ScrubStatus) -> Iterable[Sample]:
 
 def capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterable[Sample]:
     """Yields the quota and memory metrics. `node/measures.py` reports free disk space."""
-    yield Sample("quota_bytes", "What store_bytes may come to; 0: anything.", float(capacity.quota_bytes), {})
-    help = "What the process can have: the tightest limit of its control groups, or the machine's memory."
+    yield Sample(
+        "quota_bytes", "The limit on raftkv_store_bytes, or 0 for none.", float(capacity.quota_bytes), {}
+    )
+    help = "The memory limit of the container or systemd unit, or else the machine's memory."
     yield Sample("memory_limit_bytes", help, float(memory_limit()), {})
     available = capacity.reading.memory_available
     if available is not None:
         help = "Memory left before the system's or the container's limit."
         yield Sample("memory_available_bytes", help, float(available), {})
-    help = "1 where writes that grow would be refused, by what there is too little of."
+    help = "1 while writes that add data are rejected for lack of quota, disk or memory."
     for what in ("quota", "disk", "memory"):
         yield Sample("room_refusing", help, float(what in refusing), {"what": what})
-    help = "Writes that were refused for that."
+    help = "Writes rejected for lack of quota, disk or memory."
     yield Sample("room_refusals", help, float(capacity.refused), {}, counter=True)
 
 
 def access_samples(audit: Audit, tokens: int) -> Iterable[Sample]:
     """Yields the counts of tokens, denials and administrative requests."""
-    yield Sample("tokens", "Tokens that the cluster has.", float(tokens), {})
-    help = "Requests and lines of batches that were turned away, by why."
+    yield Sample("tokens", "Number of tokens.", float(tokens), {})
+    help = "Requests and batch lines that were denied."
     for code in DENIAL_CODES:
         yield Sample("auth_denials", help, float(audit.denials[code]), {"code": code}, counter=True)
-    yield Sample("admin_actions", "Requests of administrators.", float(audit.actions), {}, counter=True)
+    yield Sample("admin_actions", "Administrative requests.", float(audit.actions), {}, counter=True)
