@@ -13,6 +13,7 @@ from raftkv.backup.recovery import Target, recover
 from raftkv.backup.store import BackupStore
 from raftkv.client import SyncClient
 from tests.ceph import Ceph
+from tests.cluster.test_values_in_store import survives_a_crash_and_a_restore
 
 
 def log_archive(cluster: LocalCluster) -> dict[str, Any]:
@@ -61,3 +62,7 @@ def test_an_osd_that_is_away_delays_no_write_and_leaves_no_gap(tmp_path: Path, c
         bucket.close()
     keys = [item.key for item in recovered.machine.scan(b"", None, written + 1)]
     assert keys == [b"%06d" % number for number in range(written)]
+
+
+def test_values_in_the_store_survive_a_crash_and_a_restore(tmp_path: Path, ceph: Ceph) -> None:
+    survives_a_crash_and_a_restore(tmp_path, ceph.url(ceph.new_location()))

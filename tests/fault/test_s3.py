@@ -23,6 +23,7 @@ from raftkv.backup import s3 as s3_module
 from raftkv.backup.bucket_url import open_bucket
 from raftkv.backup.s3 import S3Bucket
 from raftkv.errors import ConfigError, StoreUnavailable
+from tests.cluster.test_values_in_store import survives_a_crash_and_a_restore
 from tests.s3 import KEY, SECRET, S3Server
 
 
@@ -289,3 +290,7 @@ def test_a_wrong_url_is_refused_and_not_repeated(url: str) -> None:
 def test_a_url_is_told_as_it_was_given() -> None:
     for url in ("s3://raftkv", "s3://raftkv/prod", "s3://my.bucket/a/b_c-1.x"):
         assert open_bucket(url, {}).url == open_bucket(url + "/", {}).url == url
+
+
+def test_values_in_the_store_survive_a_crash_and_a_restore(tmp_path: Path, s3: S3Server) -> None:
+    survives_a_crash_and_a_restore(tmp_path, s3.new_url())

@@ -1,0 +1,157 @@
+"""Real nodes with values in the store: reads, the mirror, repairs, restores and the commands for backups."""
+
+from __future__ import annotations
+
+import base64
+import io
+import json
+import random
+import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner, Result
+
+from cluster.cli import cli
+from cluster.local import LocalCluster, find_base_port
+from raftkv.client import SyncClient
+from tests.waiting import wait_until
+
+LARGE = random.Random(0).randbytes((4 << 20) + 5)
+COLD = {f"cold/{number:02}": random.Random(number).randbytes(20_000) for number in range(60)}
+# The cold values nearly fill this quota, so they leave memory although they are new.
+SMALL_MEMORY = ("--quota-bytes", "1400KiB")
+
+
+@contextmanager
+def running(
+    directory: Path, store: str, *arguments: str, base_port: int = 0
+) -> Iterator[tuple[LocalCluster, SyncClient]]:
+    arguments = ("--snapshots", store, "--values-in-store", *SMALL_MEMORY, *arguments)
+    base_port = base_port or find_base_port(1)
+    with LocalCluster(directory, nodes=1, base_port=base_port, extra_args=arguments) as cluster:
+        cluster.start_all()
+        cluster.wait_ready()
+        with SyncClient(cluster.api_urls(), timeout_s=60) as client:
+            yield cluster, client
+
+
+def command(*arguments: object, code: int = 0) -> Result:
+    result = CliRunner().invoke(cli, list(map(str, arguments)), catch_exceptions=False)
+    assert result.exit_code == code, result.output
+    return result
+
+
+def fill(client: SyncClient) -> None:
+    wait_until(lambda: client.status()["scrub"], "the cluster does not keep values in the store")
+    for key, value in COLD.items():
+        client.put(key, value)
+    client.put("large", io.BytesIO(LARGE))
+    wait_until(lambda: client.values_in_store()["store_bytes"] > len(LARGE), "no value has left memory")
+
+
+def check_values(client: SyncClient) -> None:
+    assert {item.key: item.value for item in client.list("cold/")} == COLD
+    with client.open("large") as file:
+        assert file.read() == LARGE
+
+
+def alarms(client: SyncClient) -> dict[str, Any]:
+    return {each["name"]: each["detail"] for each in client.status()["alarms"]}
+
+
+def survives_a_crash_and_a_restore(directory: Path, store: str) -> None:
+    """For the tests of each kind of store."""
+    with running(directory / "old", store) as (cluster, client):
+        fill(client)
+        client.create_snapshot()
+        cluster.kill_all()
+        cluster.start_all()
+        cluster.wait_ready()
+        check_values(client)
+    port, new = find_base_port(1), directory / "new"
+    command(
+        "restore", "--from", store, "--snapshots", store, "--data-dir", new, "--nodes", 1, "--base-port", port
+    )
+    with running(new, store, base_port=port) as (_, client):
+        check_values(client)
+
+
+def test_values_are_mirrored_repaired_and_restored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    old_key, new_key = "ab" * 32, "cd" * 32
+    monkeypatch.setenv("RAFTKV_BACKUP_KEY", old_key)
+    store, mirror = tmp_path / "store", tmp_path / "mirror"
+    arguments = ("--mirror", mirror.as_uri(), "--scrub-interval", "1s")
+    with running(tmp_path / "old", store.as_uri(), *arguments) as (cluster, client):
+        fill(client)
+        before = client.create_snapshot()["revision"]
+        client.delete("large")
+        client.put("cold/00", b"overwritten")
+        past = ("--to-revision", before, "--from", store.as_uri())
+        exported = json.loads(command("backup", "export", "cold/00", *past).stdout)
+        assert base64.b64decode(exported["base64"]) == COLD["cold/00"]
+        reverted = command("backup", "revert", "--all", "--yes", *past, "--endpoints", cluster.api_url("n1"))
+        assert "1 created, 1 changed, 0 deleted" in reverted.output
+        check_values(client)
+
+        newest = client.create_snapshot()["id"]
+        wait_until(lambda: mirrored(mirror, newest), "no mirror")
+        parts = sorted((store / "objects").glob("values.*"))
+        parts[0].unlink()
+        wait_until(lambda: client.status()["scrub"]["repaired"], "the scrub repairs nothing")
+        assert parts[0].exists()
+        assert not alarms(client)
+
+    shutil.rmtree(store)
+    monkeypatch.setenv("RAFTKV_BACKUP_KEY", f"{new_key} {old_key}")
+    command("backup", "rekey", "--from", mirror.as_uri())
+    monkeypatch.setenv("RAFTKV_BACKUP_KEY", new_key)
+    command("snapshot", "drill", "--from", mirror.as_uri(), "--nodes", 1)
+
+    # The second upload of the large value is the only object of that size that a key refers to.
+    lost = sorted((mirror / "objects").glob("values.*.1"))[-1]
+    lost.unlink()
+    assert (
+        "lost: large\n" in command("snapshot", "verify", "latest", "--from", mirror.as_uri(), code=1).output
+    )
+    port, new = find_base_port(1), tmp_path / "new"
+    restore = ("restore", "--from", mirror.as_uri(), "--data-dir", new, "--nodes", 1, "--base-port", port)
+    refused = command(*restore, code=1).output
+    assert lost.name in refused
+    assert "Affected keys: 'large'" in refused
+    assert not list((new / "store" / "objects").glob("values.*"))
+    command(*restore, "--skip-lost-values")
+    with running(new, (new / "store").as_uri(), "--scrub-interval", "1s", base_port=port) as (_, client):
+        assert "is missing" in wait_until(lambda: alarms(client).get("values_lost"), "no alarm")
+        client.put("large", io.BytesIO(LARGE))
+        wait_until(lambda: not alarms(client), "the alarm stays")
+        check_values(client)
+
+
+def mirrored(mirror: Path, snapshot: str) -> bool:
+    listed = CliRunner().invoke(cli, ["snapshot", "list", "--from", mirror.as_uri()])
+    return snapshot in listed.output
+
+
+def test_a_salvaged_cluster_gets_its_own_values(tmp_path: Path) -> None:
+    store = tmp_path / "store"
+    with running(tmp_path / "old", store.as_uri(), "--archive-interval", "0") as (cluster, client):
+        fill(client)
+        old = client.status()["cluster_id"]
+        cluster.stop_all()
+    port = find_base_port(1)
+    member = f"n1=127.0.0.1:{port + 1},http://127.0.0.1:{port}"
+    recover = ("cluster", "recover", "--unsafe", "--from", cluster.node_dir("n1"), "--member", member)
+    recover += ("--data-dir", tmp_path / "new" / "n1")
+    assert "--snapshots URL" in command(*recover, code=2).output
+    command(*recover, "--snapshots", store.as_uri())
+
+    remove = ("backup", "remove-cluster", old, "--yes", "--from", store.as_uri())
+    assert "--delete-values" in command(*remove, code=2).output
+    command(*remove, "--delete-values")
+    assert not list((store / "objects").glob(f"*{old}*"))
+    with running(tmp_path / "new", store.as_uri(), base_port=port) as (_, client):
+        check_values(client)
