@@ -22,7 +22,7 @@ from raftkv.etcd import errors
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.conversions import header
 from raftkv.etcd.errors import Refused
-from raftkv.etcd.stored_auth import PERMISSION_TYPES, permissions_of
+from raftkv.etcd.stored_auth import PERMISSION_TYPES, role_permissions
 from raftkv.kv.operations import users
 from raftkv.kv.tokens import PERMISSIONS_MAX, ROLES_MAX, ROOT, TOKENS_MAX, Permission, TokenTable, User
 from raftkv.service.reads import LINEARIZABLE
@@ -30,7 +30,7 @@ from raftkv.service.writes import NODE_OWNER
 from raftkv.wire.parsing import check_key
 
 NAME_CHARACTERS_MAX: Final = 255
-PASSWORD_BYTES_MAX: Final = 1024  # a sign-in request must fit `gateway.STRANGERS_BYTES_MAX`
+PASSWORD_BYTES_MAX: Final = 1024  # a sign-in request must fit `gateway.ANONYMOUS_BODY_BYTES_MAX`
 
 _MESSAGES: Final[dict[users.Reason, str]] = {
     "anonymous": errors.NO_USER,
@@ -50,132 +50,132 @@ _MESSAGES: Final[dict[users.Reason, str]] = {
 # --- signing in ------------------------------------------------------------------------------------------
 
 
-async def authenticate(current: Request, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
+async def authenticate(context: Request, request: pb.AuthenticateRequest) -> pb.AuthenticateResponse:
     """Accepts a user's name and password, or a token's id and secret. Returns a token for both APIs."""
-    token = await _sign_in_as_token(current, request) or await _sign_in_as_user(current, request)
+    token = await _sign_in_as_token(context, request) or await _sign_in_as_user(context, request)
     if token is None:
-        current.admission.denied(current.caller, current.what, unknown_token(), current.request_id)
+        context.admission.denied(context.caller, context.what, unknown_token(), context.request_id)
         raise Refused(errors.WRONG_PASSWORD)
-    return pb.AuthenticateResponse(header=header(current.service), token=token)
+    return pb.AuthenticateResponse(header=header(context.service), token=token)
 
 
-async def _sign_in_as_token(current: Request, request: pb.AuthenticateRequest) -> str | None:
+async def _sign_in_as_token(context: Request, request: pb.AuthenticateRequest) -> str | None:
     """Needs no leader if this node knows the token."""
-    if current.admission.guard is None:
-        await current.service.read_barrier(LINEARIZABLE, timeout_s=current.timeout_s)
-    guard = current.admission.guard
+    if context.admission.guard is None:
+        await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
+    guard = context.admission.guard
     if guard is None:
         raise Refused(errors.NO_AUTH)
     token = f"rkv_{request.name}_{request.password}"
     if TOKEN.fullmatch(token):
         with suppress(Unauthenticated):
-            await guard.identify(token, timeout_s=current.timeout_s, address=current.connection.who)
+            await guard.identify(token, timeout_s=context.timeout_s, address=context.connection.who)
             return token
     return None
 
 
-async def _sign_in_as_user(current: Request, request: pb.AuthenticateRequest) -> str | None:
-    await current.service.read_barrier(LINEARIZABLE, timeout_s=current.timeout_s)
-    guard = current.admission.guard
+async def _sign_in_as_user(context: Request, request: pb.AuthenticateRequest) -> str | None:
+    await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
+    guard = context.admission.guard
     if guard is None:
         raise Refused(errors.NO_AUTH)
     user = guard.user(request.name)
     if user is None:
         return None
     if user.no_password:
-        current.admission.denied(current.caller, current.what, unknown_token(), current.request_id)
+        context.admission.denied(context.caller, context.what, unknown_token(), context.request_id)
         raise Refused(errors.NO_PASSWORD_USER)
-    caller = f"{current.connection.who} {user.id}"
+    caller = f"{context.connection.who} {user.id}"
     if user.bcrypt and not user.hash:  # the first sign-in of a user from etcd
         source = await guard.hasher.complete(user, request.password, caller)
         if source is None:
             return None
         command = users.CompletePassword(False, source)
-        await current.service.write(command, timeout_s=current.timeout_s, owner=NODE_OWNER, forward=True)
+        await context.service.write(command, timeout_s=context.timeout_s, owner=NODE_OWNER, forward=True)
         user = guard.user(request.name)
     return None if user is None else await guard.hasher.sign_in(user, request.password, caller)
 
 
-async def status(current: Request, request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
-    if not current.admission.required:
-        await current.service.read_barrier(LINEARIZABLE, timeout_s=current.timeout_s)
+async def status(context: Request, request: pb.AuthStatusRequest) -> pb.AuthStatusResponse:
+    if not context.admission.required:
+        await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
     return pb.AuthStatusResponse(
-        header=header(current.service),
-        enabled=current.admission.guard is not None,
-        authRevision=current.service.machine.tokens.state.revision,
+        header=header(context.service),
+        enabled=context.admission.guard is not None,
+        authRevision=context.service.machine.tokens.state.revision,
     )
 
 
-async def enable(current: Request, request: pb.AuthEnableRequest) -> pb.AuthEnableResponse:
-    return pb.AuthEnableResponse(header=await _change(current, users.SwitchAuth(_anonymous(current), True)))
+async def enable(context: Request, request: pb.AuthEnableRequest) -> pb.AuthEnableResponse:
+    return pb.AuthEnableResponse(header=await _change(context, users.SwitchAuth(_anonymous(context), True)))
 
 
-async def disable(current: Request, request: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
-    if current.admission.required:
+async def disable(context: Request, request: pb.AuthDisableRequest) -> pb.AuthDisableResponse:
+    if context.admission.required:
         raise Refused(errors.AUTH_REQUIRED)
-    return pb.AuthDisableResponse(header=await _change(current, users.SwitchAuth(_anonymous(current), False)))
+    return pb.AuthDisableResponse(header=await _change(context, users.SwitchAuth(_anonymous(context), False)))
 
 
 # --- users -----------------------------------------------------------------------------------------------
 
 
-async def add_user(current: Request, request: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
+async def add_user(context: Request, request: pb.AuthUserAddRequest) -> pb.AuthUserAddResponse:
     _check_name(request.name, errors.NO_USER)
-    user = _new_user(current, request.name, no_password=request.options.no_password)
+    user = _new_user(context, request.name, no_password=request.options.no_password)
     if not user.no_password:
-        user = await _with_password(current, user, request.password)
+        user = await _with_password(context, user, request.password)
     return pb.AuthUserAddResponse(
-        header=await _change(current, users.AddUser(_anonymous(current), user), user.name)
+        header=await _change(context, users.AddUser(_anonymous(context), user), user.name)
     )
 
 
 async def change_password(
-    current: Request, request: pb.AuthUserChangePasswordRequest
+    context: Request, request: pb.AuthUserChangePasswordRequest
 ) -> pb.AuthUserChangePasswordResponse:
     """As in etcd, an empty password locks the user out."""
-    source = _new_user(current, request.name)
+    source = _new_user(context, request.name)
     if request.password:
-        source = await _with_password(current, source, request.password)
+        source = await _with_password(context, source, request.password)
     elif request.hashedPassword:
         try:
             source = with_bcrypt(source, base64.b64decode(request.hashedPassword, validate=True))
         except ValueError as error:
             raise BadRequest(f"hashedPassword must be a bcrypt hash in base64: {error}") from error
-    command = users.SetPassword(_anonymous(current), source)
-    return pb.AuthUserChangePasswordResponse(header=await _change(current, command, request.name))
+    command = users.SetPassword(_anonymous(context), source)
+    return pb.AuthUserChangePasswordResponse(header=await _change(context, command, request.name))
 
 
-async def delete_user(current: Request, request: pb.AuthUserDeleteRequest) -> pb.AuthUserDeleteResponse:
-    command = users.DeleteUser(_anonymous(current), request.name)
-    return pb.AuthUserDeleteResponse(header=await _change(current, command, request.name))
+async def delete_user(context: Request, request: pb.AuthUserDeleteRequest) -> pb.AuthUserDeleteResponse:
+    command = users.DeleteUser(_anonymous(context), request.name)
+    return pb.AuthUserDeleteResponse(header=await _change(context, command, request.name))
 
 
-async def grant_role(current: Request, request: pb.AuthUserGrantRoleRequest) -> pb.AuthUserGrantRoleResponse:
-    command = users.GrantRole(_anonymous(current), request.user, request.role)
-    return pb.AuthUserGrantRoleResponse(header=await _change(current, command, request.user, request.role))
+async def grant_role(context: Request, request: pb.AuthUserGrantRoleRequest) -> pb.AuthUserGrantRoleResponse:
+    command = users.GrantRole(_anonymous(context), request.user, request.role)
+    return pb.AuthUserGrantRoleResponse(header=await _change(context, command, request.user, request.role))
 
 
 async def revoke_role(
-    current: Request, request: pb.AuthUserRevokeRoleRequest
+    context: Request, request: pb.AuthUserRevokeRoleRequest
 ) -> pb.AuthUserRevokeRoleResponse:
-    command = users.RevokeRole(_anonymous(current), request.name, request.role)
-    return pb.AuthUserRevokeRoleResponse(header=await _change(current, command, request.name, request.role))
+    command = users.RevokeRole(_anonymous(context), request.name, request.role)
+    return pb.AuthUserRevokeRoleResponse(header=await _change(context, command, request.name, request.role))
 
 
-async def get_user(current: Request, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
+async def get_user(context: Request, request: pb.AuthUserGetRequest) -> pb.AuthUserGetResponse:
     """Users may look themselves up."""
-    tokens, own = await _newest(current), current.caller.token
-    if not (isinstance(own, User) and own.name == request.name):
-        current.caller.check_cluster()
+    tokens, own_token = await _newest(context), context.caller.token
+    if not (isinstance(own_token, User) and own_token.name == request.name):
+        context.caller.check_cluster()
     user = tokens.users.get(request.name)
     if user is None:
         raise Refused(errors.USER_NOT_FOUND)
-    return pb.AuthUserGetResponse(header=header(current.service), roles=user.roles)
+    return pb.AuthUserGetResponse(header=header(context.service), roles=user.roles)
 
 
-async def list_users(current: Request, request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
-    tokens = await _newest(current)
-    return pb.AuthUserListResponse(header=header(current.service), users=sorted(tokens.users))
+async def list_users(context: Request, request: pb.AuthUserListRequest) -> pb.AuthUserListResponse:
+    tokens = await _newest(context)
+    return pb.AuthUserListResponse(header=header(context.service), users=sorted(tokens.users))
 
 
 def _new_user(request: Request, name: str, *, no_password: bool = False) -> User:
@@ -204,56 +204,56 @@ async def _with_password(request: Request, user: User, password: str) -> User:
 # --- roles -----------------------------------------------------------------------------------------------
 
 
-async def add_role(current: Request, request: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:
+async def add_role(context: Request, request: pb.AuthRoleAddRequest) -> pb.AuthRoleAddResponse:
     _check_name(request.name, errors.ROLE_EMPTY)
-    command = users.AddRole(_anonymous(current), request.name)
-    return pb.AuthRoleAddResponse(header=await _change(current, command, request.name))
+    command = users.AddRole(_anonymous(context), request.name)
+    return pb.AuthRoleAddResponse(header=await _change(context, command, request.name))
 
 
-async def delete_role(current: Request, request: pb.AuthRoleDeleteRequest) -> pb.AuthRoleDeleteResponse:
-    command = users.RemoveRole(_anonymous(current), request.role)
-    return pb.AuthRoleDeleteResponse(header=await _change(current, command, request.role))
+async def delete_role(context: Request, request: pb.AuthRoleDeleteRequest) -> pb.AuthRoleDeleteResponse:
+    command = users.RemoveRole(_anonymous(context), request.role)
+    return pb.AuthRoleDeleteResponse(header=await _change(context, command, request.role))
 
 
 async def grant_permission(
-    current: Request, request: pb.AuthRoleGrantPermissionRequest
+    context: Request, request: pb.AuthRoleGrantPermissionRequest
 ) -> pb.AuthRoleGrantPermissionResponse:
     if not request.HasField("perm"):
         raise Refused(errors.PERMISSION_NOT_GIVEN)
     key, range_end, kind = request.perm.key, request.perm.range_end, request.perm.permType
     if not key or kind not in PERMISSION_TYPES or (range_end not in (b"", b"\0") and range_end <= key):
         raise Refused(errors.INVALID_AUTH_MANAGEMENT)
-    check_key(key, "perm.key", current.limits)
-    check_key(range_end or key, "perm.range_end", current.limits)
+    check_key(key, "perm.key", context.limits)
+    check_key(range_end or key, "perm.range_end", context.limits)
     command = users.GrantPermission(
-        _anonymous(current), request.name, Permission(key, range_end, *PERMISSION_TYPES[kind])
+        _anonymous(context), request.name, Permission(key, range_end, *PERMISSION_TYPES[kind])
     )
-    return pb.AuthRoleGrantPermissionResponse(header=await _change(current, command, request.name))
+    return pb.AuthRoleGrantPermissionResponse(header=await _change(context, command, request.name))
 
 
 async def revoke_permission(
-    current: Request, request: pb.AuthRoleRevokePermissionRequest
+    context: Request, request: pb.AuthRoleRevokePermissionRequest
 ) -> pb.AuthRoleRevokePermissionResponse:
-    command = users.RevokePermission(_anonymous(current), request.role, request.key, request.range_end)
-    return pb.AuthRoleRevokePermissionResponse(header=await _change(current, command, request.role))
+    command = users.RevokePermission(_anonymous(context), request.role, request.key, request.range_end)
+    return pb.AuthRoleRevokePermissionResponse(header=await _change(context, command, request.role))
 
 
-async def get_role(current: Request, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
+async def get_role(context: Request, request: pb.AuthRoleGetRequest) -> pb.AuthRoleGetResponse:
     """Callers may look up their own roles. A grant for a prefix is shown as its range."""
-    roles = (await _newest(current)).roles
+    roles = (await _newest(context)).roles
     role = roles.get(request.role)
-    if role not in roles_of(current.caller.token, roles):
-        current.caller.check_cluster()
+    if role not in roles_of(context.caller.token, roles):
+        context.caller.check_cluster()
     if role is None:
         raise Refused(errors.ROLE_NOT_FOUND)
-    everything = pb.Permission(permType=pb.Permission.READWRITE, range_end=b"\0")
-    permissions = [everything] if role.name == ROOT else permissions_of(role)
-    return pb.AuthRoleGetResponse(header=header(current.service), perm=permissions)
+    all_keys = pb.Permission(permType=pb.Permission.READWRITE, range_end=b"\0")
+    permissions = [all_keys] if role.name == ROOT else role_permissions(role)
+    return pb.AuthRoleGetResponse(header=header(context.service), perm=permissions)
 
 
-async def list_roles(current: Request, request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
-    tokens = await _newest(current)
-    return pb.AuthRoleListResponse(header=header(current.service), roles=list(tokens.roles))
+async def list_roles(context: Request, request: pb.AuthRoleListRequest) -> pb.AuthRoleListResponse:
+    tokens = await _newest(context)
+    return pb.AuthRoleListResponse(header=header(context.service), roles=list(tokens.roles))
 
 
 # --- shared steps ----------------------------------------------------------------------------------------

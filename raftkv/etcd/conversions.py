@@ -85,16 +85,16 @@ def key_value(item: Item) -> KeyValue:
     )
 
 
-def stored(key: record.Key, found: record.Record) -> KeyValue:
+def stored(key: record.Key, data: record.Record) -> KeyValue:
     """Like `key_value`, without building an `Item`."""
-    created, modified, version = record.revisions(found)
+    created, modified, version = record.revisions(data)
     return KeyValue(
         key=key,
-        value=record.value(found),
+        value=record.value(data),
         create_revision=created,
         mod_revision=modified,
         version=version,
-        lease=signed(record.lease(found)),
+        lease=signed(record.lease(data)),
     )
 
 

@@ -59,7 +59,7 @@ def key_values(
     keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool = False, prefix: _Prefixes = _KVS_SIZE
 ) -> list[bytes]:
     """Returns the pieces of a repeated `KeyValue` field. Each value is a piece, so a join copies it once."""
-    pieces: list[bytes] = []
+    parts: list[bytes] = []
     for key, stored in zip(keys, records, strict=True):
         try:
             created, modified, version, lease, value_at = record.fields(stored)
@@ -81,8 +81,8 @@ def key_values(
                 _VALUE[len(value)],
             )
         )
-        pieces += (prefix[len(head) + len(value)], head, value)
-    return pieces
+        parts += (prefix[len(head) + len(value)], head, value)
+    return parts
 
 
 def range_kvs(keys: Iterable[Key], records: Iterable[Record], *, keys_only: bool) -> bytes:

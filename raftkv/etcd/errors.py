@@ -99,8 +99,8 @@ EMPTY_WATCH: Final = "mvcc: watcher range is empty"
 DUPLICATE_WATCH: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 STALE_MEMBER: Final = "raftkv: this member is cut off from the leader; retry on another member"
 TTL_TOO_LARGE: Final = "etcdserver: too large lease TTL"
-NOT_LEADER_OF_ELECTION: Final = "election: not leader"
-NO_LEADER_OF_ELECTION: Final = "election: no leader"
+ELECTION_NOT_LEADER: Final = "election: not leader"
+ELECTION_NO_LEADER: Final = "election: no leader"
 
 _REFUSALS: Final[dict[str, Code]] = {
     FUTURE_REVISION: Code.OUT_OF_RANGE,
@@ -125,8 +125,8 @@ _REFUSALS: Final[dict[str, Code]] = {
     PERMISSION_NOT_GRANTED: Code.FAILED_PRECONDITION,
     AUTH_REQUIRED: Code.FAILED_PRECONDITION,
     BAD_TRANSFEREE: Code.FAILED_PRECONDITION,
-    NOT_LEADER_OF_ELECTION: Code.UNKNOWN,
-    NO_LEADER_OF_ELECTION: Code.UNKNOWN,
+    ELECTION_NOT_LEADER: Code.UNKNOWN,
+    ELECTION_NO_LEADER: Code.UNKNOWN,
 }
 
 
@@ -184,7 +184,7 @@ _CODES: Final[dict[str, Code]] = {
 }
 
 
-def status_of(code: str, detail: str) -> Status:
+def grpc_status(code: str, detail: str) -> Status:
     """Returns etcd's status for a problem's `code` and `detail`."""
     if code == BadRequest.code and detail in _REFUSALS:
         return Status(_REFUSALS[detail], detail)

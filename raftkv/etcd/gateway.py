@@ -22,7 +22,7 @@ from raftkv.errors import BadRequest, RaftkvError
 from raftkv.etcd import locks
 from raftkv.etcd import messages_pb2 as messages
 from raftkv.etcd.cluster import SERIES, VERSION
-from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, status_of
+from raftkv.etcd.errors import HTTP_STATUS, NO_USER, Code, Status, grpc_status
 from raftkv.etcd.methods import OBSERVE, WATCH, Method, methods
 from raftkv.etcd.responses import MESSAGE, LargeMessage
 from raftkv.etcd.watching import WatchStream
@@ -32,9 +32,9 @@ from raftkv.wire.problems import PROBLEM
 from raftkv.wire.responses import JSON, Response, encode_json, json_response
 
 VERSIONS: Final = ("/v3", "/v3beta", "/v3alpha")
-STRANGERS_BYTES_MAX: Final = 4 << 10  # the body limit without a token
+ANONYMOUS_BODY_BYTES_MAX: Final = 4 << 10  # the body limit without a token
 # Braces and commas per operation of a transaction; a `RangeRequest` has the most. Parsing a part takes 3 µs.
-PARTS_AN_OPERATION: Final = 16
+PARTS_PER_OPERATION: Final = 16
 INLINE_BYTES_MAX: Final = 16 << 10  # larger messages become JSON in a thread; this size takes up to 5 ms
 
 
@@ -51,7 +51,7 @@ def handlers() -> Iterator[tuple[Route, Handler]]:
         yield _stream_route(f"{version}/election/observe", JSON), observe
     yield (
         Route("etcd.version", "GET", "/version", "etcd's version", "node", {200: ""}, access="open"),
-        version_of_etcd,
+        get_version,
     )
 
 
@@ -95,23 +95,23 @@ def _stream_route(path: str, produces: str) -> Route:
 # --- unary calls -----------------------------------------------------------------------------------------
 
 
-def _decode(method: Method, current: Request) -> Plan:
+def _decode(method: Method, context: Request) -> Plan:
     try:
-        request = method.request.FromString(current.value)
+        request = method.request.FromString(context.value)
     except DecodeError as error:
         raise BadRequest(f"body: it is not a {method.request.DESCRIPTOR.name} ({error})") from error
     if method.keeps_history:
-        current.service.make_history_last()
-    return (method.plan and method.plan(current, request)) or partial(_respond, method, current, request)
+        context.service.make_history_last()
+    return (method.plan and method.plan(context, request)) or partial(_respond, method, context, request)
 
 
-async def _respond(method: Method, current: Request, request: Message) -> Response | Streamed:
+async def _respond(method: Method, context: Request, request: Message) -> Response | Streamed:
     if method.responses is not None:
-        messages = method.responses(current, request)
+        messages = method.responses(context, request)
         first = await anext(messages)  # so that a rejection is audited and counted like any other
-        return Streamed(Response(200, content_type=MESSAGE), _encode_each(first, messages))
+        return Streamed(Response(200, content_type=MESSAGE), _encode_stream(first, messages))
     assert method.handler is not None
-    response = await method.handler(current, request)
+    response = await method.handler(context, request)
     if isinstance(response, LargeMessage):
         return Streamed(
             Response(200, content_type=MESSAGE), response.chunks, None, response.holds, response.size_bytes
@@ -123,21 +123,21 @@ def _encode(message: Message | bytes) -> bytes:
     return message if isinstance(message, bytes) else message.SerializeToString()
 
 
-async def _encode_each(
-    first: Message | bytes, rest: AsyncGenerator[Message | bytes, None]
+async def _encode_stream(
+    first: Message | bytes, remaining: AsyncGenerator[Message | bytes, None]
 ) -> AsyncIterator[bytes]:
-    async with aclosing(rest):
+    async with aclosing(remaining):
         yield _encode(first)
-        async for message in rest:
+        async for message in remaining:
             yield _encode(message)
 
 
-async def _respond_in_json(method: Method, current: Request) -> Response | Streamed:
-    request = await _read_json(current, method.request)
+async def _respond_in_json(method: Method, context: Request) -> Response | Streamed:
+    request = await _read_json(context, method.request)
     if method.keeps_history:
-        current.service.make_history_last()
-    plan = (method.plan and method.plan(current, request)) or partial(_respond, method, current, request)
-    response = await current.pipeline.execute(current, plan)
+        context.service.make_history_last()
+    plan = (method.plan and method.plan(context, request)) or partial(_respond, method, context, request)
+    response = await context.pipeline.execute(context, plan)
     if isinstance(response, Streamed):
         return Streamed(
             Response(200, content_type=JSON), _range_in_json(response.chunks), holds=response.holds
@@ -150,25 +150,27 @@ async def _respond_in_json(method: Method, current: Request) -> Response | Strea
 async def request_body(request: Request) -> bytes:
     """Reads the body. Some clients of etcd send one even with a GET."""
     if request.route.access == "open":
-        if len(request.value) > STRANGERS_BYTES_MAX:  # over gRPC, it has already arrived
-            raise _too_long_for_a_stranger(None)
-        return await request.body.read(STRANGERS_BYTES_MAX, _too_long_for_a_stranger)
+        if len(request.value) > ANONYMOUS_BODY_BYTES_MAX:  # over gRPC, it has already arrived
+            raise _anonymous_body_too_large(None)
+        return await request.body.read(ANONYMOUS_BODY_BYTES_MAX, _anonymous_body_too_large)
     body = await request.body.read(request.limits.body_bytes_max, partial(body_too_large, request.limits))
     if len(body) > LONG_BYTES:
         await request.turn()  # 4 MiB of tiny parts take 100 ms
     return body
 
 
-def _too_long_for_a_stranger(size: int | None) -> RaftkvError:
-    return BadRequest(f"body: too long; the limit is {STRANGERS_BYTES_MAX} bytes without a token")
+def _anonymous_body_too_large(size: int | None) -> RaftkvError:
+    return BadRequest(f"body: too long; the limit is {ANONYMOUS_BODY_BYTES_MAX} bytes without a token")
 
 
 async def _read_json(request: Request, kind: type[Message]) -> Any:
     """Parses the body as JSON whatever its Content-Type, since etcd's clients send all kinds."""
     body = await request_body(request)
-    most = 3 * request.limits.transaction_operations_max * PARTS_AN_OPERATION  # a transaction has three lists
-    if sum(map(body.count, (b"{", b"[", b","))) > most:
-        raise BadRequest(f"body: too many parts; the limit is {most} braces and commas")
+    parts_max = (
+        3 * request.limits.transaction_operations_max * PARTS_PER_OPERATION
+    )  # a transaction has three lists
+    if sum(map(body.count, (b"{", b"[", b","))) > parts_max:
+        raise BadRequest(f"body: too many parts; the limit is {parts_max} braces and commas")
     try:
         return Parse(body or b"{}", kind(), ignore_unknown_fields=True)
     except (ParseError, UnicodeDecodeError) as error:
@@ -209,12 +211,12 @@ async def opened(request: Request) -> Response:
     return Response(200)
 
 
-async def watch(current: Request) -> Streamed:
+async def watch(context: Request) -> Streamed:
     """Serves one watch, whose request is the whole body."""
-    request = await _read_json(current, messages.WatchRequest)
-    wants_leader = current.headers.get("Grpc-Metadata-Hasleader") == "true"
+    request = await _read_json(context, messages.WatchRequest)
+    wants_leader = context.headers.get("Grpc-Metadata-Hasleader") == "true"
     watching = WatchStream(
-        current.service, current.permit, partial(_check_listens, current), wants_leader=wants_leader
+        context.service, context.permit, partial(_check_listens, context), wants_leader=wants_leader
     )
     watching.handle(request)
     return Streamed(Response(200, content_type=JSON), _lines(messages.WatchResponse, watching.responses()))
@@ -238,7 +240,7 @@ async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> A
             async for response in responses:
                 yield await _in_json(kind, _encode(response), wrapped=True) + b"\n"
     except RaftkvError as error:
-        code, message = status_of(error.code, str(error))
+        code, message = grpc_status(error.code, str(error))
         details = {
             "grpc_code": int(code),
             "http_code": HTTP_STATUS[code],
@@ -251,7 +253,7 @@ async def _lines(kind: type[Message], responses: AsyncGenerator[Any, None]) -> A
 # --- other routes: GETs whose body is ignored. Patroni sends one. -----------------------------------------
 
 
-async def version_of_etcd(request: Request) -> Response:
+async def get_version(request: Request) -> Response:
     await request_body(request)
     return json_response(200, {"etcdserver": VERSION, "etcdcluster": SERIES})
 
@@ -259,14 +261,14 @@ async def version_of_etcd(request: Request) -> Response:
 # --- errors ----------------------------------------------------------------------------------------------
 
 
-def status_of_response(request: Request, response: Response) -> Status:
+def response_status(request: Request, response: Response) -> Status:
     """Converts an error response to etcd's status."""
     if response.content_type != PROBLEM:  # from a proxy in front of the leader
         return Status(Code.UNAVAILABLE, f"the leader's address responded with HTTP status {response.status}")
     problem = msgspec.json.decode(response.body)
     if problem["code"] == "unauthenticated" and "Authorization" not in request.headers:
         return Status(Code.INVALID_ARGUMENT, NO_USER)
-    return status_of(problem["code"], problem["detail"])
+    return grpc_status(problem["code"], problem["detail"])
 
 
 def render_etcd_error(request: Request, response: Response) -> Response:
@@ -277,6 +279,6 @@ def render_etcd_error(request: Request, response: Response) -> Response:
         or "Raftkv-Forwarded-By" in request.headers
     ):
         return response
-    code, message = status_of_response(request, response)
+    code, message = response_status(request, response)
     body = {"error": message, "code": int(code), "message": message}
     return Response(HTTP_STATUS[code], encode_json(body), JSON, response.headers, response.close)

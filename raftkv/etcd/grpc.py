@@ -21,8 +21,8 @@ from raftkv.api.pipeline import Pipeline
 from raftkv.api.request import Endpoint, Request, Streamed
 from raftkv.errors import BadRequest, NoLeader, NotLeader, Overloaded, RaftkvError
 from raftkv.etcd import leases, locks
-from raftkv.etcd.errors import Code, Status, status_of
-from raftkv.etcd.gateway import status_of_response
+from raftkv.etcd.errors import Code, Status, grpc_status
+from raftkv.etcd.gateway import response_status
 from raftkv.etcd.messages_pb2 import LeaderRequest, LeaseKeepAliveRequest, WatchRequest
 from raftkv.etcd.methods import OBSERVE, WATCH, methods
 from raftkv.etcd.metrics import EtcdMetrics
@@ -80,7 +80,7 @@ class _Carrier:
             self.stream.respond(response.body, GRPC_OK, grpc.PREFIX.pack(0, len(response.body)))
             self.api.metrics.handled[request.endpoint.label, _CODE_OK] += 1
         else:
-            self.api.end(self.stream, status_of_response(request, response))
+            self.api.end(self.stream, response_status(request, response))
         self.server.pipeline.measure(request, response, monotonic())
 
     def identified(self, request: Request) -> None:
@@ -129,7 +129,7 @@ class EtcdGrpc:
             message, compressed = grpc.only_message(body)
             request = self._request(endpoint, stream, message, stream.began)
         except RaftkvError as error:
-            self.end(stream, status_of(error.code, str(error)))
+            self.end(stream, grpc_status(error.code, str(error)))
             return
         pipeline = self._pipeline
         if compressed or len(message) > LONG_BYTES or endpoint.decode is None or not pipeline.start(request):
@@ -175,7 +175,7 @@ class EtcdGrpc:
         except ConnectionError:
             raise
         except Exception as error:  # noqa: BLE001  # the edge: the status tells the client, even inside a message
-            status = status_of_response(request, self._pipeline.refusal(request, error))
+            status = response_status(request, self._pipeline.refusal(request, error))
         finally:
             stream.holds = 0
             self._pipeline.measure(request, response.head, monotonic(), streamed=True)
@@ -239,7 +239,7 @@ class EtcdGrpc:
         try:
             status = await serve(stream)
         except RaftkvError as error:
-            status = status_of(error.code, str(error))
+            status = grpc_status(error.code, str(error))
         except ConnectionError:  # the client is gone
             return
         finally:
@@ -257,25 +257,25 @@ class EtcdGrpc:
     async def _keep_alive(self, stream: Stream) -> Status:
         """Renews the leases that arrive together in one batch. One request of each batch goes through the
         pipeline, which authenticates the caller and measures the call."""
-        begun = False
+        headers_sent = False
         async for batch in _message_batches(stream):
             while batch:
                 request, response = await self._exchange(stream, batch.pop(0))
                 if response.status != 200:
-                    return status_of_response(request, response)
-                if not begun:  # as in etcd, the headers come with the first response
+                    return response_status(request, response)
+                if not headers_sent:  # as in etcd, the headers come with the first response
                     stream.begin(200, _CONTENT)
-                    begun = True
+                    headers_sent = True
                 await stream.write(grpc.framed(response.body))
                 if batch and not request.sent_on:
-                    await stream.write(await _renew_all(request, batch))
+                    await stream.write(await _renew_batch(request, batch))
         return _OK
 
     async def _open(self, stream: Stream) -> tuple[Request, Status]:
         """Checks that the caller may open the stream."""
         request, response = await self._exchange(stream, b"")
         if response.status != 200:
-            return request, status_of_response(request, response)
+            return request, response_status(request, response)
         stream.begin(200, _CONTENT)
         return request, _OK
 
@@ -293,8 +293,8 @@ class EtcdGrpc:
 
         def reserve_slots(count: int) -> bool:
             """The stream keeps its connection slots until it ends."""
-            place = stream.place
-            return place is not None and (count <= place.size or place.resize(count))
+            slot = stream.place
+            return slot is not None and (count <= slot.size or slot.resize(count))
 
         watching = WatchStream(
             request.service,
@@ -324,32 +324,32 @@ class EtcdGrpc:
         return _OK
 
     async def _observe(self, stream: Stream) -> Status:
-        asked = b""
+        payload = b""
         async for message in _messages(stream):
-            asked = message
+            payload = message
         request, status = await self._open(stream)
         if status is not _OK:
             return status
         request.touched = request.admission.touched(request.route, None, {})
-        leaders = locks.observe(request, LeaderRequest.FromString(asked))
+        leaders = locks.observe(request, LeaderRequest.FromString(payload))
         request.record(200)
         async for response in leaders:
             await stream.write(grpc.framed(response.SerializeToString()))
         return _OK
 
 
-async def _renew_all(request: Request, batch: list[bytes]) -> bytes:
+async def _renew_batch(request: Request, batch: list[bytes]) -> bytes:
     """Takes requests from the front of the batch, and returns their framed responses. Takes none if they have
     to be relayed to the leader one by one, as below level 5."""
     try:
-        requests = [LeaseKeepAliveRequest.FromString(each) for each in batch[:RENEWALS_MAX]]
-        responses = await leases.keep_all(request, requests)
+        requests = [LeaseKeepAliveRequest.FromString(message) for message in batch[:RENEWALS_MAX]]
+        responses = await leases.keep_alive_batch(request, requests)
     except DecodeError as error:
         raise BadRequest(f"a message of the stream is not a LeaseKeepAliveRequest ({error})") from error
     except NotLeader:
         return b""
     del batch[:RENEWALS_MAX]
-    return b"".join([grpc.framed(each.SerializeToString()) for each in responses])
+    return b"".join([grpc.framed(message.SerializeToString()) for message in responses])
 
 
 def _read_watch(message: bytes) -> WatchRequest:

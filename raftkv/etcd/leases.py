@@ -29,78 +29,78 @@ from raftkv.kv.operations import EndLease, GrantLease
 from raftkv.kv.operations.leases import LeaseEnded, LeaseGranted
 from raftkv.service.reads import LINEARIZABLE
 
-GONE: Final = -1  # the TTL of a lease that does not exist
+TTL_NOT_FOUND: Final = -1  # the TTL of a lease that does not exist
 TTL_S_MAX: Final = 9_000_000_000
 
 
-async def grant(request: Request, asked: LeaseGrantRequest) -> LeaseGrantResponse:
-    if asked.TTL > TTL_S_MAX:
+async def grant(context: Request, request: LeaseGrantRequest) -> LeaseGrantResponse:
+    if request.TTL > TTL_S_MAX:
         raise Refused(TTL_TOO_LARGE)
-    ttl_ms = max(asked.TTL, 1) * 1000
+    ttl_ms = max(request.TTL, 1) * 1000
     # The ID is random, because anyone who guesses the ID of an empty lease could revoke it.
-    named = unsigned(asked.ID)
-    lease = named or secrets.randbits(63) or 1
-    result = await write(request, GrantLease(ttl_ms, lease), asked=GrantLease(ttl_ms, named))
+    requested_id = unsigned(request.ID)
+    lease = requested_id or secrets.randbits(63) or 1
+    result = await write(context, GrantLease(ttl_ms, lease), asked=GrantLease(ttl_ms, requested_id))
     assert isinstance(result, LeaseGranted)
     return LeaseGrantResponse(
-        header=header(request.service), ID=signed(result.lease), TTL=result.ttl_ms // 1000
+        header=header(context.service), ID=signed(result.lease), TTL=result.ttl_ms // 1000
     )
 
 
-async def revoke(request: Request, asked: LeaseRevokeRequest) -> LeaseRevokeResponse:
-    await _barrier_as_leader(request)
-    lease = unsigned(asked.ID)
-    permit_lease(request, lease, ends=True)
-    result = await write(request, EndLease(lease))
+async def revoke(context: Request, request: LeaseRevokeRequest) -> LeaseRevokeResponse:
+    await _barrier_as_leader(context)
+    lease = unsigned(request.ID)
+    permit_lease(context, lease, ends=True)
+    result = await write(context, EndLease(lease))
     assert isinstance(result, LeaseEnded)
-    return LeaseRevokeResponse(header=header(request.service, result.revision))
+    return LeaseRevokeResponse(header=header(context.service, result.revision))
 
 
-async def keep(request: Request, asked: LeaseKeepAliveRequest) -> LeaseKeepAliveResponse:
-    (response,) = await keep_all(request, (asked,))
+async def keep_alive(context: Request, request: LeaseKeepAliveRequest) -> LeaseKeepAliveResponse:
+    (response,) = await keep_alive_batch(context, (request,))
     return response
 
 
-async def keep_all(
-    current: Request, requests: Sequence[LeaseKeepAliveRequest]
+async def keep_alive_batch(
+    context: Request, requests: Sequence[LeaseKeepAliveRequest]
 ) -> list[LeaseKeepAliveResponse]:
     """Renews the leases together. The response for a lease that does not exist has no TTL."""
     ids = [unsigned(request.ID) for request in requests]
-    permit_renewal(current, ids)
-    ttls_ms = await current.service.leases.renew_all(ids, timeout_s=current.timeout_s)
-    now = header(current.service)
+    permit_renewal(context, ids)
+    ttls_ms = await context.service.leases.renew_all(ids, timeout_s=context.timeout_s)
+    now = header(context.service)
     return [
         LeaseKeepAliveResponse(header=now, ID=request.ID, TTL=ttl_ms // 1000)
         for request, ttl_ms in zip(requests, ttls_ms, strict=True)
     ]
 
 
-async def time_to_live(request: Request, asked: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
+async def time_to_live(context: Request, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
     """Shows only those keys that the caller may read."""
-    await _barrier_as_leader(request)
-    leases, lease = request.service.machine.leases, unsigned(asked.ID)
-    found = leases.get(lease)
-    if found is None:
-        return LeaseTimeToLiveResponse(header=header(request.service), ID=asked.ID, TTL=GONE)
-    left_ms = request.service.consensus.lease_left_ms(lease) or 0
+    await _barrier_as_leader(context)
+    leases, lease = context.service.machine.leases, unsigned(request.ID)
+    entry = leases.get(lease)
+    if entry is None:
+        return LeaseTimeToLiveResponse(header=header(context.service), ID=request.ID, TTL=TTL_NOT_FOUND)
+    remaining_ms = context.service.consensus.lease_left_ms(lease) or 0
     return LeaseTimeToLiveResponse(
-        header=header(request.service),
-        ID=asked.ID,
-        TTL=left_ms // 1000,
-        grantedTTL=found.ttl_ms // 1000,
-        keys=await visible_keys(request, lease) if asked.keys else (),
+        header=header(context.service),
+        ID=request.ID,
+        TTL=remaining_ms // 1000,
+        grantedTTL=entry.ttl_ms // 1000,
+        keys=await visible_keys(context, lease) if request.keys else (),
     )
 
 
-async def list_all(request: Request, asked: LeaseLeasesRequest) -> LeaseLeasesResponse:
-    await _barrier_as_leader(request)
-    shown = await visible_leases(request, 0, LEASES_MAX)
-    leases = [LeaseStatus(ID=signed(each.id)) for each in shown]
-    return LeaseLeasesResponse(header=header(request.service), leases=leases)
+async def list_leases(context: Request, request: LeaseLeasesRequest) -> LeaseLeasesResponse:
+    await _barrier_as_leader(context)
+    visible = await visible_leases(context, 0, LEASES_MAX)
+    leases = [LeaseStatus(ID=signed(lease.id)) for lease in visible]
+    return LeaseLeasesResponse(header=header(context.service), leases=leases)
 
 
-async def _barrier_as_leader(request: Request) -> None:
+async def _barrier_as_leader(context: Request) -> None:
     """A read barrier on the leader, which alone knows the remaining TTLs. NotLeader relays the request."""
-    request.service.check_leads()
-    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    request.admission.recheck_token(request.caller)
+    context.service.check_leads()
+    await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
+    context.admission.recheck_token(context.caller)

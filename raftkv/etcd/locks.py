@@ -15,7 +15,7 @@ from raftkv.api.request import Request
 from raftkv.api.writes import check_history_and_leases, write
 from raftkv.errors import Compacted, NoLeader, NotLeader
 from raftkv.etcd.conversions import header, key_value, signed, unsigned
-from raftkv.etcd.errors import NO_KEY, NO_LEADER_OF_ELECTION, NOT_LEADER_OF_ELECTION, STALE_MEMBER, Refused
+from raftkv.etcd.errors import ELECTION_NO_LEADER, ELECTION_NOT_LEADER, NO_KEY, STALE_MEMBER, Refused
 from raftkv.etcd.messages_pb2 import (
     CampaignRequest,
     CampaignResponse,
@@ -47,85 +47,85 @@ TTL_MS: Final = 60_000  # of the lease that is granted if the client has none
 RELAYED_WAIT_S: Final = 86_400.0  # the request has no time limit, but a relayed one needs a deadline
 
 
-async def lock(request: Request, asked: LockRequest) -> LockResponse:
-    acquired = await _acquire(request, asked.name, asked.lease, None)
-    return LockResponse(header=header(request.service), key=acquired.item.key)
+async def lock(context: Request, request: LockRequest) -> LockResponse:
+    acquired = await _acquire(context, request.name, request.lease, None)
+    return LockResponse(header=header(context.service), key=acquired.item.key)
 
 
-async def unlock(request: Request, asked: UnlockRequest) -> UnlockResponse:
-    if not asked.key:
+async def unlock(context: Request, request: UnlockRequest) -> UnlockResponse:
+    if not request.key:
         raise Refused(NO_KEY)
-    result = await write(request, Delete(asked.key))
+    result = await write(context, Delete(request.key))
     assert isinstance(result, Deleted)
-    return UnlockResponse(header=header(request.service, result.revision))
+    return UnlockResponse(header=header(context.service, result.revision))
 
 
-async def campaign(request: Request, asked: CampaignRequest) -> CampaignResponse:
-    item, claimed, _ = await _acquire(request, asked.name, asked.lease, asked.value)
-    leader = LeaderKey(name=asked.name, key=item.key, rev=item.create_revision, lease=signed(item.lease))
-    return CampaignResponse(header=header(request.service, claimed), leader=leader)
+async def campaign(context: Request, request: CampaignRequest) -> CampaignResponse:
+    item, claimed, _ = await _acquire(context, request.name, request.lease, request.value)
+    leader = LeaderKey(name=request.name, key=item.key, rev=item.create_revision, lease=signed(item.lease))
+    return CampaignResponse(header=header(context.service, claimed), leader=leader)
 
 
-async def _acquire(current: Request, name: bytes, lease: int, value: bytes | None) -> locks.Acquired:
+async def _acquire(context: Request, name: bytes, lease: int, value: bytes | None) -> locks.Acquired:
     """Waits until the client holds the lock. A client that supplies a lease renews it itself. If its key
     exists already, it is set to `value`, unless that is None."""
     prefix, lease_id = lock_prefix(name), lease or secrets.randbits(63) or 1
     request = locks.LockRequest(
         prefix,
-        check_key(prefix + b"%x" % lease_id, "name", current.limits),
+        check_key(prefix + b"%x" % lease_id, "name", context.limits),
         unsigned(lease_id),
-        check_value(value or b"", "value", current.limits),
-        current.timeout_s,
+        check_value(value or b"", "value", context.limits),
+        context.timeout_s,
         ttl_ms=0 if lease else TTL_MS,
         replaces_value=value is not None,
-        owner=current.caller.id,
-        forwards=current.may_forward,
+        owner=context.caller.id,
+        forwards=context.may_forward,
     )
     claim = LeasedPut(request.key, request.value, lease=request.lease)
-    current.permit(Transaction((), (claim, GetRange(prefix, prefix_end(prefix), 1, 1)), ()))
+    context.permit(Transaction((), (claim, GetRange(prefix, prefix_end(prefix), 1, 1)), ()))
     client = locks.Client(
-        current.body.abandoned, partial(current.admission.recheck_token, current.caller), current.waited
+        context.body.abandoned, partial(context.admission.recheck_token, context.caller), context.waited
     )
     try:
-        if current.service.leadership.leader is not None:  # otherwise the request waits for one
-            check_history_and_leases(current, claim)
-        current.wrote(0, await current.range_turn(Fenced(prefix, 0, claim)))
-        return await locks.acquire(current.service, request, client)
+        if context.service.leadership.leader is not None:  # otherwise the request waits for one
+            check_history_and_leases(context, claim)
+        context.wrote(0, await context.range_turn(Fenced(prefix, 0, claim)))
+        return await locks.acquire(context.service, request, client)
     except NotLeader:
-        current.timeout_s = RELAYED_WAIT_S
+        context.timeout_s = RELAYED_WAIT_S
         raise
 
 
-async def leader(request: Request, asked: LeaderRequest) -> LeaderResponse:
-    prefix = lock_prefix(asked.name)
-    request.permit(GetRange(prefix, prefix_end(prefix), 1, 1))
-    await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    await request.turn()
-    request.admission.recheck_token(request.caller)
-    found = claim_of(request.service.machine, prefix)
-    if found is None:
-        raise Refused(NO_LEADER_OF_ELECTION)
-    at, item = header(request.service), await request.service.resolver.items(found.item, request.timeout_s)
+async def leader(context: Request, request: LeaderRequest) -> LeaderResponse:
+    prefix = lock_prefix(request.name)
+    context.permit(GetRange(prefix, prefix_end(prefix), 1, 1))
+    await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
+    await context.turn()
+    context.admission.recheck_token(context.caller)
+    claim = claim_of(context.service.machine, prefix)
+    if claim is None:
+        raise Refused(ELECTION_NO_LEADER)
+    at, item = header(context.service), await context.service.resolver.items(claim.item, context.timeout_s)
     return LeaderResponse(header=at, kv=key_value(item))
 
 
-def observe(request: Request, asked: LeaderRequest) -> AsyncGenerator[LeaderResponse, None]:
+def observe(context: Request, request: LeaderRequest) -> AsyncGenerator[LeaderResponse, None]:
     """Yields the leader and each successor, for as long as the client listens. Raises Forbidden at once."""
-    prefix = lock_prefix(asked.name)
-    request.permit(GetRange(prefix, prefix_end(prefix), 1, 1))
-    return _leaders(request, prefix)
+    prefix = lock_prefix(request.name)
+    context.permit(GetRange(prefix, prefix_end(prefix), 1, 1))
+    return _leaders(context, prefix)
 
 
-async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[LeaderResponse, None]:
-    service, sent = request.service, None
-    await service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    while not (request.body.abandoned() or service.watches.closing):
-        await request.next_turn()
-        request.admission.recheck_token(request.caller)
-        revision, found = service.machine.revision, claim_of(service.machine, prefix)
-        if found is not None and (found.item.key, found.item.mod_revision) != sent:
-            sent = found.item.key, found.item.mod_revision
-            item = await service.resolver.items(found.item, STREAM_FETCH_S)
+async def _leaders(context: Request, prefix: bytes) -> AsyncGenerator[LeaderResponse, None]:
+    service, sent = context.service, None
+    await service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
+    while not (context.body.abandoned() or service.watches.closing):
+        await context.next_turn()
+        context.admission.recheck_token(context.caller)
+        revision, claim = service.machine.revision, claim_of(service.machine, prefix)
+        if claim is not None and (claim.item.key, claim.item.mod_revision) != sent:
+            sent = claim.item.key, claim.item.mod_revision
+            item = await service.resolver.items(claim.item, STREAM_FETCH_S)
             yield LeaderResponse(header=header(service, revision), kv=key_value(item))
         try:
             with suppress(Compacted):  # the next round reads the state, and needs no history
@@ -136,26 +136,28 @@ async def _leaders(request: Request, prefix: bytes) -> AsyncGenerator[LeaderResp
             raise Refused(STALE_MEMBER) from error
 
 
-async def proclaim(request: Request, asked: ProclaimRequest) -> ProclaimResponse:
+async def proclaim(context: Request, request: ProclaimRequest) -> ProclaimResponse:
     """Updates the leader's value without a new election."""
-    put = LeasedPut(asked.leader.key, asked.value, DEFAULT_CONTENT_TYPE, lease=unsigned(asked.leader.lease))
-    result = await _as_leader(request, asked.leader, put)
+    put = LeasedPut(
+        request.leader.key, request.value, DEFAULT_CONTENT_TYPE, lease=unsigned(request.leader.lease)
+    )
+    result = await _as_leader(context, request.leader, put)
     if not result.succeeded:
-        raise Refused(NOT_LEADER_OF_ELECTION)
-    return ProclaimResponse(header=header(request.service, result.revision))
+        raise Refused(ELECTION_NOT_LEADER)
+    return ProclaimResponse(header=header(context.service, result.revision))
 
 
-async def resign(request: Request, asked: ResignRequest) -> ResignResponse:
+async def resign(context: Request, request: ResignRequest) -> ResignResponse:
     """Does nothing if the client no longer leads."""
-    result = await _as_leader(request, asked.leader, Delete(asked.leader.key))
-    return ResignResponse(header=header(request.service, result.revision))
+    result = await _as_leader(context, request.leader, Delete(request.leader.key))
+    return ResignResponse(header=header(context.service, result.revision))
 
 
-async def _as_leader(request: Request, leader: LeaderKey, step: Step) -> TransactionDone:
+async def _as_leader(context: Request, leader: LeaderKey, step: Step) -> TransactionDone:
     """Runs the step if the leader's key is still the one that it was elected with."""
     if not leader.key:
         raise Refused(NO_KEY)
     same = operations.Compare(leader.key, "create_revision", "==", leader.rev)
-    result = await write(request, Transaction((same,), (step,), ()))
+    result = await write(context, Transaction((same,), (step,), ()))
     assert isinstance(result, TransactionDone)
     return result

@@ -32,7 +32,7 @@ async def add(context: Request, request: messages.MemberAddRequest) -> messages.
     service.check_leads()
     peer = _free_address(service, request.peerURLs)
     await _change(context, Reserve(peer, promote=not request.isLearner))
-    added = next((each for each in service.consensus.status().peers if each.peer == peer), None)
+    added = next((entry for entry in service.consensus.status().peers if entry.peer == peer), None)
     if added is None:  # another request has removed it already
         raise Refused(errors.NO_MEMBER)
     return messages.MemberAddResponse(
@@ -46,7 +46,7 @@ async def update(context: Request, request: messages.MemberUpdateRequest) -> mes
     peer = _free_address(service, request.peerURLs, owner=member.name)
     if peer != member.peer:
         change = Redirect(member.name, peer)
-        voters = sum(each.role != "learner" for each in service.consensus.status().peers)
+        voters = sum(entry.role != "learner" for entry in service.consensus.status().peers)
         if member.name == service.name and voters > 1:
             await _change(context, change, dry_run=True)
             await service.transfer_leadership(None)  # followers could not respond at its new address
@@ -85,7 +85,7 @@ async def _change(context: Request, change: Change, *, dry_run: bool = False) ->
 
 
 def _members(service: KVService) -> list[messages.Member]:
-    return sorted((_member(service, each) for each in service.consensus.status().peers), key=lambda m: m.ID)
+    return sorted((_member(service, entry) for entry in service.consensus.status().peers), key=lambda m: m.ID)
 
 
 def _member(service: KVService, peer: PeerStatus) -> messages.Member:
@@ -102,9 +102,9 @@ def _member(service: KVService, peer: PeerStatus) -> messages.Member:
 def _find_at_leader(service: KVService, member: int, missing: str = errors.NO_MEMBER) -> PeerStatus:
     """Finds a member. This must run on the leader, because a follower may not know a new member yet."""
     service.check_leads()
-    for each in service.consensus.status().peers:
-        if member_id(service, each.name) == member:
-            return each
+    for entry in service.consensus.status().peers:
+        if member_id(service, entry.name) == member:
+            return entry
     raise Refused(missing)
 
 
@@ -117,6 +117,6 @@ def _free_address(service: KVService, urls: Sequence[str], owner: str = "") -> s
         raise Refused(errors.BAD_PEER_URLS) from None
     if url.scheme not in ("http", "https") or url.path:
         raise Refused(errors.BAD_PEER_URLS)
-    if any(each.peer == peer and each.name != owner for each in service.consensus.status().peers):
+    if any(entry.peer == peer and entry.name != owner for entry in service.consensus.status().peers):
         raise Refused(errors.PEER_URL_EXISTS)
     return peer

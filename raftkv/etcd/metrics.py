@@ -54,29 +54,29 @@ class EtcdMetrics:
         self.handled: Counter[tuple[str, Code]] = Counter()
         self._writes = {(route.template, route.method) for route in routes if route.effect == "write"}
         self._grpc_types = {WATCH: "bidi_stream", OBSERVE: "server_stream"} | {
-            each.path: "bidi_stream" if each.streams else "server_stream" if each.responses else "unary"
-            for each in methods()
+            method.path: "bidi_stream" if method.streams else "server_stream" if method.responses else "unary"
+            for method in methods()
         }
 
     def knows(self, path: str) -> bool:
         """Only known methods may be counted, or clients could create any number of labels."""
         return path in self._grpc_types
 
-    def derive(self, own: Families) -> Iterator[Metric]:
+    def derive(self, families: Families) -> Iterator[Metric]:
         for alias, name in _ALIASES.items():
-            for family in own.get(name, ()):
+            for family in families.get(name, ()):
                 yield _renamed(family, alias, f"The same as {name}.", family.samples)
-        yield from _server_families(own)
+        yield from _server_families(families)
         failed = sum(
             sample.value
-            for sample in _samples(own, "raftkv_http_requests")
+            for sample in _samples(families, "raftkv_http_requests")
             if (sample.labels["route"], sample.labels["method"]) in self._writes
             and sample.labels["status"] in ("503", "504")
         )
         yield CounterMetricFamily("etcd_server_proposals_failed", "Writes that the cluster failed.", failed)
-        yield from self._grpc_families(own)
+        yield from self._grpc_families(families)
 
-    def _grpc_families(self, own: Families) -> Iterator[Metric]:
+    def _grpc_families(self, families: Families) -> Iterator[Metric]:
         started = CounterMetricFamily("grpc_server_started", "gRPC calls started.", labels=_GRPC_LABELS)
         for path, count in self.started.items():
             started.add_metric(self._labels(path), count)
@@ -86,13 +86,15 @@ class EtcdMetrics:
         for (path, code), count in self.handled.items():
             handled.add_metric((*self._labels(path), _code_name(code)), count)
         yield handled
-        for family in own.get("raftkv_http_request_seconds", ()):
+        for family in families.get("raftkv_http_request_seconds", ()):
             path = family.samples[0].labels["route"]
             if self._grpc_types.get(path) == "unary":
                 grpc = dict(zip(_GRPC_LABELS, self._labels(path), strict=True))
                 samples = [
-                    each._replace(labels=grpc | ({"le": each.labels["le"]} if "le" in each.labels else {}))
-                    for each in family.samples
+                    bucket._replace(
+                        labels=grpc | ({"le": bucket.labels["le"]} if "le" in bucket.labels else {})
+                    )
+                    for bucket in family.samples
                 ]
                 yield _renamed(family, "grpc_server_handling_seconds", "Duration of unary calls.", samples)
 
@@ -101,9 +103,11 @@ class EtcdMetrics:
         return service, method, self._grpc_types[path]
 
 
-def _server_families(own: Families) -> Iterator[Metric]:
+def _server_families(families: Families) -> Iterator[Metric]:
     def total(name: str, **labels: str) -> float:
-        return sum(each.value for each in _samples(own, name) if labels.items() <= each.labels.items())
+        return sum(
+            sample.value for sample in _samples(families, name) if labels.items() <= sample.labels.items()
+        )
 
     quota = total("raftkv_quota_bytes") or total("raftkv_memory_limit_bytes")
     yield GaugeMetricFamily("etcd_server_quota_backend_bytes", "The quota, or else the memory limit.", quota)
@@ -115,13 +119,15 @@ def _server_families(own: Families) -> Iterator[Metric]:
     yield version
 
 
-def _samples(own: Families, name: str) -> Iterator[Sample]:
-    return (sample for family in own.get(name, ()) for sample in family.samples)
+def _samples(families: Families, name: str) -> Iterator[Sample]:
+    return (sample for family in families.get(name, ()) for sample in family.samples)
 
 
 def _renamed(family: Metric, name: str, documentation: str, samples: Iterable[Sample]) -> Metric:
     renamed = Metric(name, documentation, family.type)
-    renamed.samples = [each._replace(name=name + each.name.removeprefix(family.name)) for each in samples]
+    renamed.samples = [
+        sample._replace(name=name + sample.name.removeprefix(family.name)) for sample in samples
+    ]
     return renamed
 
 

@@ -139,26 +139,28 @@ class SnapshotFile:
     async def _pages(self, resolver: Resolver) -> AsyncIterator[bytes]:
         """The writer can't wait for a value, so the records that it may take for a page are resolved
         first."""
-        ahead = batches(found for found, _ in self._by_revision()) if self._cold else iter(())
+        read_ahead = batches(data for data, _ in self._by_revision()) if self._cold else iter(())
         self._resolved = resolved = deque[record.Record]() if self._cold else None
         for page in self._writer.pages():  # the first ones take no records
-            while resolved is not None and not _fills_two_pages(resolved) and (batch := next(ahead, None)):
+            while (
+                resolved is not None and not _fills_two_pages(resolved) and (batch := next(read_ahead, None))
+            ):
                 resolved += await resolver.records(batch, STREAM_FETCH_S, keep=False)
             yield page
 
     def _by_revision(self) -> Iterator[tuple[record.Record, record.Key]]:
         return heapq.merge(*(zip(*run, strict=True) for run in self._runs), key=_mod_revision)
 
-    def _with_value(self, key: record.Key, found: record.Record) -> KeyValue:
+    def _with_value(self, key: record.Key, data: record.Record) -> KeyValue:
         """While the file is measured, zeros stand in for cold values."""
-        found = blank(found) if self._resolved is None else self._resolved.popleft()
-        return key_value(record.item(key, found)) if record.is_reference(found) else stored(key, found)
+        data = blank(data) if self._resolved is None else self._resolved.popleft()
+        return key_value(record.item(key, data)) if record.is_reference(data) else stored(key, data)
 
     def _key_bucket(self) -> Iterator[bbolt.Pair]:
         revision = sub = 0
         for revision, written in groupby(self._by_revision(), _mod_revision):
-            for sub, (found, key) in enumerate(written):
-                yield _REVISION.pack(revision, b"_", sub), self._with_value(key, found).SerializeToString()
+            for sub, (data, key) in enumerate(written):
+                yield _REVISION.pack(revision, b"_", sub), self._with_value(key, data).SerializeToString()
         # As in etcd, the deletions of the last revision stay: `etcdutl` takes the revision from the last key.
         first = sub + 1 if revision == self.revision else 0
         for sub, key in enumerate(self._deleted, first):
@@ -173,7 +175,7 @@ class SnapshotFile:
 def _fills_two_pages(records: Iterable[record.Record]) -> bool:
     """Whether these are more records than the writer takes before it yields a page. It fills two pages first,
     and a page has at least two records, however large they are."""
-    sizes = (min(record.HEAD_BYTES + record.value_length(each), bbolt.PAGE_BYTES // 2) for each in records)
+    sizes = (min(record.HEAD_BYTES + record.value_length(data), bbolt.PAGE_BYTES // 2) for data in records)
     return any(total > 3 * bbolt.PAGE_BYTES for total in accumulate(sizes))
 
 

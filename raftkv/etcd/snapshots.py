@@ -12,18 +12,18 @@ from raftkv.etcd.messages_pb2 import SnapshotRequest, SnapshotResponse
 from raftkv.etcd.snapshot_file import SnapshotFile
 
 
-async def save(current: Request, request: SnapshotRequest) -> AsyncGenerator[SnapshotResponse, None]:
+async def save(context: Request, request: SnapshotRequest) -> AsyncGenerator[SnapshotResponse, None]:
     """Streams this node's state. As in etcd it needs no quorum, so a last survivor can still be saved."""
-    service = current.service
+    service = context.service
     with (
-        service.exports.slot(current.connection.who, current.connection),
-        closing(SnapshotFile(service.machine, tokens_required=current.admission.required)) as file,
+        service.exports.slot(context.connection.who, context.connection),
+        closing(SnapshotFile(service.machine, tokens_required=context.admission.required)) as file,
     ):
         for _ in file.prepare():
             await asyncio.sleep(0)
         remaining = file.database_bytes
         async for chunk in file.chunks(service.resolver):
-            current.admission.recheck_token(current.caller)
+            context.admission.recheck_token(context.caller)
             remaining = max(0, remaining - len(chunk))
             yield SnapshotResponse(
                 header=header(service, file.revision), remaining_bytes=remaining, blob=chunk

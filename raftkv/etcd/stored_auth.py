@@ -31,17 +31,21 @@ PERMISSION_TYPES: Final = {  # whether each permits reads, and writes
     pb.Permission.WRITE: (False, True),
     pb.Permission.READWRITE: (True, True),
 }
-_TYPE_OF: Final = {access: kind for kind, access in PERMISSION_TYPES.items()}
+_TYPE_BY_ACCESS: Final = {access: kind for kind, access in PERMISSION_TYPES.items()}
 _STATE, _USERS, _ROLES = b"auth", b"authUsers", b"authRoles"
 _ENABLED, _REVISION = b"authEnabled", b"authRevision"
 
 
-def permissions_of(role: Role) -> list[pb.Permission]:
+def role_permissions(role: Role) -> list[pb.Permission]:
     """Returns the role's key ranges, sorted by key. A grant for a prefix becomes its range."""
-    found = [*filter(None, map(as_permission, role.grants)), *role.permissions]
+    permissions = [*filter(None, map(as_permission, role.grants)), *role.permissions]
     return [
-        pb.Permission(permType=_TYPE_OF[each.reads, each.writes], key=each.key, range_end=each.range_end)
-        for each in sorted(found, key=lambda each: each.key)
+        pb.Permission(
+            permType=_TYPE_BY_ACCESS[permission.reads, permission.writes],
+            key=permission.key,
+            range_end=permission.range_end,
+        )
+        for permission in sorted(permissions, key=lambda permission: permission.key)
     ]
 
 
@@ -62,7 +66,7 @@ def buckets(tokens: TokenTable, *, protected: bool) -> dict[bytes, list[bbolt.Pa
     if protected and not (ROOT in users and ROOT in users[ROOT].roles):
         users[ROOT] = pb.StoredUser(name=ROOT, roles=[ROOT])
     roles = (
-        pb.StoredRole(name=name, permissions=permissions_of(role)) for name, role in tokens.roles.items()
+        pb.StoredRole(name=name, permissions=role_permissions(role)) for name, role in tokens.roles.items()
     )
     return {
         _STATE: [(_ENABLED, bytes([protected])), (_REVISION, tokens.state.revision.to_bytes(8, "big"))],
@@ -108,12 +112,13 @@ def _role(record: bytes) -> Role:
     """Leaves out the empty ranges and unknown types that older releases of etcd accepted."""
     stored = pb.StoredRole.FromString(record)
     permissions = [
-        Permission(each.key, each.range_end, *PERMISSION_TYPES[each.permType])
-        for each in stored.permissions
-        if each.permType in PERMISSION_TYPES and (each.range_end in (b"", b"\0") or each.key < each.range_end)
+        Permission(permission.key, permission.range_end, *PERMISSION_TYPES[permission.permType])
+        for permission in stored.permissions
+        if permission.permType in PERMISSION_TYPES
+        and (permission.range_end in (b"", b"\0") or permission.key < permission.range_end)
     ]
     _check_count(f"the role {stored.name!r} has", len(permissions), "permissions", PERMISSIONS_MAX)
-    return new_role(stored.name, tuple(sorted(permissions, key=lambda each: each.key)))
+    return new_role(stored.name, tuple(sorted(permissions, key=lambda permission: permission.key)))
 
 
 def _check_count(subject: str, count: int, noun: str, limit: int) -> None:

@@ -53,39 +53,39 @@ _RESPONSES: Final = b"\x1a"
 _RANGE, _PUT, _DELETE, _TXN = b"\x0a", b"\x12", b"\x1a", b"\x22"
 
 
-def plan(current: Request, request: TxnRequest) -> Write | None:
+def plan(context: Request, request: TxnRequest) -> Write | None:
     """Plans a transaction that needs no read first, and whose response is small."""
-    translation = _Translation(current, keys.find_nothing)
+    translation = _Translation(context, keys.find_nothing)
     command = translation.transaction(request)
     if translation.keeps or translation.past_reads or translation.large:
         return None
     if command.only_reads and _is_serializable(request):
         return None
-    return Write(command, partial(_encode, request), len(current.value))
+    return Write(command, partial(_encode, request), len(context.value))
 
 
-def _encode(request: TxnRequest, current: Request, result: TransactionDone) -> Response:
+def _encode(request: TxnRequest, context: Request, result: TransactionDone) -> Response:
     return Response(
-        200, _response(header_field(current.service, result.revision), request, result, {}), MESSAGE
+        200, _response(header_field(context.service, result.revision), request, result, {}), MESSAGE
     )
 
 
-async def transact(current: Request, request: TxnRequest) -> bytes:
-    translation = _Translation(current, keys.find_nothing)
+async def transact(context: Request, request: TxnRequest) -> bytes:
+    translation = _Translation(context, keys.find_nothing)
     command = translation.transaction(request)
     stale = _is_serializable(request)
-    past = await _read_past(current, translation.past_reads, stale=stale)
+    past = await _read_past(context, translation.past_reads, stale=stale)
     if stale:
-        result = await write(current, command, size_bytes=request.ByteSize(), freshness=keys.STALE)
+        result = await write(context, command, size_bytes=request.ByteSize(), freshness=keys.STALE)
     else:
         result = await keys.write_keeping(
-            current,
-            lambda find: _Translation(current, find).transaction(request),
+            context,
+            lambda find: _Translation(context, find).transaction(request),
             keeps=translation.keeps,
             size_bytes=request.ByteSize(),
         )
     assert isinstance(result, TransactionDone)
-    encode = partial(_response, header_field(current.service, result.revision), request, result, past)
+    encode = partial(_response, header_field(context.service, result.revision), request, result, past)
     count = keys.items_in(result) + sum(map(keys.items_in, past.values()))
     return await asyncio.to_thread(encode) if count > KEYS_PER_STEP else encode()
 
@@ -94,29 +94,29 @@ def _is_serializable(request: TxnRequest) -> bool:
     """Whether all operations are serializable ranges, which need no leader. Unlike in etcd, a transaction
     that only compares stays linearizable, because its client did not ask for a stale result."""
     steps = (*request.success, *request.failure)
-    return bool(steps) and all(each.request_range.serializable for each in steps)
+    return bool(steps) and all(step.request_range.serializable for step in steps)
 
 
 async def _read_past(request: Request, reads: Sequence[RangeRequest], *, stale: bool) -> Past:
     """Reads the ranges that name a revision, as etcd's `concurrency.STM` sends them. The past doesn't change,
     so they need not be read together with the writes."""
-    for each in reads:
-        request.permit(get_range(each))
+    for read in reads:
+        request.permit(get_range(read))
     if reads and not stale:
         request.check_writable()
         await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
     past: Past = {}
-    size_bytes, most = 0, request.service.writes.etcd_response_bytes_max
-    for each in reads:
-        selection, count = await select(request, each)
-        size_bytes += sum(selection.sizes(keys_only=each.keys_only))
-        if size_bytes > most:
-            raise response_too_large(most)
-        if not each.keys_only:
+    size_bytes, bytes_max = 0, request.service.writes.etcd_response_bytes_max
+    for read in reads:
+        selection, count = await select(request, read)
+        size_bytes += sum(selection.sizes(keys_only=read.keys_only))
+        if size_bytes > bytes_max:
+            raise response_too_large(bytes_max)
+        if not read.keys_only:
             selection = await selection.resolved(request.service.resolver, request.timeout_s)
-        items = partial(tuple[Item, ...], selection.items(keys_only=each.keys_only))
-        found = await asyncio.to_thread(items) if len(selection.keys) > KEYS_PER_STEP else items()
-        past[each.SerializeToString()] = GotRange(found, count)
+        items = partial(tuple[Item, ...], selection.items(keys_only=read.keys_only))
+        values = await asyncio.to_thread(items) if len(selection.keys) > KEYS_PER_STEP else items()
+        past[read.SerializeToString()] = GotRange(values, count)
     return past
 
 
@@ -148,27 +148,28 @@ class _Translation:
         self._uncounted = request
         command = self._transaction(request, self._limits.transaction_operations_max)
         if self._may_collide:
-            _written_by(request.success)
-            _written_by(request.failure)
+            _branch_writes(request.success)
+            _branch_writes(request.failure)
         return command
 
-    def _transaction(self, request: TxnRequest, most: int) -> RangeTransaction:
-        """`most` is the length that each list may have. Nested transactions get what the longest leaves."""
+    def _transaction(self, request: TxnRequest, length_max: int) -> RangeTransaction:
+        """`length_max` is the length that each list may have. Nested transactions get what the longest
+        leaves."""
         compare, success, failure = request.compare, request.success, request.failure
         operations_max = max(len(success), len(failure))
-        most -= max(len(compare), operations_max)
-        if most < 0:
+        length_max -= max(len(compare), operations_max)
+        if length_max < 0:
             raise Refused(TOO_MANY_OPERATIONS)
         if operations_max > 1:
             self._may_collide = True
         by_key: list[operations.Compare] = []
         by_range: list[RangeCompare] = []
-        for each in compare[:]:  # iterating the container itself ends with a slow exception
-            self._compare(each, by_key, by_range)
+        for entry in compare[:]:  # iterating the container itself ends with a slow exception
+            self._compare(entry, by_key, by_range)
         return RangeTransaction(
             tuple(by_key),
-            tuple([self._step(each, most) for each in success[:]]),
-            tuple([self._step(each, most) for each in failure[:]]),
+            tuple([self._step(entry, length_max) for entry in success[:]]),
+            tuple([self._step(entry, length_max) for entry in failure[:]]),
             None,
             tuple(by_range),
         )
@@ -191,7 +192,7 @@ class _Translation:
         else:
             by_key.append(operations.Compare(start, target, operator, value))
 
-    def _step(self, request: RequestOp, most: int) -> Step:
+    def _step(self, request: RequestOp, length_max: int) -> Step:
         match request.WhichOneof("request"):
             case "request_put":
                 put = keys.put_of(request.request_put, self._limits, self._find)
@@ -207,7 +208,7 @@ class _Translation:
                 if self._uncounted is not None:
                     _check_count(self._uncounted, 3 * self._limits.transaction_operations_max)
                     self._uncounted = None
-                return self._transaction(request.request_txn, most)
+                return self._transaction(request.request_txn, length_max)
             case _:
                 raise Refused(KEY_NOT_FOUND)
 
@@ -228,17 +229,15 @@ class _Translation:
         return RangeTransaction((), (read, count), ())
 
 
-def _check_count(request: TxnRequest, most: int) -> None:
+def _check_count(request: TxnRequest, remaining: int) -> None:
     """Nested transactions must not multiply the work that one request can cause. Raises Refused."""
     waiting = [request]
     while waiting:
-        each = waiting.pop()
-        most -= len(each.compare) + len(each.success) + len(each.failure)
-        if most < 0:
+        txn = waiting.pop()
+        remaining -= len(txn.compare) + len(txn.success) + len(txn.failure)
+        if remaining < 0:
             raise Refused(TOO_MANY_OPERATIONS)
-        waiting += [
-            step.request_txn for step in (*each.success, *each.failure) if step.HasField("request_txn")
-        ]
+        waiting += [step.request_txn for step in (*txn.success, *txn.failure) if step.HasField("request_txn")]
 
 
 class _Written(NamedTuple):
@@ -255,18 +254,21 @@ class _Written(NamedTuple):
         self.puts.update(puts)
 
 
-def _written_by(branch: Sequence[RequestOp]) -> _Written:
+def _branch_writes(branch: Sequence[RequestOp]) -> _Written:
     """Raises Refused if a key is put twice, or both put and deleted."""
-    deletes = [each.request_delete_range for each in branch if each.HasField("request_delete_range")]
-    written = _Written(set(), [bounds(each.key, each.range_end) for each in deletes])
-    for each in branch:
-        if each.HasField("request_txn"):
-            one, other = _written_by(each.request_txn.success), _written_by(each.request_txn.failure)
-            written.add_puts(one.puts | other.puts)  # only one of the two branches runs
-            written.deletes.extend(one.deletes + other.deletes)
-    for each in branch:
-        if each.HasField("request_put"):
-            written.add_puts({each.request_put.key})
+    deletes = [step.request_delete_range for step in branch if step.HasField("request_delete_range")]
+    written = _Written(set(), [bounds(step.key, step.range_end) for step in deletes])
+    for step in branch:
+        if step.HasField("request_txn"):
+            on_success, on_failure = (
+                _branch_writes(step.request_txn.success),
+                _branch_writes(step.request_txn.failure),
+            )
+            written.add_puts(on_success.puts | on_failure.puts)  # only one of the two branches runs
+            written.deletes.extend(on_success.deletes + on_failure.deletes)
+    for step in branch:
+        if step.HasField("request_put"):
+            written.add_puts({step.request_put.key})
     return written
 
 
@@ -312,11 +314,11 @@ class _Encoder:
         if step.HasField("request_delete_range"):
             return field(_DELETE, keys.delete_response(header, result).SerializeToString())
         read = step.request_range
-        found = self._past[read.SerializeToString()] if read.revision > 0 else _found(result)
-        return field(_RANGE, range_response(header, read, found).SerializeToString())
+        selected = self._past[read.SerializeToString()] if read.revision > 0 else _as_range(result)
+        return field(_RANGE, range_response(header, read, selected).SerializeToString())
 
 
-def _found(result: Result) -> GotRange:
+def _as_range(result: Result) -> GotRange:
     match result:
         case Got(item=item):
             return GotRange((), 0) if item is None else GotRange((item,), 1)

@@ -18,7 +18,7 @@ from typing import Final
 from raftkv.errors import Compacted, NoLeader, Overloaded, RaftkvError, ValueLost, ValueNotInline
 from raftkv.etcd.conversions import compacted, header
 from raftkv.etcd.encoding import split_events, watch_event
-from raftkv.etcd.errors import COMPACTED, DUPLICATE_WATCH, EMPTY_WATCH, STALE_MEMBER, Refused, status_of
+from raftkv.etcd.errors import COMPACTED, DUPLICATE_WATCH, EMPTY_WATCH, STALE_MEMBER, Refused, grpc_status
 from raftkv.etcd.messages_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from raftkv.etcd.ranges import bounds
 from raftkv.kv.history import Change, is_gone
@@ -49,8 +49,8 @@ class Form:
 
     def encode(self, changes: Sequence[Change]) -> bytes:
         previous = self.previous and changes[0].revision != self.compacted
-        wanted = (each for each in changes if (self.deletes if is_gone(each.new) else self.puts))
-        return b"".join([watch_event(each, previous=previous) for each in wanted])
+        matching = (change for change in changes if (self.deletes if is_gone(change.new) else self.puts))
+        return b"".join([watch_event(change, previous=previous) for change in matching])
 
     def records(self, change: Change) -> tuple[Record, ...]:
         if not (self.deletes if is_gone(change.new) else self.puts):
@@ -160,7 +160,7 @@ class WatchStream:
             keys = self._admit(request)
         except RaftkvError as error:
             created.canceled = True
-            created.cancel_reason = status_of(error.code, str(error)).message
+            created.cancel_reason = grpc_status(error.code, str(error)).message
             created.watch_id = ALL_WATCHES
             self._send(created)
             return
@@ -233,7 +233,7 @@ class WatchStream:
             self._blocked[watch] = None
             return None
         try:
-            piece = watch.feed.after(watch.position)
+            batch = watch.feed.after(watch.position)
         except Compacted:
             self._leave(watch)
             self._send_compacted(watch)
@@ -241,12 +241,12 @@ class WatchStream:
         except ValueNotInline as error:
             self.cancel(watch, error)
             return None
-        watch.position = piece.position
-        if piece.message:
-            fragment = watch.fragment and len(piece.message) > FRAGMENT_BYTES
-            at = header(self._service, piece.position)
-            self._send(WatchResponse(header=at, watch_id=watch.id, fragment=fragment), piece.message)
-        return not watch.feed.is_whole(piece.position)
+        watch.position = batch.position
+        if batch.message:
+            fragment = watch.fragment and len(batch.message) > FRAGMENT_BYTES
+            at = header(self._service, batch.position)
+            self._send(WatchResponse(header=at, watch_id=watch.id, fragment=fragment), batch.message)
+        return not watch.feed.is_whole(batch.position)
 
     def cancel(self, watch: Watch, error: RaftkvError) -> None:
         self._leave(watch)
@@ -269,8 +269,8 @@ class WatchStream:
         Raises if the node is cut off, a request is malformed, or the caller's token is no longer valid."""
         unstarted, self._unstarted = self._unstarted, None
         try:
-            for each in unstarted or ():
-                self._start(*each)
+            for arguments in unstarted or ():
+                self._start(*arguments)
             if self._wants_leader and self._service.leadership.leader is None:
                 raise NoLeader("the stream requires a leader, and this node knows none")
             while True:
@@ -333,13 +333,13 @@ class WatchStream:
         if a watch starts in the future."""
         watches, revision = self._watches.values(), self._service.machine.revision
         reached = self._service.watches.reached
-        if all(reached(each.feed, each) is not None for each in watches):
+        if all(reached(watch.feed, watch) is not None for watch in watches):
             self._progress_requested = False
-            if all(revision >= each.start_revision for each in watches):
+            if all(revision >= watch.start_revision for watch in watches):
                 self.send_progress(ALL_WATCHES, revision)
 
     def _has_caught_up(self) -> bool:
-        return all(each in each.feed.waiting for each in self._watches.values())
+        return all(watch in watch.feed.waiting for watch in self._watches.values())
 
 
 def _encoded(response: WatchResponse, events: bytes) -> Iterator[bytes]:

@@ -17,7 +17,7 @@ from raftkv.etcd import encoding, watching
 from raftkv.etcd import messages_pb2 as etcd
 from raftkv.etcd.api import etcd_api
 from raftkv.etcd.conversions import stored
-from raftkv.etcd.errors import COMPACTED, STALE_MEMBER, Code, status_of
+from raftkv.etcd.errors import COMPACTED, STALE_MEMBER, Code, grpc_status
 from raftkv.kv import record
 from raftkv.kv.history import DELETED, Change
 from raftkv.kv.operations import Adopt, Compact, DeletePrefix, Put, Transaction
@@ -124,7 +124,7 @@ async def test_a_stream_ends_on_a_member_that_is_cut_off(
         node.service.watches.check_freshness()
         with pytest.raises(RaftkvError) as ended:
             await stream.read()
-    assert status_of(ended.value.code, str(ended.value)) == (Code.UNAVAILABLE, message)
+    assert grpc_status(ended.value.code, str(ended.value)) == (Code.UNAVAILABLE, message)
     assert not node.service.watches.count
 
 
