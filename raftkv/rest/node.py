@@ -32,6 +32,7 @@ from raftkv.rest import schemas
 from raftkv.rest.schemas import describe_snapshot, inspect_snapshot
 from raftkv.service.kv_service import KVService
 from raftkv.snapshot.codec import encode_manifest
+from raftkv.values.status import values_samples, values_status
 from raftkv.wire.parsing import decoded, quoted
 from raftkv.wire.problems import NoSuchOperation, problem
 from raftkv.wire.responses import Response, encode_json, json_response
@@ -248,6 +249,7 @@ class NodeHandlers:
         self._operations = operations
         self._chunks_sent = 0
         counted.source(lambda: samples(service, VERSION, security, audit))
+        counted.source(lambda: values_samples(service.machine, service.resolver.cache))
         self._audit = audit
         self._document: bytes | None = None  # built on first use
         self._page = resources.files("raftkv.rest").joinpath("static/docs.html").read_bytes()
@@ -282,6 +284,7 @@ class NodeHandlers:
             "revision": machine.revision,
             "keys": machine.keys,
             "bytes": machine.bytes,
+            "values": values_status(machine, service.resolver.cache),
             "version": VERSION,
             "workers": self._workers(),
             "acknowledged_means": schemas.ACKNOWLEDGED_MEANS,

@@ -14,6 +14,7 @@ from raftkv.backup.moments import text_of
 from raftkv.raft.quorum import Quorum
 from raftkv.raft.status import PeerStatus
 from raftkv.snapshot.codec import Manifest
+from raftkv.values.status import ValuesStatus
 
 
 def doc(description: str, *examples: object) -> Meta:
@@ -374,6 +375,7 @@ class ServiceStatus(TypedDict):
     security: Security
     keys: Annotated[Count, doc("The number of keys.", 50)]
     bytes: Annotated[Count, doc("The size of the data in memory.", 50_163)]
+    values: Annotated[ValuesStatus | None, doc("Null unless the cluster has kept values in the store.", None)]
     version: Annotated[str, doc("The release.", "1.2.3")]
     workers: Annotated[Count, doc("The number of worker processes.", 0)]
     acknowledged_means: Annotated[str, doc("What a successful write guarantees.", ACKNOWLEDGED_MEANS)]

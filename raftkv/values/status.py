@@ -52,7 +52,10 @@ def values_status(machine: Machine, cache: Cache | None) -> ValuesStatus | None:
     )
 
 
-def values_samples(status: ValuesStatus) -> Iterator[Sample]:
+def values_samples(machine: Machine, values: Cache | None) -> Iterator[Sample]:
+    status = values_status(machine, values)
+    if status is None:
+        return
     cache = status.cache
     for name, help, value in (
         (

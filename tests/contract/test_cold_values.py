@@ -443,3 +443,16 @@ async def test_a_large_value_is_shown_by_size_and_digest_and_is_an_error_in_etcd
     assert code == Code.FAILED_PRECONDITION
     keys = await node.etcd.ask(f"{KV}/Range", etcd.RangeRequest(**ALL, keys_only=True), etcd.RangeResponse)
     assert b"large" in [each.key for each in keys.kvs]
+
+
+async def test_status_and_metrics_show_where_the_bytes_are(node):
+    for _ in range(3):
+        await node.http("GET", "/v1/kv/k/00")
+    await write(node, Delete(b"long"))
+    status = (await node.http("GET", "/v1/status")).json
+    values, live = status["values"], sum(map(len, VALUES.values())) + 2000 + 2100 - 300_000
+    assert (values["store_bytes"], values["garbage_bytes"], values["objects"]) == (live, 300_000, 1)
+    assert values["memory_bytes"] == status["bytes"] < 5000
+    assert (values["cache"]["hits"], values["cache"]["misses"]) == (2, 1)
+    metrics = (await node.http("GET", "/metrics")).body.decode().splitlines()
+    assert {f"raftkv_values_store_bytes {live}.0", "raftkv_values_cache_hits_total 2.0"} <= set(metrics)
