@@ -53,7 +53,8 @@ from raftkv.model import Applied
 from raftkv.net.tls.credentials import Credentials
 from raftkv.service.kv_service import LONG_BYTES, KVService
 from raftkv.service.reads import LINEARIZABLE
-from raftkv.values.resolver import has_cold_value
+from raftkv.values.cache import Values
+from raftkv.values.resolver import cold_references, filled, has_cold_value
 from raftkv.wire.origins import PREFLIGHT
 from raftkv.wire.parsing import split_target, timeout_of
 from raftkv.wire.problems import PROBLEM, problem, problem_headers
@@ -199,13 +200,36 @@ class Pipeline:
     def _look_up(self, request: Request) -> None:
         plan: Lookup = request.plan  # type: ignore[assignment]  # only lookups come here
         record = self.service.machine.lookup(plan.key)
-        resolved = (
-            self.service.resolver.cached(record, LONG_BYTES) if record and is_reference(record) else record
-        )
-        if record is not None and (resolved is None or len(resolved) > LONG_BYTES):
+        if record is not None and is_reference(record):
+            self._resolve(request, plan, record)
+        elif record is not None and len(record) > LONG_BYTES:
             self.spawn(self._finish_with(request, self._look_up_in_turn(request, plan)))
         else:
+            self._found(request, record)
+
+    def _resolve(self, request: Request, plan: Lookup, record: Record) -> None:
+        resolver = self.service.resolver
+        resolved = resolver.cached(record, LONG_BYTES)
+        if resolved is not None:
             self._found(request, resolved)
+            return
+        (reference,) = cold_references((record,))
+        if resolver.cache is None or reference.length > LONG_BYTES:
+            self.spawn(self._finish_with(request, self._look_up_in_turn(request, plan)))
+            return
+
+        def fetched(values: Values | Exception) -> None:
+            if isinstance(values, Exception):
+                self.fail(request, values)
+            elif self.service.machine.lookup(plan.key) == record:
+                self._found(request, filled(record, values))
+            else:  # The response must have the key as it is at the revision that it reports.
+                self.spawn(self._finish_with(request, self._look_up_in_turn(request, plan)))
+
+        try:
+            resolver.cache.fetch_soon(reference, fetched, request.timeout_s)
+        except RaftkvError as error:
+            self.fail(request, error)
 
     def _found(self, request: Request, record: Record | None) -> None:
         try:

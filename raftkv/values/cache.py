@@ -20,6 +20,7 @@ from raftkv.model import Reference
 from raftkv.values.objects import Objects
 
 Values = dict[bytes, bytes]  # by digest
+Fetched = Callable[[Values | Exception], None]
 Submit = Callable[[Callable[[Objects], Values]], "asyncio.Future[Values]"]
 
 ENTRY_BYTES: Final = 200  # the digest, the headers of two bytes objects, and a slot of the OrderedDict
@@ -73,24 +74,43 @@ class Cache:
                     for at in range(0, len(runs), READS_AT_ONCE):
                         await self._read_into(values, runs[at : at + READS_AT_ONCE], keep)
         except TimeoutError:
-            raise StoreUnavailable(
-                f"the value is in the store, which has not responded for {timeout_s:g} s", reason="timed_out"
-            ) from None
+            raise _timed_out(timeout_s) from None
         return values
+
+    def fetch_soon(self, reference: Reference, done: Fetched, timeout_s: float) -> None:
+        """Like `fetch` for one value that is not cached, without the cost of a task. Raises StoreUnavailable,
+        or calls `done` once, with the value or the error."""
+        self.misses += 1
+        if reference.digest not in self._pending:
+            self._start([reference], keep=True)
+        read = self._pending[reference.digest]
+
+        def finished(_: object) -> None:
+            timer.cancel()
+            error = read.exception()
+            done(error if isinstance(error, Exception) else read.result())
+
+        def expired() -> None:
+            if not read.done():
+                read.remove_done_callback(finished)
+                done(_timed_out(timeout_s))
+
+        timer = asyncio.get_running_loop().call_later(timeout_s, expired)
+        read.add_done_callback(finished)
 
     async def _read_into(self, values: Values, runs: Sequence[Sequence[Reference]], keep: bool) -> None:
         pending = self._pending
-        if len(pending) >= PENDING_MAX:
-            raise StoreUnavailable(f"{len(pending)} values are waiting for the store", reason="overloaded")
         reads: dict[bytes, asyncio.Future[Values]] = {}
         for run in runs:
             if new := [each for each in run if each.digest not in pending]:
-                self._start(new, keep)
+                self._start(new, keep=keep)
             reads.update((each.digest, pending[each.digest]) for each in run)
         for digest, read in reads.items():
             values[digest] = (await asyncio.shield(read))[digest]  # other requests may wait for it too
 
-    def _start(self, run: Sequence[Reference], keep: bool) -> None:
+    def _start(self, run: Sequence[Reference], *, keep: bool) -> None:
+        if len(self._pending) >= PENDING_MAX:
+            raise StoreUnavailable("too many values are waiting for the store", reason="overloaded")
         read = self._submit(partial(_read_run, run))
         read.add_done_callback(partial(self._finished, run, keep))
         for each in run:
@@ -111,6 +131,12 @@ class Cache:
         self.bytes += size
         while self.bytes > self.bytes_max:
             self.bytes -= len(self._values.popitem(last=False)[1]) + ENTRY_BYTES
+
+
+def _timed_out(timeout_s: float) -> StoreUnavailable:
+    return StoreUnavailable(
+        f"the value is in the store, which has not responded for {timeout_s:g} s", reason="timed_out"
+    )
 
 
 def _runs(references: list[Reference]) -> Iterator[list[Reference]]:
