@@ -19,6 +19,7 @@ Each package's `__init__.py` explains its purpose, its design, and where to star
     journal/              the log on this node's disk
     snapshot/             all data at one moment, on this node's disk
     backup/               snapshots and the log in a store outside the cluster, and restores from it
+    values/               large and cold values in that store, and their cache in memory
     kv/                   the state machine: the data, and the commands that change it. No I/O
     net/                  addresses, name resolution and TLS
     system/               the clock, control groups, threads, and files that people edit
@@ -55,7 +56,8 @@ Life of a GET
     1. The request passes through the same pipeline, and waits for a read barrier (`service/reads.py`).
     2. The leader confirms that a majority still follows it, and notes its commit index
        (`raft/read_index.py`). A follower requests that index from the leader. Concurrent reads share a round.
-    3. Once this node has applied that index, it responds from its own memory.
+    3. Once this node has applied that index, it responds from its own memory. A cold value comes from its
+       cache or from the store (`values/resolver.py`).
     With `consistency=stale` it responds at once, and reports the revision that it has applied.
 
 Life of a watch

@@ -110,7 +110,7 @@ async def _hash(service: KVService, revision: int) -> tuple[int, int]:
     else:
         revision = service.machine.revision
     found = 0
-    with closing(items.view()) as view:
+    with service.holds.reading(), closing(items.view()) as view:
         while not view.is_over:
             keys, records = view.read(HASHED_AT_ONCE, BATCH_BYTES)
             if items.extra_bytes is not None:  # The hash must not change when a value becomes cold.

@@ -99,13 +99,14 @@ async def read_range(current: Request, request: RangeRequest) -> bytes | LargeMe
     async def chunks() -> AsyncIterator[bytes]:
         """Each chunk is a valid `RangeResponse` by itself. The JSON gateway relies on that."""
         nonlocal head
-        yield first
-        yield head
-        del head
-        for part in parts[1:]:
-            await current.next_turn()
-            current.admission.recheck_token(current.caller)
-            yield b"".join(await part.encode())
+        with current.service.holds.reading():
+            yield first
+            yield head
+            del head
+            for part in parts[1:]:
+                await current.next_turn()
+                current.admission.recheck_token(current.caller)
+                yield b"".join(await part.encode())
 
     return LargeMessage(size_bytes, chunks(), holds)
 
@@ -117,12 +118,13 @@ async def range_stream(current: Request, request: RangeRequest) -> AsyncGenerato
         raise NotImplementedHere("RangeStream does not support custom sort orders")
     if not query.takes_first_keys:
         raise NotImplementedHere("RangeStream does not support revision filters")
-    summary, parts, _ = await _read(current, request)
-    for part in parts[:-1]:
-        yield range_stream_response(b"".join(await part.encode()))
-        await current.next_turn()
-        current.admission.recheck_token(current.caller)
-    last = await parts[-1].encode() if parts else []
+    with current.service.holds.reading():
+        summary, parts, _ = await _read(current, request)
+        for part in parts[:-1]:
+            yield range_stream_response(b"".join(await part.encode()))
+            await current.next_turn()
+            current.admission.recheck_token(current.caller)
+        last = await parts[-1].encode() if parts else []
     yield range_stream_response(b"".join([summary.SerializeToString(), *last]))
 
 
