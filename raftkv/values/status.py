@@ -13,25 +13,34 @@ from raftkv.values.cache import Cache
 
 @dataclass(frozen=True, slots=True)
 class CacheStatus:
-    """This node's cache of cold values. `hits` and `misses` count values since the node started."""
+    """This node's cache of cold values."""
 
     bytes: int
+    """Its size."""
     bytes_max: int
+    """Its maximum size."""
     hits: int
+    """The values read from it since the node started."""
     misses: int
+    """The values that were not cached."""
 
 
 @dataclass(frozen=True, slots=True)
 class ValuesStatus:
-    """Where the cluster's data is. `store_bytes` counts the values that keys refer to, and `garbage_bytes`
-    what the store holds besides, for the history and for backups."""
+    """Where the cluster's data is."""
 
     enabled: bool
+    """Whether `mode` is `on`."""
     mode: Mode
+    """The cluster's mode: `on`, `draining` or `off`."""
     memory_bytes: int
+    """The size of the data in memory."""
     store_bytes: int
+    """The size of the values in the store that keys refer to."""
     garbage_bytes: int
+    """The other bytes in the store, which are kept for the history and for backups."""
     objects: int
+    """The number of objects in the store."""
     cache: CacheStatus
 
 
