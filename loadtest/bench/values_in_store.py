@@ -90,14 +90,14 @@ def measure(directory: Path, size_bytes: int) -> Iterator[Result]:
         for each in (cluster, plain):
             put_small_values(each)
         yield from fill(cluster, keys)
-        yield read_back("wrong values", cluster, keys)
-        peak = max(proc_field(pid, "status", "VmHWM") << 10 for pid in pids(cluster))
-        yield Result("peak memory / limit", peak / MEMORY_BYTES_MAX, 1.1, f"{peak // MIB} MiB")
+        yield read_back("wrong values in a sample", cluster, range(0, keys, 7))
+        yield peak_memory("filling", cluster)
         cluster.kill_all()
         cluster.start_all()
         cluster.wait_ready()
         yield from cold_get(cluster, ceph)
-        yield read_back("wrong values after kill -9 of all nodes", cluster, keys)
+        yield read_back("wrong values after kill -9 of all nodes", cluster, range(keys))
+        yield peak_memory("reading", cluster)
         yield cached_get(cluster, plain)
         yield from paused_osd(cluster, ceph)
 
@@ -276,15 +276,20 @@ def restart_and_join(cluster: LocalCluster, member: str) -> tuple[float, float]:
     return restart_s, join_s
 
 
-def read_back(title: str, cluster: LocalCluster, keys: int) -> Result:
+def peak_memory(phase: str, cluster: LocalCluster) -> Result:
+    peak = max(proc_field(pid, "status", "VmHWM") << 10 for pid in pids(cluster))
+    return Result(f"peak memory while {phase} / limit", peak / MEMORY_BYTES_MAX, 1.1, f"{peak // MIB} MiB")
+
+
+def read_back(title: str, cluster: LocalCluster, numbers: range) -> Result:
     def is_wrong(connection: http.client.HTTPConnection, number: int) -> int:
         return request(connection, "GET", f"/v1/kv/{key_of(number)}", b"") != value_of(number, VALUE_BYTES)
 
     began = time.monotonic()
-    wrong = in_parallel(cluster, cluster.founders, range(keys), is_wrong)
-    size_bytes = keys * VALUE_BYTES
+    wrong = in_parallel(cluster, cluster.founders, numbers, is_wrong)
+    size_bytes = len(numbers) * VALUE_BYTES
     rate = size_bytes / (time.monotonic() - began) / 1e6
-    detail = f"{size_bytes / GIB:.3g} GiB in {keys:,} values, {rate:.0f} MB/s"
+    detail = f"{size_bytes / GIB:.3g} GiB in {len(numbers):,} values, {rate:.0f} MB/s"
     return Result(title, wrong, 0, detail)
 
 

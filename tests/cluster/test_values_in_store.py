@@ -155,3 +155,21 @@ def test_a_salvaged_cluster_gets_its_own_values(tmp_path: Path) -> None:
     assert not list((store / "objects").glob(f"*{old}*"))
     with running(tmp_path / "new", store.as_uri(), base_port=port) as (_, client):
         check_values(client)
+
+
+def test_a_cluster_continues_on_its_mirror_and_rejects_an_empty_store(tmp_path: Path) -> None:
+    store, mirror, port = tmp_path / "store", tmp_path / "mirror", find_base_port(1)
+    nodes = tmp_path / "nodes"
+    with running(nodes, store.as_uri(), "--mirror", mirror.as_uri(), base_port=port) as (_, client):
+        fill(client)
+        newest = client.create_snapshot()["id"]
+        wait_until(lambda: mirrored(mirror, newest), "no mirror")
+    shutil.rmtree(store)
+    with running(nodes, (tmp_path / "typo").as_uri(), base_port=port) as (_, client):
+        alarm = wait_until(lambda: alarms(client).get("archive_failing"), "no alarm")
+        assert "does not have this cluster's values" in alarm
+    assert not (tmp_path / "typo").exists()
+    with running(nodes, mirror.as_uri(), base_port=port) as (_, client):
+        client.put("large", io.BytesIO(LARGE))
+        check_values(client)
+        assert client.create_snapshot()["id"] != newest
