@@ -107,7 +107,7 @@ def may_be_left(shown: Sequence[dict[str, Any]], wanted: Sequence[Member], runni
 
 def _members(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> tuple[Member, ...]:
     try:
-        members: tuple[Member, ...] = SETTING_BY_NAME["member"].parse(texts)
+        members: tuple[Member, ...] = SETTING_BY_NAME["member"].parse(texts) if texts else ()
     except ConfigError as error:
         raise click.UsageError(str(error)) from None
     return members
