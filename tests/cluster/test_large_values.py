@@ -29,6 +29,8 @@ def test_a_follower_takes_a_large_value_and_another_node_continues_its_download(
             def cli(*words):
                 return run(*words, "--endpoints", nodes.api_url(other), "--timeout", "90")
 
+            assert "in memory\tin store\thit rate\tgarbage" in cli("status").stdout
+            assert "\t32 MiB\t-\t0 B" in cli("status").stdout
             assert "mode on" in cli("cluster", "values").stdout
             assert "large" in cli("cluster", "values", "off").stderr
             client.delete("film")
