@@ -280,7 +280,8 @@ class KeyPage extends Part {
     const file = await chooseFile();
     if (!file) return;
     const limits = Object.fromEntries((await read('/v1/limits')).limits.map(({ name, value }) => [name, value]));
-    const limit = Math.max(limits.value_bytes_max, pulse.status?.values?.enabled ? limits.large_value_bytes_max : 0);
+    const { values } = await read('/v1/status');
+    const limit = Math.max(limits.value_bytes_max, values?.enabled ? limits.large_value_bytes_max : 0);
     if (file.size > limit) throw new Error(`${file.name} is too large: a value can have at most ${size(limit)}.`);
     if (file.size > limits.value_bytes_max) {
       await this.uploadLarge(file);
