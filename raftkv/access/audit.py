@@ -10,9 +10,9 @@ is a token's id, a member's name or a snapshot's id.
 The node that serves or denies a request records it, so a relayed request is recorded by the leader. The first
 node to receive it can't be responsible, because a client can claim that another node sent its request.
 
-Every action is logged. Anyone can cause denials and fill the disk, so they are limited to `DENIALS_A_SECOND`
-per token, and for all anonymous callers together. One caller therefore can't crowd out another's denials.
-`suppressed` counts the same caller's denials that were dropped.
+Every action is logged. Anyone can cause denials and fill the disk, so they are limited to
+`DENIALS_PER_SECOND` per token, and for all anonymous callers together. One caller therefore can't crowd out
+another's denials. `suppressed` counts the same caller's denials that were dropped.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ log = logging.getLogger("raftkv.audit")
 
 Recorded = Literal["admin", "writes", "all"]
 
-DENIALS_A_SECOND = 10
+DENIALS_PER_SECOND = 10
 NOBODY = "-"
 
 
@@ -118,15 +118,15 @@ class Audit:
         """Records the keys of a completed request, whether or not it succeeded."""
         file, writes, reads = self.file, touched.writes, touched.reads if self.reads else ()
         if file is not None and (writes or reads):
-            used = self._shown(writes), self._shown(reads)
+            used = self._render_keys(writes), self._render_keys(reads)
             file.add(file.access_line(who, what, *used, status, revision, request_id))
 
-    def _shown(self, keys: Collection[bytes]) -> Sequence[str]:
+    def _render_keys(self, keys: Collection[bytes]) -> Sequence[str]:
         if not keys:
             return ()
         if self._key is not None:
-            return [hmac.digest(self._key, each, "sha256").hex() for each in keys]
-        return [each.decode(errors="backslashreplace") for each in keys]
+            return [hmac.digest(self._key, key, "sha256").hex() for key in keys]
+        return [key.decode(errors="backslashreplace") for key in keys]
 
     def done(
         self, who: str, what: str, *, status: int, revision: int, request_id: str | None, target: str = ""
@@ -146,7 +146,7 @@ class Audit:
         if second != self._second:
             self._second = second
             self._written.clear()
-        if self._written[who] >= DENIALS_A_SECOND:
+        if self._written[who] >= DENIALS_PER_SECOND:
             self._suppressed[who] += 1
             return
         self._written[who] += 1

@@ -77,7 +77,7 @@ class AuditFile(logging.Handler):
             try:
                 self._write_all()
             except OSError as error:
-                self._tell(error.strerror or str(error))
+                self._report_failure(error.strerror or str(error))
             if self._stopping.is_set():
                 os.close(self._file)
                 return
@@ -92,9 +92,9 @@ class AuditFile(logging.Handler):
                 del self._waiting[: len(lines)]  # others only append
             written = os.write(self._file, self._text)
             self._text = unwritten(self._text, written)
-        self._tell("")
+        self._report_failure("")
 
-    def _tell(self, failure: str) -> None:
+    def _report_failure(self, failure: str) -> None:
         """Logs when writing starts to fail, and when it recovers."""
         if failure and not self.failure:
             log.error("audit_not_written path=%s reason=%s", self.path, failure)

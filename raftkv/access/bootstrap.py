@@ -27,8 +27,8 @@ from raftkv.kv.tokens import Grant, Token
 log = logging.getLogger("raftkv.audit")
 
 NAME = "bootstrap"
-LOOK_S = 0.25  # the polling interval, until the cluster has a token
-LOOKS_BEFORE_LEADING = 20  # 5 s: a leader that was given a token creates it within one
+POLL_S = 0.25  # the polling interval, until the cluster has a token
+POLLS_BEFORE_TRANSFER = 20  # 5 s: a leader that was given a token creates it within one
 
 
 async def make_first_token(
@@ -38,7 +38,7 @@ async def make_first_token(
     machine: Callable[[], Machine],
     leads: Callable[[], bool],
     propose: Callable[[CreateToken], Awaitable[object]],
-    ask_to_lead: Callable[[], Awaitable[None]],
+    request_leadership: Callable[[], Awaitable[None]],
     audit: Audit,
 ) -> None:
     """Returns once the cluster has a token, this one or another. `text` must be a valid token."""
@@ -46,7 +46,7 @@ async def make_first_token(
     assert parts is not None
     name, secret = parts
     token: Token | None = None
-    looks = 0
+    polls = 0
     while not machine().tokens.has_tokens:
         if leads():
             token = token or await first_token(name, secret, hasher)
@@ -58,10 +58,10 @@ async def make_first_token(
                 event = 'admin_action who=%s what="%s" token=%s'
                 audit.record(logging.INFO, event, "bootstrap", "first token", f"{name}:{NAME}")
                 continue
-        looks += 1
-        if looks % LOOKS_BEFORE_LEADING == 0 and not leads():
-            await ask_to_lead()
-        await asyncio.sleep(LOOK_S)
+        polls += 1
+        if polls % POLLS_BEFORE_TRANSFER == 0 and not leads():
+            await request_leadership()
+        await asyncio.sleep(POLL_S)
 
 
 async def first_token(name: str, secret: bytes, hasher: Hasher) -> Token:

@@ -35,7 +35,7 @@ from raftkv.kv.operations.users import as_permission
 from raftkv.kv.tokens import BUILT_IN, OPERATOR, ROOT, Grant, Permission, Role, Token, User
 
 NEVER = math.inf
-SHOWN_BYTES_MAX = 80  # of a prefix in an error
+QUOTED_BYTES_MAX = 80  # of a prefix in an error
 
 
 class Caller:
@@ -99,17 +99,17 @@ class Caller:
         """Returns this caller with an expiry of at most `expires_s`. Both share one rate limit."""
         if expires_s >= self.expires_s:
             return self
-        made = copy(self)
-        made.expires_s = expires_s
-        made.origin = self.origin or self
-        return made
+        caller = copy(self)
+        caller.expires_s = expires_s
+        caller.origin = self.origin or self
+        return caller
 
     # --- keys --------------------------------------------------------------------------------------
 
     def check_key(self, role: KeyRole, key: bytes) -> None:
         """Raises Forbidden."""
         if not self.may(role, key):
-            self._refuse(role, f"the key or prefix {_shown(key)}")
+            self._refuse(role, f"the key or prefix {_quoted(key)}")
 
     def may(self, role: KeyRole, key: bytes) -> bool:
         return key.startswith(self.reads if role == "read" else self.writes) or self.ranges.covers(
@@ -123,13 +123,13 @@ class Caller:
     def check_range(self, role: KeyRole, prefix: bytes) -> None:
         """Raises Forbidden unless every key with this prefix is permitted."""
         if not self.may_all(role, prefix):
-            self._refuse(role, f"the key or prefix {_shown(prefix)}")
+            self._refuse(role, f"the key or prefix {_quoted(prefix)}")
 
     def check_between(self, role: KeyRole, start: bytes, end: bytes | None) -> None:
         """Raises Forbidden unless every key with `start <= key < end` is permitted."""
         prefix = beginning(start, end)
         if not (self._has_prefix(role, prefix) or self.ranges.covers(role, start, end)):
-            self._refuse(role, f"the key or prefix {_shown(prefix)}")
+            self._refuse(role, f"the key or prefix {_quoted(prefix)}")
 
     def _has_prefix(self, role: KeyRole, prefix: bytes) -> bool:
         return prefix.startswith(self.reads if role == "read" else self.writes)
@@ -180,7 +180,7 @@ class Caller:
 
     def _refuse(self, role: str, what: str) -> NoReturn:
         prefixes = {"read": self.reads, "write": self.writes, "admin": self.admins}[role]
-        has = " and ".join(map(_shown, prefixes)) or "nothing"
+        has = " and ".join(map(_quoted, prefixes)) or "nothing"
         if self.ranges.permissions:
             has += ", and what the key ranges of its roles permit"
         raise Forbidden(f"token {self.who} has no {role} for {what}; it has {role} for the prefixes {has}")
@@ -251,9 +251,9 @@ def _prefixes(grants: Iterable[Grant], roles: tuple[str, ...]) -> tuple[bytes, .
     return tuple(dict.fromkeys(each.prefix for each in grants if each.role in roles))
 
 
-def _shown(prefix: bytes) -> str:
+def _quoted(prefix: bytes) -> str:
     text = prefix.decode(errors="backslashreplace")
-    return repr(text if len(text) <= SHOWN_BYTES_MAX else text[:SHOWN_BYTES_MAX] + "…")
+    return repr(text if len(text) <= QUOTED_BYTES_MAX else text[:QUOTED_BYTES_MAX] + "…")
 
 
 # The caller of requests that need no token.

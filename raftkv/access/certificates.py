@@ -50,7 +50,7 @@ class Notes:
 
     def set_secrets(self, secrets: Sequence[bytes]) -> None:
         before = self._keys
-        self._keys = [hmac.digest(each, _PURPOSE, "sha256") for each in secrets]
+        self._keys = [hmac.digest(secret, _PURPOSE, "sha256") for secret in secrets]
         if not set(before) <= set(self._keys):
             self.on_removed()
 
@@ -64,9 +64,9 @@ class Notes:
         match = NOTE.fullmatch(text)
         if match is None:
             return None
-        known = self._macs(match[1])
-        given = [match[4][at : at + 64] for at in range(0, len(match[4]), 64)]
-        if not any(hmac.compare_digest(one, other) for one in given for other in known):
+        expected = self._macs(match[1])
+        presented = [match[4][at : at + 64] for at in range(0, len(match[4]), 64)]
+        if not any(hmac.compare_digest(mac, valid) for mac in presented for valid in expected):
             return None
         return Certificate(tuple(json.loads(bytes.fromhex(match[3]))), int(match[2], 16))
 

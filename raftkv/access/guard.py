@@ -41,7 +41,7 @@ T = TypeVar("T")
 
 REMEMBERED_MAX = 4_096  # valid tokens, and as many invalid ones; a cluster can't have this many tokens
 FAILED_MAX = 4_096  # callers that are tracked for presenting a wrong secret
-REST = 9  # the penalty, as a multiple of the time that a wrong secret took
+PENALTY_FACTOR = 9  # the penalty, as a multiple of the time that a wrong secret took
 WAITING_MAX = 64  # tokens that wait for the scrypt thread: about 3 s of work
 
 
@@ -70,12 +70,12 @@ class Turn:
     is_idle = False
 
     def __init__(self) -> None:
-        self.comes = asyncio.get_running_loop().create_future()
+        self.started = asyncio.get_running_loop().create_future()
 
     def evict(self) -> bool:
-        if self.comes.done():
+        if self.started.done():
             return False
-        self.comes.set_exception(
+        self.started.set_exception(
             Overloaded(f"{WAITING_MAX} tokens are waiting for verification; try again shortly")
         )
         return True
@@ -87,11 +87,11 @@ class Hasher:
 
     def __init__(self) -> None:
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="raftkv-token")
-        self._places = Budget(WAITING_MAX)
+        self._slots = Budget(WAITING_MAX)
         self._queue: dict[Turn, str] = {}  # with the caller, the oldest first
         self._running: Turn | None = None
         self._failed: dict[str, None] = {}  # callers whose last secret was wrong, the oldest first
-        self._resting: asyncio.TimerHandle | None = None  # they are throttled until it fires
+        self._throttle_timer: asyncio.TimerHandle | None = None  # they are throttled until it fires
 
     async def hash(self, secret: bytes, token: Token, caller: str = "") -> bytes:
         """Hashes the secret with the token's salt and cost. Raises Overloaded."""
@@ -117,24 +117,24 @@ class Hasher:
             return job(), time.thread_time() - began
 
         def note(checked: tuple[T, float]) -> None:
-            right, took_s = checked
+            right, elapsed_s = checked
             self._failed.pop(caller, None)
             if not right:
-                self._rest(caller, took_s * REST)
+                self._throttle(caller, elapsed_s * PENALTY_FACTOR)
 
         return (await self.run(check, caller, note))[0]
 
-    def _rest(self, caller: str, seconds: float) -> None:
+    def _throttle(self, caller: str, seconds: float) -> None:
         if len(self._failed) >= FAILED_MAX:
             del self._failed[next(iter(self._failed))]
         self._failed[caller] = None
-        if self._resting is not None:
-            self._resting.cancel()
-        self._resting = asyncio.get_running_loop().call_later(seconds, self._end_rest)
+        if self._throttle_timer is not None:
+            self._throttle_timer.cancel()
+        self._throttle_timer = asyncio.get_running_loop().call_later(seconds, self._end_throttle)
 
-    def _end_rest(self) -> None:
+    def _end_throttle(self) -> None:
         """This must not compare times: uvloop rounds to milliseconds, so its timers can fire early."""
-        self._resting = None
+        self._throttle_timer = None
         self._next()
 
     async def run(
@@ -142,13 +142,13 @@ class Hasher:
     ) -> T:
         """Runs `job` in the thread. `note` gets the result before the next job starts. Raises Overloaded."""
         turn = Turn()
-        place = self._places.take(caller, turn)
-        if place is None:
+        slot = self._slots.take(caller, turn)
+        if slot is None:
             raise Overloaded(f"{WAITING_MAX} tokens are already waiting for verification; try again shortly")
         self._queue[turn] = caller
         self._next()
         try:
-            await turn.comes
+            await turn.started
             result = await asyncio.get_running_loop().run_in_executor(self._executor, job)
             note(result)
             return result
@@ -156,16 +156,16 @@ class Hasher:
             if self._running is turn:
                 self._running = None
             del self._queue[turn]
-            place.release()
+            slot.release()
             self._next()
 
     def _next(self) -> None:
-        waiting = [turn for turn in self._queue if not turn.comes.done()]
-        if self._resting is not None:
+        waiting = [turn for turn in self._queue if not turn.started.done()]
+        if self._throttle_timer is not None:
             waiting = [turn for turn in waiting if self._queue[turn] not in self._failed]
         if waiting and self._running is None:
-            self._running = min(waiting, key=lambda turn: self._places.held_by(self._queue[turn]))
-            self._running.comes.set_result(None)
+            self._running = min(waiting, key=lambda turn: self._slots.held_by(self._queue[turn]))
+            self._running.started.set_result(None)
 
     def close(self) -> None:
         self._executor.shutdown(wait=False, cancel_futures=True)
@@ -345,30 +345,31 @@ class Guard:
             names = [(CERTIFICATE, name) for name in certificate.names]
             expires_s = certificate.expires_s
         elif self._issuers is not None:
-            found = await self._issuers.identify(text, self.hasher, address)
-            names, expires_s = [(found.issuer, found.subject)], found.expires_s
+            identity = await self._issuers.identify(text, self.hasher, address)
+            names, expires_s = [(identity.issuer, identity.subject)], identity.expires_s
         else:
             raise unknown_token()
-        caller = self._of_identity(names)
+        caller = self._caller_for_identity(names)
         if caller is None:
             await self._refresh()
-            caller = self._of_identity(names)
+            caller = self._caller_for_identity(names)
         if caller is None:
-            who = " or ".join(f"{subject!r} ({issuer})" for issuer, subject in names)
+            description = " or ".join(f"{subject!r} ({issuer})" for issuer, subject in names)
             raise Unauthenticated(
-                f"this cluster has no token for {who}: `raftkv token create` creates one", presented=True
+                f"this cluster has no token for {description}: `raftkv token create` creates one",
+                presented=True,
             )
         self._remember(self._right, mark, caller.until(expires_s))
 
     def _forget_certificates(self) -> None:
         """Forces clients with certificates to authenticate again, even in the middle of a watch."""
-        known = {caller.id for (issuer, _), caller in self._identities.items() if issuer == CERTIFICATE}
-        known |= {caller.id for caller in self._users.values()}
-        self._right = {mark: caller for mark, caller in self._right.items() if caller.id not in known}
-        self._callers = {name: caller for name, caller in self._callers.items() if name not in known}
+        ids = {caller.id for (issuer, _), caller in self._identities.items() if issuer == CERTIFICATE}
+        ids |= {caller.id for caller in self._users.values()}
+        self._right = {mark: caller for mark, caller in self._right.items() if caller.id not in ids}
+        self._callers = {name: caller for name, caller in self._callers.items() if name not in ids}
         self._version = -1
 
-    def _of_identity(self, names: Sequence[tuple[str, str]]) -> Caller | None:
+    def _caller_for_identity(self, names: Sequence[tuple[str, str]]) -> Caller | None:
         """Returns the caller of the first name that has a token. Failing that, a certificate's first name is
         taken as a user name, like the common name in etcd."""
         self.current()
@@ -394,13 +395,13 @@ class Guard:
         self._switches = switches
         self._callers = {}
         self.epoch = object()
-        made: dict[str, list[Token]] = {}
+        by_maker: dict[str, list[Token]] = {}
         roles = table.roles
         for token in table:
-            made.setdefault(token.ends_with, []).append(token)
+            by_maker.setdefault(token.ends_with, []).append(token)
         makers: list[Caller | None] = [None]
         for maker in makers:  # grows during the loop; tokens whose maker is gone are never reached
-            for token in made.get("" if maker is None else maker.id, ()):
+            for token in by_maker.get("" if maker is None else maker.id, ()):
                 old = before.get(token.id)
                 grants = granted(token, roles, maker)
                 ranges = permitted_ranges(token, roles, grants, maker)

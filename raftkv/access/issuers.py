@@ -79,8 +79,10 @@ class Issuers:
         self._audience = audience
         first = next(iter(keys), "")
         self._keys = {
-            issuer: Keys(issuer, place, Reader(ca_file, token_file if issuer == first else None), monotonic)
-            for issuer, place in keys.items()
+            issuer: Keys(
+                issuer, location, Reader(ca_file, token_file if issuer == first else None), monotonic
+            )
+            for issuer, location in keys.items()
         }
 
     async def identify(self, text: str, hasher: Hasher, caller: str) -> Identity:
@@ -139,15 +141,15 @@ class Issuers:
 class Keys:
     """The cached public keys of one issuer."""
 
-    def __init__(self, issuer: str, place: str, read: Reader, monotonic: Callable[[], float]) -> None:
+    def __init__(self, issuer: str, location: str, read: Reader, monotonic: Callable[[], float]) -> None:
         self._issuer = issuer
-        self._place = place
+        self._location = location
         self._read = read
         self._monotonic = monotonic
-        self._known: Sequence[jwt.PyJWK] = ()
-        self._known_at = self._tried_at = float("-inf")
+        self._cached: Sequence[jwt.PyJWK] = ()
+        self._cached_at = self._tried_at = float("-inf")
         self._reading: asyncio.Task[None] | None = None
-        self._is_away = False  # the last fetch failed, or is taking too long
+        self._is_unreachable = False  # the last fetch failed, or is taking too long
         self.error = ""
 
     async def refresh(self) -> None:
@@ -160,30 +162,30 @@ class Keys:
         Raises NotReady, or PyJWTError if there are none.
         """
         now = self._monotonic()
-        missing, old = not self._matching(name), now - self._known_at > KEYS_SECONDS_MAX
+        missing, old = not self._matching(name), now - self._cached_at > KEYS_SECONDS_MAX
         if (missing or old) and self._reading is None and now - self._tried_at > PAUSE_S:
             self._tried_at = now
             self._reading = asyncio.create_task(self._renew())
-        if self._reading is not None and (missing or (old and not self._is_away)):
-            patience_s = READ_SECONDS_MAX * (DOCUMENTS if missing else 1)
-            done, _ = await asyncio.wait({self._reading}, timeout=patience_s)
-            self._is_away |= not done
-        if not self._known:
+        if self._reading is not None and (missing or (old and not self._is_unreachable)):
+            timeout_s = READ_SECONDS_MAX * (DOCUMENTS if missing else 1)
+            done, _ = await asyncio.wait({self._reading}, timeout=timeout_s)
+            self._is_unreachable |= not done
+        if not self._cached:
             raise NotReady(f"the keys of {self._issuer} can't be read; this node's log says why")
         if not (keys := self._matching(name)):
             raise jwt.InvalidKeyError(f"{self._issuer} has no key {name!r}")
         return keys
 
     def _matching(self, name: str | None) -> list[jwt.PyJWK]:
-        return [key for key in self._known if name is None or key.key_id in (name, None)]
+        return [key for key in self._cached if name is None or key.key_id in (name, None)]
 
     async def _renew(self) -> None:
         try:
-            self._known = await asyncio.to_thread(self._load)
-            self._known_at, self._is_away = self._monotonic(), False
+            self._cached = await asyncio.to_thread(self._load)
+            self._cached_at, self._is_unreachable = self._monotonic(), False
             self.error = ""
         except READING_FAILS as error:
-            self._is_away = True
+            self._is_unreachable = True
             message = f"the keys of --issuer {self._issuer} can't be read: {error}"
             if message != self.error:
                 log.warning('issuer_keys_failed issuer=%s reason="%s"', self._issuer, error)
@@ -192,18 +194,18 @@ class Keys:
             self._reading = None
 
     def _load(self) -> Sequence[jwt.PyJWK]:
-        place = self._place
-        if not place:
+        location = self._location
+        if not location:
             discovery = self._issuer.rstrip("/") + DISCOVERY
             described = self._read(discovery)
             if described["issuer"] != self._issuer:
                 raise ValueError(
                     f"{discovery} names the issuer {described['issuer']!r}; use that as --issuer"
                 )
-            place = str(described["jwks_uri"])
-            if not place.startswith("https://"):  # in particular, no local file
+            location = str(described["jwks_uri"])
+            if not location.startswith("https://"):  # in particular, no local file
                 raise ValueError(f"{discovery} has no https URL of the keys")
-        listed = [each for key in self._read(place)["keys"] for each in _with_each_algorithm(key)]
+        listed = [variant for key in self._read(location)["keys"] for variant in _with_each_algorithm(key)]
         return [key for key in jwt.PyJWKSet(listed).keys if key.algorithm_name in ALGORITHMS]
 
 
@@ -229,16 +231,16 @@ class Reader:
         self._ca_file = ca_file
         self._token_file = token_file
 
-    def __call__(self, place: str) -> dict[str, Any]:
+    def __call__(self, location: str) -> dict[str, Any]:
         """Raises OSError, HTTPException, ValueError, RecursionError."""
-        found = json.loads(self._read(place))
-        if not isinstance(found, dict):
-            raise ValueError(f"{place} is not a JSON object")
-        return found
+        document = json.loads(self._read(location))
+        if not isinstance(document, dict):
+            raise ValueError(f"{location} is not a JSON object")
+        return document
 
-    def _read(self, place: str) -> bytes:
-        if not place.startswith("https://"):
-            return strip_json_comments(read_text(Path(place))).encode()
+    def _read(self, location: str) -> bytes:
+        if not location.startswith("https://"):
+            return strip_json_comments(read_text(Path(location))).encode()
         headers = {"Accept": ACCEPT, "User-Agent": "raftkv"}  # some CDNs block urllib's default
         if self._token_file is not None:
             headers["Authorization"] = f"Bearer {strip_comments(read_text(self._token_file))}"
@@ -247,10 +249,10 @@ class Reader:
         except ConfigError as error:
             raise ValueError(str(error)) from error
         opener = build_opener(HTTPSHandler(context=tls), NoRedirects())
-        with opener.open(Request(place, headers=headers), timeout=READ_SECONDS_MAX) as response:
+        with opener.open(Request(location, headers=headers), timeout=READ_SECONDS_MAX) as response:
             data: bytes = response.read(READ_BYTES_MAX + 1)
         if len(data) > READ_BYTES_MAX:
-            raise ValueError(f"{place} has more than {READ_BYTES_MAX} bytes")
+            raise ValueError(f"{location} has more than {READ_BYTES_MAX} bytes")
         return data
 
 

@@ -23,8 +23,8 @@ class KeyRanges:
     def __init__(self, permissions: tuple[Permission, ...] = ()) -> None:
         self.permissions = permissions
         self.spans: dict[KeyRole, list[Span]] = {
-            "read": _merged(each for each in permissions if each.reads),
-            "write": _merged(each for each in permissions if each.writes),
+            "read": _merged(permission for permission in permissions if permission.reads),
+            "write": _merged(permission for permission in permissions if permission.writes),
         }
 
     def covers(self, role: KeyRole, start: bytes, end: bytes | None) -> bool:
@@ -48,7 +48,7 @@ class KeyRanges:
 
 def _merged(permissions: Iterable[Permission]) -> list[Span]:
     spans: list[Span] = []
-    for start, end in sorted(((each.key, each.end) for each in permissions), key=_start):
+    for start, end in sorted(((permission.key, permission.end) for permission in permissions), key=_start):
         if not spans or (spans[-1][1] is not None and spans[-1][1] < start):
             spans.append((start, end))
         elif spans[-1][1] is not None and (end is None or end > spans[-1][1]):

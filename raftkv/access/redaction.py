@@ -61,8 +61,8 @@ class Redacting(logging.Formatter):
 
     def hide(self, secrets: Iterable[bytes]) -> None:
         """Adds secrets to redact."""
-        found = {form for each in secrets for form in forms(each)}
-        self._secrets = sorted(found.union(self._secrets), key=len, reverse=True)
+        variants = {form for secret in secrets for form in forms(secret)}
+        self._secrets = sorted(variants.union(self._secrets), key=len, reverse=True)
 
     def format(self, record: logging.LogRecord) -> str:
         return redacted(self._inner.format(record), self._secrets)

@@ -33,7 +33,7 @@ SIGNED: Final = re.compile(r"[0-9A-Za-z_-]+\.[0-9A-Za-z_-]+\.[0-9A-Za-z_-]*", re
 FORM: Final = "rkv_ID_SECRET, an id of 8 to 32 of 0-9 a-z and a secret of 32 to 256 of 0-9 A-Z a-z _ -"
 Cost = tuple[int, int, int]  # n, r, p
 COST: Final = (1 << 14, 8, 1)  # 16 MiB and about 40 ms, once on each node
-COST_OF_RANDOM: Final = (2, 1, 1)  # a few microseconds
+RANDOM_SECRET_COST: Final = (2, 1, 1)  # a few microseconds
 SALT_BYTES: Final = 16
 MEMORY_BYTES_MAX: Final = 128 << 20  # for one verification, whatever cost the token's record has
 BCRYPT_COST: Final = 10  # etcd's default
@@ -86,19 +86,19 @@ def completed(user: User, password: str) -> User | None:
 
 def _with_secret(user: User, password: str) -> User:
     salt = secrets.token_bytes(SALT_BYTES)
-    user = msgspec.structs.replace(user, salt=salt, cost=COST_OF_RANDOM, password_cost=COST)
-    return msgspec.structs.replace(user, hash=hashed(_secret_of(user, password), salt, user.cost))
+    user = msgspec.structs.replace(user, salt=salt, cost=RANDOM_SECRET_COST, password_cost=COST)
+    return msgspec.structs.replace(user, hash=hashed(_user_secret(user, password), salt, user.cost))
 
 
 def token_of(user: User, password: str) -> str | None:
     """Returns the user's token, or None if the password is wrong. It is as slow as `with_password`."""
     if not user.hash:
         return None
-    secret = _secret_of(user, password)
+    secret = _user_secret(user, password)
     return f"rkv_{user.id}_{secret.decode()}" if is_secret_of(secret, user) else None
 
 
-def _secret_of(user: User, password: str) -> bytes:
+def _user_secret(user: User, password: str) -> bytes:
     # scrypt pads its input with zero bytes. The digest keeps "a" and "a\0" apart.
     digest = hashlib.sha256(password.encode()).digest()
     return hashed(digest, user.salt, user.password_cost).hex().encode()

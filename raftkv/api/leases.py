@@ -18,27 +18,27 @@ async def visible_leases(request: Request, after: int, count: int) -> list[Lease
     Anyone who knows the id of an empty lease can revoke it, or attach keys so that its owner can no longer
     renew it. So only callers that may read everything see such leases, or get their ids as a page's cursor.
     """
-    found: list[Lease] = []
-    while len(found) < count:
+    visible: list[Lease] = []
+    while len(visible) < count:
         leases = request.service.machine.leases
-        some = leases.after(after, PER_STEP)
-        if not some:
+        page = leases.after(after, PER_STEP)
+        if not page:
             break
-        for lease in some:
+        for lease in page:
             keys = leases.keys_of(lease.id, 1)
             if request.caller.may("read", keys[0]) if keys else request.caller.may_all("read", b""):
-                found.append(lease)
-        after = some[-1].id
+                visible.append(lease)
+        after = page[-1].id
         await request.turn()
         request.admission.recheck_token(request.caller)
-    return found[:count]
+    return visible[:count]
 
 
 async def visible_keys(request: Request, lease: int) -> list[Key]:
     """Returns the keys that are attached to the lease now, in order."""
-    found: list[Key] = []
+    visible: list[Key] = []
     with closing(request.service.machine.leases.keys_in_steps(lease, PER_STEP)) as steps:
         for keys in steps:
-            found += (key for key in keys if request.caller.may("read", key))
+            visible += (key for key in keys if request.caller.may("read", key))
             await request.next_turn()
-    return found
+    return visible

@@ -193,17 +193,17 @@ class Pipeline:
         if error is not None:
             self.fail(request, error)
         elif request.connection.is_next(request):
-            self._look_up(request)
+            self._lookup(request)
         else:
-            request.deferred = self._look_up
+            request.deferred = self._lookup
 
-    def _look_up(self, request: Request) -> None:
+    def _lookup(self, request: Request) -> None:
         plan: Lookup = request.plan  # type: ignore[assignment]  # only lookups come here
         record = self.service.machine.lookup(plan.key)
         if record is not None and is_reference(record):
             self._resolve(request, plan, record)
         elif record is not None and len(record) > LONG_BYTES:
-            self.spawn(self._finish_with(request, self._look_up_in_turn(request, plan)))
+            self.spawn(self._finish_with(request, self._lookup_in_turn(request, plan)))
         else:
             self._found(request, record)
 
@@ -215,7 +215,7 @@ class Pipeline:
             return
         (reference,) = cold_references((record,))
         if resolver.cache is None or reference.length > LONG_BYTES:
-            self.spawn(self._finish_with(request, self._look_up_in_turn(request, plan)))
+            self.spawn(self._finish_with(request, self._lookup_in_turn(request, plan)))
             return
 
         def fetched(values: Values | Exception) -> None:
@@ -224,7 +224,7 @@ class Pipeline:
             elif self.service.machine.lookup(plan.key) == record:
                 self._found(request, filled(record, values))
             else:  # The response must have the key as it is at the revision that it reports.
-                self.spawn(self._finish_with(request, self._look_up_in_turn(request, plan)))
+                self.spawn(self._finish_with(request, self._lookup_in_turn(request, plan)))
 
         try:
             resolver.cache.fetch_soon(reference, fetched, request.timeout_s)
@@ -371,10 +371,10 @@ class Pipeline:
         if plan.operation is not None:
             request.permit(plan.operation)
         await self.service.read_barrier(plan.freshness, timeout_s=request.timeout_s)
-        response = await self._look_up_in_turn(request, plan)
+        response = await self._lookup_in_turn(request, plan)
         return response if isinstance(response, Response) else await response()
 
-    async def _look_up_in_turn(self, request: Request, plan: Lookup) -> Response | Steps:
+    async def _lookup_in_turn(self, request: Request, plan: Lookup) -> Response | Steps:
         if self.service.has_long_value(plan.key):
             await request.turn()
         return self._encode_record(request, plan, await self.service.lookup(plan.key, request.timeout_s))

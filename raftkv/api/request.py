@@ -38,12 +38,12 @@ from raftkv.wire.parsing import (
     route_of,
 )
 from raftkv.wire.problems import NotImplementedHere, UnsupportedMediaType
-from raftkv.wire.request_head import GOES_ON, Head
+from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import JSON, Response
 
 # Event loop time per byte that each node spends to receive, log, send and apply a large write.
-SECONDS_A_BYTE: Final = 4e-9
-SECONDS_A_KEY: Final = 1.3e-6  # to delete, read or search one key of a range
+SECONDS_PER_BYTE: Final = 4e-9
+SECONDS_PER_KEY: Final = 1.3e-6  # to delete, read or search one key of a range
 RANGE_KEYS_LONG: Final = 1_000  # a write that scans more keys waits for its turn
 
 ADMINISTRATION: Final = frozenset({"tokens", "operator", "cluster"})  # values of `Route.access`
@@ -205,7 +205,7 @@ class Request(msgspec.Struct, eq=False, gc=False):
     timeout_s: float = 0.0
     value: bytes = b""  # the body, once it is complete
     rest: bytes | None = None  # the raw part of the path that the route's template leaves open
-    ending: str = GOES_ON  # the last lines of the response's head in HTTP/1.1
+    ending: str = PERSISTENT  # the last lines of the response's head in HTTP/1.1
     stream: Body | None = None
     caller: Caller = ANYONE
     plan: Plan | None = None
@@ -255,7 +255,7 @@ class Request(msgspec.Struct, eq=False, gc=False):
     @property
     def body(self) -> Body:
         if self.stream is None:
-            self.stream = Body.whole(self.value, self.connection)
+            self.stream = Body.from_bytes(self.value, self.connection)
         return self.stream
 
     @property
@@ -338,7 +338,7 @@ class Request(msgspec.Struct, eq=False, gc=False):
 
     async def next_turn(self) -> None:
         """Like `turn`, for each further part of a large response. It has no timeout."""
-        await self.pipeline.turns.take(self._caller_id, goes_on=True)
+        await self.pipeline.turns.take(self._caller_id, continuation=True)
 
     def many_range_keys(self, command: Command) -> int:
         """Returns the number of keys that every node will scan for this write, or 0 if they are few."""
@@ -351,12 +351,12 @@ class Request(msgspec.Struct, eq=False, gc=False):
         if not keys:
             return 0
         await self.write_turn()
-        self.pipeline.turns.keep(keys * SECONDS_A_KEY)
+        self.pipeline.turns.keep(keys * SECONDS_PER_KEY)
         return keys
 
     def wrote(self, size_bytes: int, keys: int) -> None:
         """Charges the caller for an applied write of `size_bytes` that scanned `keys` keys."""
-        self.pipeline.turns.spent(self._caller_id, size_bytes * SECONDS_A_BYTE + keys * SECONDS_A_KEY)
+        self.pipeline.turns.spent(self._caller_id, size_bytes * SECONDS_PER_BYTE + keys * SECONDS_PER_KEY)
 
     @property
     def _caller_id(self) -> str:

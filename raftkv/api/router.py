@@ -63,7 +63,7 @@ class Router:
             )
             for route in ROUTES
             if isinstance(self._handlers[route.name], Planned)
-            for method in _methods_of(route)
+            for method in _methods(route)
         }
 
     def query(self, endpoint: Endpoint, raw: bytes | None) -> Query:
@@ -99,5 +99,5 @@ class Router:
         return found
 
 
-def _methods_of(route: Route) -> Iterable[str]:
+def _methods(route: Route) -> Iterable[str]:
     return ("GET", "HEAD") if route.method == "GET" else (route.method,)

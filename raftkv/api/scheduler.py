@@ -27,48 +27,48 @@ from typing import Final
 
 ROUND_S: Final = 0.005
 LONG_S: Final = 0.002  # shorter requests cause no throttling
-REST_TIMES: Final = 3
+THROTTLE_FACTOR: Final = 3
 THROTTLED_MAX: Final = 256  # at this many throttled callers, expired entries are dropped
 OTHERS_S: Final = 0.1  # how long other callers count as active after a short request
 
 
 class Scheduler:
     """`soon` schedules a callback for the next loop iteration, and `later` after a delay in seconds. `shared`
-    returns whether several callers are connected. `asked` returns the last caller to send a short request
-    since it was last called."""
+    returns whether several callers are connected. `last_caller` returns the last caller to send a short
+    request since it was last called."""
 
     def __init__(
         self,
         shared: Callable[[], bool],
-        asked: Callable[[], str | None],
+        last_caller: Callable[[], str | None],
         *,
         clock: Callable[[], float],
         soon: Callable[[Callable[[], None]], object],
         later: Callable[[float, Callable[[], None]], object],
     ) -> None:
         self._shared = shared
-        self._asked = asked
+        self._last_caller = last_caller
         self._clock = clock
         self._soon = soon
         self._later = later
         self._began: float | None = None  # when this iteration's first long request started
         self._first = ""  # its caller
-        self._took_s = 0.0  # time spent on long requests since the last pause
+        self._busy_s = 0.0  # time spent on long requests since the last pause
         self._waiting: dict[str, deque[asyncio.Future[None]]] = {}  # by caller; the next one is first
-        self._is_due = False  # `_next` will be called
-        self._kept_until = 0.0  # until then, a write blocks every node's loop
-        self._resting: dict[str, float] = {}  # when each caller's throttling ends
-        self._others_until = 0.0
+        self._next_scheduled = False  # `_next` will be called
+        self._blocked_until = 0.0  # until then, a write blocks every node's loop
+        self._throttled_until: dict[str, float] = {}  # when each caller's throttling ends
+        self._contended_until = 0.0
 
-    async def take(self, caller: str, *, goes_on: bool = False) -> None:
-        """Waits until the caller may block the loop. Call this right before doing so. `goes_on` continues a
-        response that has begun, ahead of the caller's other requests."""
-        while rest_s := self._rest_s(caller):
-            rested: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            self._later(rest_s, partial(_end, rested))
-            await rested
+    async def take(self, caller: str, *, continuation: bool = False) -> None:
+        """Waits until the caller may block the loop. Call this right before doing so. `continuation`
+        continues a response that has begun, ahead of the caller's other requests."""
+        while delay_s := self._throttle_s(caller):
+            resumed: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            self._later(delay_s, partial(_end, resumed))
+            await resumed
         if caller in self._waiting or self._is_full():
-            await self._wait(caller, goes_on)
+            await self._wait(caller, continuation)
         if self._began is None:
             self._began = self._clock()
             self._first = caller
@@ -77,41 +77,45 @@ class Scheduler:
     def keep(self, seconds: float) -> None:
         """Call this after `take`, for a write that will block every node's loop for `seconds`. The next long
         request waits twice as long, because a hundred such writes in a row would trigger an election."""
-        self._kept_until = max(self._kept_until, self._clock()) + 2 * seconds
+        self._blocked_until = max(self._blocked_until, self._clock()) + 2 * seconds
 
     def spent(self, caller: str, seconds: float) -> None:
         """Charges the caller for blocking the loop for `seconds`."""
         if seconds < LONG_S:
             return
         now = self._clock()
-        if len(self._resting) >= THROTTLED_MAX:
-            self._resting = {each: until for each, until in self._resting.items() if until > now}
-        self._resting[caller] = max(self._resting.get(caller, now), now) + REST_TIMES * seconds
+        if len(self._throttled_until) >= THROTTLED_MAX:
+            self._throttled_until = {
+                name: until for name, until in self._throttled_until.items() if until > now
+            }
+        self._throttled_until[caller] = (
+            max(self._throttled_until.get(caller, now), now) + THROTTLE_FACTOR * seconds
+        )
 
-    def _rest_s(self, caller: str) -> float:
+    def _throttle_s(self, caller: str) -> float:
         """Returns how much longer the caller is throttled, or 0 if no other caller is active."""
-        if caller not in self._resting:
+        if caller not in self._throttled_until:
             return 0.0
-        now, asked = self._clock(), self._asked()
-        if asked is not None and asked != caller:
-            self._others_until = now + OTHERS_S
-        left_s = self._resting[caller] - now
-        return left_s if left_s > 0 and now < self._others_until else 0.0
+        now, last_caller = self._clock(), self._last_caller()
+        if last_caller is not None and last_caller != caller:
+            self._contended_until = now + OTHERS_S
+        remaining_s = self._throttled_until[caller] - now
+        return remaining_s if remaining_s > 0 and now < self._contended_until else 0.0
 
     def _is_full(self) -> bool:
         now = self._clock()
-        return now < self._kept_until or (self._began is not None and now - self._began >= ROUND_S)
+        return now < self._blocked_until or (self._began is not None and now - self._began >= ROUND_S)
 
-    async def _wait(self, caller: str, goes_on: bool) -> None:
+    async def _wait(self, caller: str, continuation: bool) -> None:
         turn: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         turns = self._waiting.setdefault(caller, deque())
-        if goes_on:
+        if continuation:
             turns.appendleft(turn)
         else:
             turns.append(turn)
-        if self._began is None and not self._is_due:
-            self._is_due = True
-            self._later(self._kept_until - self._clock(), self._next)
+        if self._began is None and not self._next_scheduled:
+            self._next_scheduled = True
+            self._later(self._blocked_until - self._clock(), self._next)
         try:
             await turn
         except asyncio.CancelledError:
@@ -121,24 +125,24 @@ class Scheduler:
 
     def _ended(self) -> None:
         assert self._began is not None
-        took_s, self._began = self._clock() - self._began, None
-        self._took_s += took_s
-        self.spent(self._first, took_s)
+        elapsed_s, self._began = self._clock() - self._began, None
+        self._busy_s += elapsed_s
+        self.spent(self._first, elapsed_s)
         if not self._waiting:
-            self._took_s = 0.0
-        elif not self._is_due:
-            self._is_due = True
-            kept_s = self._kept_until - self._clock()
-            if self._took_s >= ROUND_S and self._shared():
-                kept_s = max(kept_s, self._took_s)
-                self._took_s = 0.0
-            if kept_s > 0:
-                self._later(kept_s, self._next)
+            self._busy_s = 0.0
+        elif not self._next_scheduled:
+            self._next_scheduled = True
+            delay_s = self._blocked_until - self._clock()
+            if self._busy_s >= ROUND_S and self._shared():
+                delay_s = max(delay_s, self._busy_s)
+                self._busy_s = 0.0
+            if delay_s > 0:
+                self._later(delay_s, self._next)
             else:
                 self._soon(self._next)
 
     def _next(self) -> None:
-        self._is_due = False
+        self._next_scheduled = False
         while self._waiting:
             caller = next(iter(self._waiting))
             turns = self._waiting.pop(caller)

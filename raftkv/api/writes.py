@@ -37,14 +37,14 @@ async def write(
     command: Command,
     conditions: WriteConditions | None = None,
     size_bytes: int = 0,
-    asked: Command | None = None,
+    requested: Command | None = None,
     attempt: int = 0,
     freshness: Freshness = LINEARIZABLE,
 ) -> Result:
     """Runs one command for the request's caller, on any node, and returns its result. Raises the error if
     the command is rejected or fails, and NotLeader if this node can neither propose nor forward it.
 
-    `asked` is as for `keyed`. A handler that writes more than once numbers its attempts. Each has its own
+    `requested` is as for `keyed`. A handler that writes more than once numbers its attempts. Each has its own
     outcome under the request's idempotency key, so a repeated request takes the same steps.
     `freshness` applies to a command that only reads.
     """
@@ -52,7 +52,9 @@ async def write(
     alternatives = conditions.revisions if conditions is not None else ()
     if "Idempotency-Key" in request.headers:
         extra = b"" if conditions is None else conditions.fingerprint
-        add_key = partial(under_key, request, command, extra, asked and fenced(request, asked), attempt)
+        add_key = partial(
+            under_key, request, command, extra, requested and fenced(request, requested), attempt
+        )
         command = await asyncio.to_thread(add_key) if size_bytes > HASHED_BYTES_MAX else add_key()
     if alternatives:
         command = await choose_revision(request, command, alternatives)
@@ -89,12 +91,14 @@ def permitted(request: Request, command: Command) -> Command:
 
 
 def under_key(
-    request: Request, command: Command, extra: bytes = b"", asked: Command | None = None, attempt: int = 0
+    request: Request, command: Command, extra: bytes = b"", requested: Command | None = None, attempt: int = 0
 ) -> Command:
     """Returns the command under the request's idempotency key. Raises BadRequest if that is malformed."""
     key = idempotency_key_of(request.headers)
     assert key is not None
-    return keyed(command, b"%b\0%d" % (key, attempt) if attempt else key, extra, asked, owner=request.owner)
+    return keyed(
+        command, b"%b\0%d" % (key, attempt) if attempt else key, extra, requested, owner=request.owner
+    )
 
 
 def result_of(request: Request, applied: Applied, *, first: bool = True) -> Result:
@@ -165,16 +169,16 @@ def _check_lease_keys(
 ) -> None:
     """Checks the lease's keys. Unless `each` is set, permission on their common prefix is enough."""
     leases = service.machine.leases
-    found = leases.get(lease)
+    entry = leases.get(lease)
     if (
-        found is not None
-        and found.keys > 1
+        entry is not None
+        and entry.keys > 1
         and not each
         and caller.may_all("write", leases.common_prefix(lease))
     ):
         return
     try:
-        for key in () if found is None else leases.keys_of(lease, found.keys):
+        for key in () if entry is None else leases.keys_of(lease, entry.keys):
             check(Put(key, b""))
     except Forbidden:
         raise Forbidden(f"token {caller.who} has no write for all keys of the lease {lease:x}") from None

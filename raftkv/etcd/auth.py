@@ -14,7 +14,7 @@ from urllib.parse import quote
 
 from raftkv.access.caller import ANYONE, roles_of
 from raftkv.access.guard import unknown_token
-from raftkv.access.secret import COST_OF_RANDOM, TOKEN, new_token, with_bcrypt, with_password
+from raftkv.access.secret import RANDOM_SECRET_COST, TOKEN, new_token, with_bcrypt, with_password
 from raftkv.api.request import Request
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, RaftkvError, TooManyRoles, TooManyTokens, Unauthenticated
@@ -187,7 +187,7 @@ def _new_user(request: Request, name: str, *, no_password: bool = False) -> User
         (),
         b"",
         b"",
-        COST_OF_RANDOM,
+        RANDOM_SECRET_COST,
         now_ms,
         created_by=request.caller.id,
         no_password=no_password,

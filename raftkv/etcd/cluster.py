@@ -45,60 +45,61 @@ from raftkv.values.resolver import BATCH_BYTES, STREAM_FETCH_S
 VERSION: Final = "3.6.5"
 SERIES: Final = "3.6.0"  # etcd's versions of the cluster and the storage have no patch level
 ALL: Final = 1 << 62
-HASHED_AT_ONCE: Final = 1_000  # keys
+KEYS_PER_HASH_STEP: Final = 1_000  # keys
 
 
 # --- the node --------------------------------------------------------------------------------------------
 
 
-async def status(request: Request, asked: StatusRequest) -> StatusResponse:
-    service = request.service
-    known, machine = service.consensus.status(), service.machine
+async def status(context: Request, request: StatusRequest) -> StatusResponse:
+    service = context.service
+    node_status, machine = service.consensus.status(), service.machine
     return StatusResponse(
         header=header(service),
         version=VERSION,
-        dbSize=known.journal.bytes + known.snapshot.bytes,
+        dbSize=node_status.journal.bytes + node_status.snapshot.bytes,
         dbSizeInUse=machine.bytes,
-        leader=0 if known.leader is None else member_id(service, known.leader),
-        raftIndex=known.commit_index,
-        raftTerm=known.term,
-        raftAppliedIndex=known.applied_index,
-        errors=([] if known.leader else [NO_LEADER]) + ([] if known.ready else [known.ready_reason]),
-        isLearner=known.role == "learner",
+        leader=0 if node_status.leader is None else member_id(service, node_status.leader),
+        raftIndex=node_status.commit_index,
+        raftTerm=node_status.term,
+        raftAppliedIndex=node_status.applied_index,
+        errors=([] if node_status.leader else [NO_LEADER])
+        + ([] if node_status.ready else [node_status.ready_reason]),
+        isLearner=node_status.role == "learner",
         storageVersion=SERIES,
         dbSizeQuota=service.capacity.quota_bytes,
         downgradeInfo=DowngradeInfo(),
     )
 
 
-async def check_health(request: Request, asked: HealthCheckRequest) -> HealthCheckResponse:
+async def check_health(context: Request, request: HealthCheckRequest) -> HealthCheckResponse:
     """A liveness check. As in etcd, it needs no leader, since a restart would not bring one back."""
-    if asked.service:
+    if request.service:
         raise Refused(NO_SERVICE)
     return HealthCheckResponse(status=HealthCheckResponse.SERVING)
 
 
-async def defragment(request: Request, asked: DefragmentRequest) -> DefragmentResponse:
+async def defragment(context: Request, request: DefragmentRequest) -> DefragmentResponse:
     """Does nothing: the data is in memory, and snapshots truncate the journal."""
     return DefragmentResponse()  # etcd's has no header either
 
 
-async def hash_all(request: Request, asked: HashRequest) -> HashResponse:
-    _, found = await _hash(request.service, 0)
-    return HashResponse(header=header(request.service), hash=found)
+async def hash_store(context: Request, request: HashRequest) -> HashResponse:
+    _, checksum = await _hash(context.service, 0)
+    return HashResponse(header=header(context.service), hash=checksum)
 
 
-async def hash_keys(request: Request, asked: HashKVRequest) -> HashKVResponse:
+async def hash_keys(context: Request, request: HashKVRequest) -> HashKVResponse:
     """Nodes whose keys are equal at a revision have the same hash for it."""
-    service = request.service
-    if asked.revision > service.machine.revision:
+    service = context.service
+    if request.revision > service.machine.revision:
         raise Refused(FUTURE_REVISION)
     oldest = compacted(service.machine)
-    if 0 < asked.revision < oldest:
-        raise Compacted(asked.revision, oldest_revision=oldest)
-    revision, found = await _hash(service, asked.revision)
+    if 0 < request.revision < oldest:
+        raise Compacted(request.revision, oldest_revision=oldest)
+    revision, checksum = await _hash(service, request.revision)
     return HashKVResponse(
-        header=header(service, revision), hash=found, compact_revision=oldest or -1, hash_revision=revision
+        header=header(service, revision), hash=checksum, compact_revision=oldest or -1, hash_revision=revision
     )
 
 
@@ -109,16 +110,16 @@ async def _hash(service: KVService, revision: int) -> tuple[int, int]:
         items = await table_at(lambda: service.machine, revision, b"", None, ALL)
     else:
         revision = service.machine.revision
-    found = 0
+    checksum = 0
     with service.holds.reading(), closing(items.view()) as view:
         while not view.is_over:
-            keys, records = view.read(HASHED_AT_ONCE, BATCH_BYTES)
+            keys, records = view.read(KEYS_PER_HASH_STEP, BATCH_BYTES)
             if items.extra_bytes is not None:  # The hash must not change when a value becomes cold.
                 records = await service.resolver.records(records, STREAM_FETCH_S, keep=False)
             for key, value in zip(keys, records, strict=True):
-                found = crc32(value, crc32(key, found))
+                checksum = crc32(value, crc32(key, checksum))
             await asyncio.sleep(0)
-    return revision, found
+    return revision, checksum
 
 
 class Alarms:
@@ -130,43 +131,43 @@ class Alarms:
     def __init__(self) -> None:
         self._raised: dict[tuple[int, AlarmType], None] = {}
 
-    async def alarm(self, request: Request, asked: AlarmRequest) -> AlarmResponse:
+    async def alarm(self, context: Request, request: AlarmRequest) -> AlarmResponse:
         """Any caller may list alarms, which `etcdctl endpoint health` does. Changes need an operator."""
-        changes = asked.action != AlarmRequest.GET
+        changes = request.action != AlarmRequest.GET
         if changes:
-            request.caller.check_operator()
-        request.service.check_leads()
-        await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-        request.admission.recheck_token(request.caller)
+            context.caller.check_operator()
+        context.service.check_leads()
+        await context.service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
+        context.admission.recheck_token(context.caller)
         if changes:
-            audit, revision = request.admission.audit, request.service.machine.revision
+            audit, revision = context.admission.audit, context.service.machine.revision
             audit.check()
             audit.done(
-                request.caller.who, request.what, status=200, revision=revision, request_id=request.request_id
+                context.caller.who, context.what, status=200, revision=revision, request_id=context.request_id
             )
-        if asked.action == AlarmRequest.ACTIVATE:
-            self._raised[asked.memberID, asked.alarm] = None
-            shown = [(asked.memberID, asked.alarm)]
-        elif asked.action == AlarmRequest.DEACTIVATE:
-            shown = [each for each in self._raised if each == (asked.memberID, asked.alarm)]
-            for each in shown:
-                del self._raised[each]
+        if request.action == AlarmRequest.ACTIVATE:
+            self._raised[request.memberID, request.alarm] = None
+            reported = [(request.memberID, request.alarm)]
+        elif request.action == AlarmRequest.DEACTIVATE:
+            reported = [entry for entry in self._raised if entry == (request.memberID, request.alarm)]
+            for entry in reported:
+                del self._raised[entry]
         else:
-            shown = [
-                each
-                for each in (*self._raised, *own_alarms(request.service))
-                if asked.alarm in (NONE, each[1])
+            reported = [
+                entry
+                for entry in (*self._raised, *local_alarms(context.service))
+                if request.alarm in (NONE, entry[1])
             ]
-        alarms = [AlarmMember(memberID=member, alarm=kind) for member, kind in dict.fromkeys(shown)]
-        return AlarmResponse(header=header(request.service), alarms=alarms)
+        alarms = [AlarmMember(memberID=member, alarm=kind) for member, kind in dict.fromkeys(reported)]
+        return AlarmResponse(header=header(context.service), alarms=alarms)
 
 
-def own_alarms(service: KVService) -> list[tuple[int, AlarmType]]:
+def local_alarms(service: KVService) -> list[tuple[int, AlarmType]]:
     machine = service.machine
     member = member_id(service, service.name)
-    found = []
+    checksum = []
     if service.capacity.refusing(machine.bytes):
-        found.append((member, NOSPACE))
+        checksum.append((member, NOSPACE))
     if service.consensus.status().agreement.divergence is not None:
-        found.append((member, CORRUPT))
-    return found
+        checksum.append((member, CORRUPT))
+    return checksum

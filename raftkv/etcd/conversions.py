@@ -56,7 +56,7 @@ def _number(text: str) -> int:
     return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=8).digest(), "big") >> 1
 
 
-def value_of(item: Item) -> bytes:
+def inline_value(item: Item) -> bytes:
     """Raises ValueNotInline."""
     if item.reference is not None:
         raise not_inline(item)
@@ -77,7 +77,7 @@ def key_value(item: Item) -> KeyValue:
     """Raises ValueNotInline."""
     return KeyValue(
         key=item.key,
-        value=value_of(item),
+        value=inline_value(item),
         create_revision=item.create_revision,
         mod_revision=item.mod_revision,
         version=item.version,

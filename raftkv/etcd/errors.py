@@ -63,8 +63,8 @@ class Status(NamedTuple):
 
 NO_KEY: Final = "etcdserver: key is not provided"
 KEY_NOT_FOUND: Final = "etcdserver: key not found"
-VALUE_GIVEN: Final = "etcdserver: value is provided"
-LEASE_GIVEN: Final = "etcdserver: lease is provided"
+VALUE_PROVIDED: Final = "etcdserver: value is provided"
+LEASE_PROVIDED: Final = "etcdserver: lease is provided"
 TOO_MANY_OPERATIONS: Final = "etcdserver: too many operations in txn request"
 DUPLICATE_KEY: Final = "etcdserver: duplicate key given in txn request"
 INVALID_SORT: Final = "etcdserver: invalid sort option"

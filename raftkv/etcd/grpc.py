@@ -35,7 +35,7 @@ from raftkv.wire.body import BodyServer, no_room
 from raftkv.wire.http2.frames import INTERNAL_ERROR
 from raftkv.wire.http2.streams import GRPC_HEADERS, GRPC_OK, Grpc, Stream, StreamEnded, Unary
 from raftkv.wire.parsing import body_too_large, collect_headers
-from raftkv.wire.request_head import GOES_ON, Head
+from raftkv.wire.request_head import PERSISTENT, Head
 from raftkv.wire.responses import Response
 
 MESSAGE_BYTES_MAX: Final = 16 << 10  # in a stream of requests: two keys, or a lease
@@ -109,9 +109,9 @@ class EtcdGrpc:
 
     def grpc(self) -> Grpc:
         unary: dict[str, Unary] = {
-            each.path: partial(self._on_request, self._pipeline.router.by_path(each.path))
-            for each in methods()
-            if not each.streams
+            method.path: partial(self._on_request, self._pipeline.router.by_path(method.path))
+            for method in methods()
+            if not method.streams
         }
         return Grpc(unary, self.serve)
 
@@ -219,7 +219,7 @@ class EtcdGrpc:
         headers = collect_headers(
             (name.encode(), value.encode("latin-1")) for name, value in fields.items() if value is not None
         )
-        head = Head(headers, 0, GOES_ON, None, self._pipeline.limits)
+        head = Head(headers, 0, PERSISTENT, None, self._pipeline.limits)
         if not traced and len(authorization or "") <= TOKEN_BYTES_MAX:
             if len(self._heads) >= HEADS_MAX:
                 self._heads.clear()
@@ -293,7 +293,7 @@ class EtcdGrpc:
 
         def reserve_slots(count: int) -> bool:
             """The stream keeps its connection slots until it ends."""
-            slot = stream.place
+            slot = stream.slot
             return slot is not None and (count <= slot.size or slot.resize(count))
 
         watching = WatchStream(

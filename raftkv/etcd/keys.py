@@ -14,13 +14,13 @@ from raftkv.api.request import Lookup, Request, Write
 from raftkv.api.writes import write
 from raftkv.config.limits import Limits
 from raftkv.errors import Compacted, Overloaded
-from raftkv.etcd.conversions import compacted, header, key_value, unsigned, value_of
+from raftkv.etcd.conversions import compacted, header, inline_value, key_value, unsigned
 from raftkv.etcd.encoding import range_kvs, varint
 from raftkv.etcd.errors import (
     FUTURE_REVISION,
-    LEASE_GIVEN,
+    LEASE_PROVIDED,
     NO_KEY,
-    VALUE_GIVEN,
+    VALUE_PROVIDED,
     Refused,
 )
 from raftkv.etcd.messages_pb2 import (
@@ -70,7 +70,7 @@ Find = Callable[[Key, bool], Item | None]  # the flag says whether the value is 
 # --- reads -----------------------------------------------------------------------------------------------
 
 
-def plan_get(current: Request, request: RangeRequest) -> Lookup | None:
+def plan_get(context: Request, request: RangeRequest) -> Lookup | None:
     """Plans a range that is one whole key at the current revision."""
     key = single_key(request)
     if key is None:
@@ -86,19 +86,19 @@ def single_key(request: RangeRequest) -> Key | None:
     return key if key and (not rest or (rest == 2 and request.serializable)) else None
 
 
-def _encode_get(request: Request, key: Key, found: Record | None) -> Response:
+def _encode_get(request: Request, key: Key, stored: Record | None) -> Response:
     assert request.revision is not None
     response = header_field(request.pipeline.service, request.revision)
-    if found is not None:
-        response += range_kvs((key,), (found,), keys_only=False) + _COUNT_ONE
+    if stored is not None:
+        response += range_kvs((key,), (stored,), keys_only=False) + _COUNT_ONE
     return Response(200, response, MESSAGE)
 
 
 # --- writes ----------------------------------------------------------------------------------------------
 
 
-def plan_put(current: Request, request: PutRequest) -> Write | None:
-    command = put_of(request, current.pipeline.limits, find_nothing)
+def plan_put(context: Request, request: PutRequest) -> Write | None:
+    command = put_command(request, context.pipeline.limits, find_nothing)
     return Write(command, _encode_put, len(command.value)) if command.condition is None else None
 
 
@@ -108,12 +108,12 @@ def _encode_put(request: Request, result: Written) -> Response:
     )
 
 
-async def put_keeping(current: Request, request: PutRequest) -> bytes:
+async def put_keeping(context: Request, request: PutRequest) -> bytes:
     """A put that keeps the key's value or lease."""
-    make = partial(put_of, request, current.limits)
-    result = await write_keeping(current, make, keeps=True, size_bytes=len(request.value))
+    make = partial(put_command, request, context.limits)
+    result = await write_keeping(context, make, keeps=True, size_bytes=len(request.value))
     assert isinstance(result, Written)
-    return _encode_put(current, result).body
+    return _encode_put(context, result).body
 
 
 async def write_keeping(
@@ -127,9 +127,9 @@ async def write_keeping(
     for attempt in range(ATTEMPTS_MAX):
         request.check_writable()
         await service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-        command, asked = await _make_with_values(request, make), make(find_nothing)
+        command, requested = await _make_with_values(request, make), make(find_nothing)
         try:
-            return await write(request, command, size_bytes=size_bytes, asked=asked, attempt=attempt)
+            return await write(request, command, size_bytes=size_bytes, requested=requested, attempt=attempt)
         except ConditionFailed as failed:
             if not failed.current:  # the key does not exist
                 raise
@@ -144,8 +144,8 @@ async def _make_with_values(request: Request, make: Callable[[Find], Command]) -
         items[key, with_value] = request.service.machine.get(key)
 
     make(note)
-    copied = [each for each in items if each[1]]
-    resolved = await request.service.resolver.items([items[each] for each in copied], request.timeout_s)
+    copied = [lookup for lookup in items if lookup[1]]
+    resolved = await request.service.resolver.items([items[lookup] for lookup in copied], request.timeout_s)
     items.update(zip(copied, resolved, strict=True))
     return make(lambda key, with_value: items[key, with_value])
 
@@ -154,7 +154,7 @@ def find_nothing(key: Key, with_value: bool) -> None:
     return None
 
 
-def put_of(request: PutRequest, limits: Limits, find: Find) -> Put:
+def put_command(request: PutRequest, limits: Limits, find: Find) -> Put:
     """Returns the operation. It has a condition only if it keeps the value or lease that `find` shows."""
     key, value, lease = request.key, request.value, request.lease
     keeps_value, keeps_lease = request.ignore_value, request.ignore_lease
@@ -162,21 +162,21 @@ def put_of(request: PutRequest, limits: Limits, find: Find) -> Put:
         raise Refused(NO_KEY)
     check_key(key, "key", limits)
     if keeps_value and value:
-        raise Refused(VALUE_GIVEN)
+        raise Refused(VALUE_PROVIDED)
     if keeps_lease and lease:
-        raise Refused(LEASE_GIVEN)
+        raise Refused(LEASE_PROVIDED)
     if (
         len(value) > limits.value_bytes_max and len(value) > limits.etcd_value_bytes_max
     ):  # the first is faster
         raise value_too_large(limits, len(value))
     kind, condition = DEFAULT_CONTENT_TYPE, None
     if keeps_value or keeps_lease:
-        found = find(key, keeps_value)
-        condition = Condition(revision=0 if found is None else found.mod_revision, exists=True)
-        if found is not None and keeps_value:
-            value, kind = value_of(found), found.content_type
-        if found is not None and keeps_lease:
-            lease = found.lease
+        existing = find(key, keeps_value)
+        condition = Condition(revision=0 if existing is None else existing.mod_revision, exists=True)
+        if existing is not None and keeps_value:
+            value, kind = inline_value(existing), existing.content_type
+        if existing is not None and keeps_lease:
+            lease = existing.lease
     if lease:
         return LeasedPut(key, value, kind, condition, request.prev_kv, lease=unsigned(lease))
     return Put(key, value, kind, condition, request.prev_kv)
@@ -189,7 +189,7 @@ def put_response(header: bytes, result: Written) -> bytes:
     return header + PutResponse(prev_kv=key_value(result.previous)).SerializeToString()
 
 
-def plan_delete(current: Request, request: DeleteRangeRequest) -> Write | None:
+def plan_delete(context: Request, request: DeleteRangeRequest) -> Write | None:
     return None if request.range_end else Write(delete_of(request), _encode_delete)
 
 
@@ -199,19 +199,19 @@ def _encode_delete(request: Request, result: Deleted) -> Response:
     )
 
 
-async def delete_range(current: Request, request: DeleteRangeRequest) -> DeleteRangeResponse:
+async def delete_range(context: Request, request: DeleteRangeRequest) -> DeleteRangeResponse:
     """Below level 5 a large range is deleted in parts, because each part blocks every node's loop."""
     command = delete_of(request)
-    if isinstance(command, DeleteRange) and not current.service.machine.level:
+    if isinstance(command, DeleteRange) and not context.service.machine.level:
         command = msgspec.structs.replace(command, limit=RANGE_KEYS_MAX)
-    result = await write(current, command)
+    result = await write(context, command)
     parts = 1
     while isinstance(result, RangeDeleted) and result.more:
-        part = await write(current, command, attempt=parts)
+        part = await write(context, command, attempt=parts)
         assert isinstance(part, RangeDeleted)
         result = msgspec.structs.replace(part, deleted=result.deleted + part.deleted)
         parts += 1
-    encode = partial(delete_response, header(current.service, _revision(result)), result)
+    encode = partial(delete_response, header(context.service, _revision(result)), result)
     return await asyncio.to_thread(encode) if items_in(result) > KEYS_PER_STEP else encode()
 
 
@@ -253,17 +253,17 @@ def _revision(result: Result) -> int:
     return result.revision
 
 
-async def compact(current: Request, request: CompactionRequest) -> CompactionResponse:
+async def compact(context: Request, request: CompactionRequest) -> CompactionResponse:
     """Compacts up to the preceding revision, because in etcd the compacted revision can still be watched."""
-    service = current.service
+    service = context.service
     service.check_leads()
-    await service.read_barrier(LINEARIZABLE, timeout_s=current.timeout_s)
+    await service.read_barrier(LINEARIZABLE, timeout_s=context.timeout_s)
     if request.revision > service.machine.revision:
         raise Refused(FUTURE_REVISION)
     if request.revision <= compacted(service.machine):
         if service.machine.level and 0 < request.revision <= service.machine.history.floor:
             with suppress(Compacted):  # the log notes the attempt, for the alarm `history_cut`
-                await write(current, Compact(request.revision - 1))
+                await write(context, Compact(request.revision - 1))
         raise Compacted(request.revision, oldest_revision=compacted(service.machine))
-    await write(current, Compact(max(request.revision - 1, service.machine.history.floor)))
+    await write(context, Compact(max(request.revision - 1, service.machine.history.floor)))
     return CompactionResponse(header=header(service))

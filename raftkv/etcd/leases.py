@@ -40,7 +40,7 @@ async def grant(context: Request, request: LeaseGrantRequest) -> LeaseGrantRespo
     # The ID is random, because anyone who guesses the ID of an empty lease could revoke it.
     requested_id = unsigned(request.ID)
     lease = requested_id or secrets.randbits(63) or 1
-    result = await write(context, GrantLease(ttl_ms, lease), asked=GrantLease(ttl_ms, requested_id))
+    result = await write(context, GrantLease(ttl_ms, lease), requested=GrantLease(ttl_ms, requested_id))
     assert isinstance(result, LeaseGranted)
     return LeaseGrantResponse(
         header=header(context.service), ID=signed(result.lease), TTL=result.ttl_ms // 1000

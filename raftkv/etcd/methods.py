@@ -296,7 +296,7 @@ def methods() -> tuple[Method, ...]:
             "Hash",
             ("/maintenance/hash",),
             messages.HashRequest,
-            cluster.hash_all,
+            cluster.hash_store,
             "node",
             "operator",
         ),

@@ -9,7 +9,7 @@ from typing import Final
 from raftkv.api.request import Handler, Request
 from raftkv.api.routes import EXCLUDE, VERBOSE, Route
 from raftkv.errors import NotReady, RaftkvError
-from raftkv.etcd.cluster import own_alarms
+from raftkv.etcd.cluster import local_alarms
 from raftkv.etcd.gateway import request_body
 from raftkv.etcd.messages_pb2 import CORRUPT, AlarmType
 from raftkv.kv.operations.parameter import Parameter
@@ -33,7 +33,7 @@ def _route(path: str, *query: Parameter) -> Route:
 
 async def health(request: Request) -> Response:
     await request_body(request)
-    alarms = {AlarmType.Name(kind) for _, kind in own_alarms(request.service)}
+    alarms = {AlarmType.Name(kind) for _, kind in local_alarms(request.service)}
     try:
         if raised := alarms.difference(request.query.get("exclude", ())):
             raise NotReady(f"ALARM {min(raised)}")
@@ -64,7 +64,7 @@ async def _linearizable_read(request: Request) -> None:
 
 
 async def _data_corruption(request: Request) -> None:
-    if any(kind == CORRUPT for _, kind in own_alarms(request.service)):
+    if any(kind == CORRUPT for _, kind in local_alarms(request.service)):
         raise NotReady("alarm activated: CORRUPT")
 
 

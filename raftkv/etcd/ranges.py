@@ -66,10 +66,10 @@ def get_range(request: RangeRequest) -> GetRange:
     )
 
 
-async def select(current: Request, request: RangeRequest) -> tuple[Selection, int]:
+async def select(context: Request, request: RangeRequest) -> tuple[Selection, int]:
     """Reads the range from this node's state, and counts its keys. Raises Compacted, and Refused for a future
     revision."""
-    service, revision = current.service, request.revision
+    service, revision = context.service, request.revision
     if revision > service.machine.revision:
         raise Refused(FUTURE_REVISION)
     if revision > 0 and revision < compacted(service.machine):
@@ -79,51 +79,51 @@ async def select(current: Request, request: RangeRequest) -> tuple[Selection, in
         lambda: service.machine,
         get_range(request),
         at,
-        current.next_turn,
-        lambda records: service.resolver.ranks(records, current.timeout_s),
+        context.next_turn,
+        lambda records: service.resolver.ranks(records, context.timeout_s),
     )
 
 
-async def read_range(current: Request, request: RangeRequest) -> bytes | LargeMessage:
+async def read_range(context: Request, request: RangeRequest) -> bytes | LargeMessage:
     """Returns the encoded response. A large one is encoded while it is sent, so it is never in memory."""
-    summary, parts, holds = await _read(current, request)
+    summary, parts, holds = await _read(context, request)
     first = summary.SerializeToString()
     if len(parts) <= BUFFERED_PARTS_MAX:
         return b"".join(chain([first], *[await part.encode() for part in parts]))
     size_bytes = len(first)
     for part in parts:  # gRPC sends a message's length first
-        await current.next_turn()
+        await context.next_turn()
         size_bytes += part.size_bytes()
     head = b"".join(await parts[0].encode())  # If the store is down, fail before the response begins.
 
     async def chunks() -> AsyncIterator[bytes]:
         """Each chunk is a valid `RangeResponse` by itself. The JSON gateway relies on that."""
         nonlocal head
-        with current.service.holds.reading():
+        with context.service.holds.reading():
             yield first
             yield head
             del head
             for part in parts[1:]:
-                await current.next_turn()
-                current.admission.recheck_token(current.caller)
+                await context.next_turn()
+                context.admission.recheck_token(context.caller)
                 yield b"".join(await part.encode())
 
     return LargeMessage(size_bytes, chunks(), holds)
 
 
-async def range_stream(current: Request, request: RangeRequest) -> AsyncGenerator[bytes, None]:
+async def range_stream(context: Request, request: RangeRequest) -> AsyncGenerator[bytes, None]:
     """Yields encoded `RangeStreamResponse` messages. Only the last has the header, `more` and `count`."""
     query = get_range(request)
     if query.order != "key" or query.descending:
         raise NotImplementedHere("RangeStream does not support custom sort orders")
     if not query.takes_first_keys:
         raise NotImplementedHere("RangeStream does not support revision filters")
-    with current.service.holds.reading():
-        summary, parts, _ = await _read(current, request)
+    with context.service.holds.reading():
+        summary, parts, _ = await _read(context, request)
         for part in parts[:-1]:
             yield range_stream_response(b"".join(await part.encode()))
-            await current.next_turn()
-            current.admission.recheck_token(current.caller)
+            await context.next_turn()
+            context.admission.recheck_token(context.caller)
         last = await parts[-1].encode() if parts else []
     yield range_stream_response(b"".join([summary.SerializeToString(), *last]))
 
@@ -157,18 +157,18 @@ class _Part(NamedTuple):
         return key_values(self.selection.keys[self.rows], records, keys_only=self.keys_only)
 
 
-async def _read(current: Request, request: RangeRequest) -> tuple[RangeResponse, list[_Part], int]:
+async def _read(context: Request, request: RangeRequest) -> tuple[RangeResponse, list[_Part], int]:
     """Returns the response without its keys, those keys in parts, and the memory that the parts pin."""
-    current.permit(get_range(request))
-    service = current.service
+    context.permit(get_range(request))
+    service = context.service
     freshness = Freshness("stale" if request.serializable else "linearizable")
-    await service.read_barrier(freshness, timeout_s=current.timeout_s)
+    await service.read_barrier(freshness, timeout_s=context.timeout_s)
     if request.range_end or service.has_long_value(request.key):
-        await current.turn()
-    current.admission.recheck_token(current.caller)
+        await context.turn()
+    context.admission.recheck_token(context.caller)
     # Clients watch from the header's revision on, so it must not move while the keys are read.
     began = header(service)
-    selection, count = await select(current, request)
+    selection, count = await select(context, request)
     keys, records = selection.keys, selection.records
     more = 0 < request.limit < len(keys)
     if more:
@@ -176,13 +176,13 @@ async def _read(current: Request, request: RangeRequest) -> tuple[RangeResponse,
 
     parts: list[_Part] = []
     for part in selection.parts(PART_BYTES, keys_only=request.keys_only):
-        parts.append(_Part(current, selection, part, request.keys_only))
-        await current.next_turn()
+        parts.append(_Part(context, selection, part, request.keys_only))
+        await context.next_turn()
     return RangeResponse(header=began, more=more, count=count), parts, selection.memory_bytes
 
 
-def range_response(header: ResponseHeader, request: RangeRequest, found: GotRange) -> RangeResponse:
+def range_response(header: ResponseHeader, request: RangeRequest, result: GotRange) -> RangeResponse:
     """Returns the response to a range within a transaction."""
-    items = found.items[: request.limit] if request.limit > 0 else found.items
-    more = len(items) < len(found.items)
-    return RangeResponse(header=header, kvs=map(key_value, items), more=more, count=found.count)
+    items = result.items[: request.limit] if request.limit > 0 else result.items
+    more = len(items) < len(result.items)
+    return RangeResponse(header=header, kvs=map(key_value, items), more=more, count=result.count)

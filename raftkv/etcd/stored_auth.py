@@ -10,7 +10,7 @@ from __future__ import annotations
 import hashlib
 from typing import Final
 
-from raftkv.access.secret import COST_OF_RANDOM, with_bcrypt
+from raftkv.access.secret import RANDOM_SECRET_COST, with_bcrypt
 from raftkv.etcd import bbolt
 from raftkv.etcd import messages_pb2 as pb
 from raftkv.kv.operations.users import as_permission, new_role
@@ -101,7 +101,9 @@ def _user(record: bytes) -> User:
     stored = pb.StoredUser.FromString(record)
     token_id = hashlib.sha256(record).hexdigest()[:16]
     roles, no_password = tuple(sorted(stored.roles)), stored.options.no_password
-    user = User(token_id, stored.name, (), b"", b"", COST_OF_RANDOM, 0, roles=roles, no_password=no_password)
+    user = User(
+        token_id, stored.name, (), b"", b"", RANDOM_SECRET_COST, 0, roles=roles, no_password=no_password
+    )
     try:
         return with_bcrypt(user, stored.password) if stored.password and not no_password else user
     except ValueError as error:

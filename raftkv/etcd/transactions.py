@@ -195,7 +195,7 @@ class _Translation:
     def _step(self, request: RequestOp, length_max: int) -> Step:
         match request.WhichOneof("request"):
             case "request_put":
-                put = keys.put_of(request.request_put, self._limits, self._find)
+                put = keys.put_command(request.request_put, self._limits, self._find)
                 self.keeps |= put.condition is not None
                 return put
             case "request_range":

@@ -333,9 +333,9 @@ class WatchStream:
         if a watch starts in the future."""
         watches, revision = self._watches.values(), self._service.machine.revision
         reached = self._service.watches.reached
-        if all(reached(watch.feed, watch) is not None for watch in watches):
+        if all(reached(each.feed, each) is not None for each in watches):
             self._progress_requested = False
-            if all(revision >= watch.start_revision for watch in watches):
+            if all(revision >= each.start_revision for each in watches):
                 self.send_progress(ALL_WATCHES, revision)
 
     def _has_caught_up(self) -> bool:

@@ -28,7 +28,7 @@ from raftkv.errors import NotReady
 from raftkv.http.connection import AnyConnection
 from raftkv.http.http1_connection import Connection
 from raftkv.http.http2_connection import Http2Connection
-from raftkv.http.listeners import Listeners, address_named
+from raftkv.http.listeners import Listeners, explain_bind_errors
 from raftkv.http.response_heads import ResponseHeads
 from raftkv.metrics import Metrics
 from raftkv.net.tls.credentials import Security
@@ -47,8 +47,8 @@ from raftkv.wire.request_head import Heads
 log = logging.getLogger("raftkv.http")
 
 OPS_CONNECTIONS_MAX = 16  # for probes and metrics, beyond --connections-max
-LOOK_S = 1.0  # between checks of all connections; 10,000 of them take 2 ms
-IDLE_LOOK_S = 0.01  # between checks for in-flight requests during shutdown
+TIMEOUT_CHECK_S = 1.0  # between checks of all connections; 10,000 of them take 2 ms
+DRAIN_POLL_S = 0.01  # between checks for in-flight requests during shutdown
 TOKEN_REFRESH_S = 1.0  # to ask the leader about a token that this node doesn't know
 
 
@@ -97,13 +97,13 @@ class ApiServer:
         # State shared by all connections.
         self.connections: set[AnyConnection] = set()
         self.followers: set[WatchStream] = set()
-        self.places = Budget(limits.connections_max)
-        self.ops_places = Budget(OPS_CONNECTIONS_MAX)
+        self.slots = Budget(limits.connections_max)
+        self.ops_slots = Budget(OPS_CONNECTIONS_MAX)
         self.memory = Budget(limits.buffered_body_bytes_max)
         self.transfer_memory = Budget(limits.buffered_body_bytes_max // 2)
         self.presence = PauseDetector(away_s, self._returned)
         self.response_heads = ResponseHeads(service)
-        self.asked: str | None = None  # the client of the last fast-path request, for the scheduler
+        self.last_client: str | None = None  # the client of the last fast-path request, for the scheduler
         self.connections_accepted = self.requests_in_flight = self.bytes_received = self.bytes_sent = 0
         # A per-process prefix and a counter. This form runs in C, since every request needs an ID.
         self.new_request_id: Callable[[], str] = map(
@@ -112,7 +112,7 @@ class ApiServer:
         self._last_at_once = 0  # the connection of the last immediate response
         self._flushes: dict[AnyConnection, None] = {}
         self._tasks: set[asyncio.Task[None]] = set()
-        self._look_handle: asyncio.TimerHandle | None = None
+        self._timeout_check: asyncio.TimerHandle | None = None
 
         self.hasher = Hasher()
         required = self.security.auth == "tokens"
@@ -133,7 +133,7 @@ class ApiServer:
         self.metrics.source(lambda: access_samples(self.admission.audit, service.machine.tokens.count))
 
     def _make_pipeline(self, route: str, other: OtherApi | None) -> Pipeline:
-        own = node.NodeHandlers(
+        node_handlers = node.NodeHandlers(
             self.service,
             self.metrics,
             self._operations,
@@ -142,8 +142,8 @@ class ApiServer:
             lambda: self.workers(),
         )
         turns = Scheduler(
-            lambda: self.places.is_shared,
-            self._last_asked,
+            lambda: self.slots.is_shared,
+            self._take_last_client,
             clock=time.monotonic,
             soon=lambda callback: asyncio.get_running_loop().call_soon(callback),
             later=lambda seconds, callback: asyncio.get_running_loop().call_later(seconds, callback),
@@ -151,7 +151,7 @@ class ApiServer:
         return self.pipeline_class(
             self.service,
             self.admission,
-            Router(handlers(own, Watching(self), self.hasher), other, self.limits, self.metrics),
+            Router(handlers(node_handlers, Watching(self), self.hasher), other, self.limits, self.metrics),
             limits=self.limits,
             route=route,
             turns=turns,
@@ -162,7 +162,7 @@ class ApiServer:
 
     @property
     def connections_open(self) -> int:
-        return self.places.taken + self.ops_places.taken
+        return self.slots.taken + self.ops_slots.taken
 
     @property
     def forwarded(self) -> Mapping[str, int]:
@@ -184,13 +184,13 @@ class ApiServer:
 
         Raises ConfigError if an address can't be bound.
         """
-        with address_named("--api", host, port):
+        with explain_bind_errors("--api", host, port):
             if listen is None:
                 self.port = await self.listeners.listen(host, port, self.connect, self.security.api)
             else:
                 self.port = await listen(self, host, port)
         if ops is not None:
-            with address_named("--ops-listen", *ops):
+            with explain_bind_errors("--ops-listen", *ops):
                 self.ops_port = await self.listeners.listen(*ops, partial(self.connect, ops=True), None)
         self.check_timeouts()
 
@@ -216,7 +216,7 @@ class ApiServer:
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_s):
                 while self.requests_in_flight or await self.in_flight_elsewhere():  # noqa: ASYNC110 (it tells nobody)
-                    await asyncio.sleep(IDLE_LOOK_S)
+                    await asyncio.sleep(DRAIN_POLL_S)
 
     async def close(self, timeout_s: float = 1.0) -> None:
         """Closes the listeners, then the connections: idle ones at once, others after at most `timeout_s`.
@@ -242,13 +242,13 @@ class ApiServer:
 
     def _stop_listening(self) -> None:
         self.retire()
-        if self._look_handle is not None:
-            self._look_handle.cancel()
+        if self._timeout_check is not None:
+            self._timeout_check.cancel()
         self.listeners.close()
 
-    def _last_asked(self) -> str | None:
-        asked, self.asked = self.asked, None
-        return asked
+    def _take_last_client(self) -> str | None:
+        client_id, self.last_client = self.last_client, None
+        return client_id
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
         """Runs `work` in a task. It is cancelled if it still runs when the server closes."""
@@ -276,11 +276,11 @@ class ApiServer:
 
     def check_timeouts(self) -> None:
         """Enforces timeouts on every connection, and repeats once a second until the server closes."""
-        if self._look_handle is not None:
-            self._look_handle.cancel()
+        if self._timeout_check is not None:
+            self._timeout_check.cancel()
         now = time.monotonic()
         self.presence.stay()
-        self._look_handle = asyncio.get_running_loop().call_later(LOOK_S, self.check_timeouts)
+        self._timeout_check = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_S, self.check_timeouts)
         for connection in list(self.connections):
             connection.check_timeouts(now)
 
@@ -320,8 +320,8 @@ async def _none() -> int:
     return 0
 
 
-async def _until_none(left: Callable[[], int], timeout_s: float) -> None:
+async def _until_none(remaining: Callable[[], int], timeout_s: float) -> None:
     """Polls, so that requests don't have to report their end."""
     deadline = time.monotonic() + timeout_s
-    while left() and time.monotonic() < deadline:  # noqa: ASYNC110
-        await asyncio.sleep(IDLE_LOOK_S)
+    while remaining() and time.monotonic() < deadline:  # noqa: ASYNC110
+        await asyncio.sleep(DRAIN_POLL_S)

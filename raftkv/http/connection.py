@@ -47,10 +47,10 @@ class Server(BodyServer, Protocol):
     pipeline: Pipeline
     response_heads: ResponseHeads
     connections: set[AnyConnection]
-    places: Budget
-    ops_places: Budget  # for probes and metrics, so that a client flood can't get the node restarted
+    slots: Budget
+    ops_slots: Budget  # for probes and metrics, so that a client flood can't get the node restarted
     requests_in_flight: int
-    asked: str | None
+    last_client: str | None
     bytes_received: int
     bytes_sent: int
     closing: bool
@@ -90,8 +90,8 @@ async def chunks_of(
 
 def certificate_of(transport: asyncio.BaseTransport) -> Certificate | None:
     """Returns the client's certificate, if it has presented one and that was verified."""
-    found = client_certificate(transport)
-    return None if found is None else Certificate(*found)
+    certificate = client_certificate(transport)
+    return None if certificate is None else Certificate(*certificate)
 
 
 def address_of(transport: asyncio.BaseTransport) -> str:

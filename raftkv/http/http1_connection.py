@@ -38,15 +38,15 @@ from raftkv.http.http1_states import (
     State,
 )
 from raftkv.net.tls.port import bytes_taken, chosen_protocol, secured
-from raftkv.wire.body import PATIENCE_S, Body
+from raftkv.wire.body import EVICTION_GRACE_S, Body
 from raftkv.wire.http2.frames import PREFACE
 from raftkv.wire.pause_detector import reset, waited_s
 from raftkv.wire.problems import RequestTimeout
 from raftkv.wire.request_head import (
     CLOSES,
-    GOES_ON,
     NO_HEAD,
     NO_LINE,
+    PERSISTENT,
     REQUEST_LINE,
     Head,
     check_unfinished,
@@ -69,20 +69,20 @@ CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 class Connection(ClientSocket):
     __slots__ = (  # without them a small request takes a tenth longer
-        "_begun",
         "_body",
         "_client_ended",
         "_find_head",
         "_flushing",
+        "_has_request",
         "_head_bytes_max",
-        "_held_since",
         "_idle_seconds_max",
+        "_needed_bytes",
         "_ops",
         "_pipeline",
         "_planned",
         "_stay",
         "_task",
-        "_wanted_bytes",
+        "_unparsed_since",
         "state",
         "unanswered",
     )
@@ -100,10 +100,10 @@ class Connection(ClientSocket):
         self._head_bytes_max = min(limits.request_line_bytes_max, limits.header_bytes_max)
         self._idle_seconds_max = limits.idle_seconds_max
         self._stay = server.presence.stay()
-        self._held_since = 0.0
-        self._begun = False  # a request has arrived
+        self._unparsed_since = 0.0
+        self._has_request = False  # a request has arrived
         self._flushing = False
-        self._wanted_bytes = 0  # how long `_held` must be before it is parsed again
+        self._needed_bytes = 0  # how long `_unparsed` must be before it is parsed again
         self._client_ended = False  # the client has half-closed the connection
         self._body: Body | None = None  # of the request that a task serves
         self._task: asyncio.Task[None] | None = None
@@ -128,12 +128,12 @@ class Connection(ClientSocket):
             self._speak_http2(b"")
             return
         self.who = address_of(transport)
-        places = server.ops_places if self._ops else server.places
-        self._place = places.take(self.who, self)
-        if self._place is None:
+        slots = server.ops_slots if self._ops else server.slots
+        self._slot = slots.take(self.who, self)
+        if self._slot is None:
             self._refuse(
                 Overloaded(
-                    f"{places.most} connections are open already, most of them from this address "
+                    f"{slots.most} connections are open already, most of them from this address "
                     f"({server.limits.flag('connections_max')}); try again, or try another node"
                 )
             )
@@ -152,7 +152,7 @@ class Connection(ClientSocket):
         self._enter(CLOSED)
         self.server.requests_in_flight -= len(self.unanswered)
         self.unanswered.clear()
-        self._held = b""
+        self._unparsed = b""
         if self._body is not None:
             self._body.fail(ConnectionResetError("the client is gone"))
         self._wake_stream()
@@ -163,11 +163,11 @@ class Connection(ClientSocket):
         self._client_ended = True
         if self.state is TASK and self._body is not None:
             self._body.cut()
-        elif self.state is READY and self._held:
-            self._take(self._held)
+        elif self.state is READY and self._unparsed:
+            self._take(self._unparsed)
         elif self.state is SKIPPING:
             return False
-        return bool(self.unanswered or self._held) and not secured(self._transport)
+        return bool(self.unanswered or self._unparsed) and not secured(self._transport)
 
     @property
     def gone(self) -> bool:
@@ -190,17 +190,17 @@ class Connection(ClientSocket):
     def is_idle(self) -> bool:
         """Whether the connection is waiting for a request, for the rest of one, or for the client to read."""
         if self._stalled is not None:
-            return monotonic() - self._stalled[0] > PATIENCE_S
+            return monotonic() - self._stalled[0] > EVICTION_GRACE_S
         if not self.unanswered:
             return True
-        return self._body is not None and monotonic() - self._body.waits_since > PATIENCE_S
+        return self._body is not None and monotonic() - self._body.waits_since > EVICTION_GRACE_S
 
     def evict(self) -> bool:
         """Evicts the connection. An incomplete request is rejected, and pending responses are aborted."""
         if self._stalled is None and self._body is not None and self._body.refuse(self.no_room()):
             pass  # its task responds, and closes the connection
         elif self.state is READY and not self.unanswered and self._stalled is None:
-            if self._held:
+            if self._unparsed:
                 self._refuse(self.no_room())
             else:
                 self._close()
@@ -221,9 +221,9 @@ class Connection(ClientSocket):
         """Called once a second. Closes the connection if it has timed out."""
         if self._check_stall(now):
             return
-        if self.state is READY and self._held:
-            self._take(self._held)
-        elif self.state is SKIPPING and now - self._held_since > LINGER_S:
+        if self.state is READY and self._unparsed:
+            self._take(self._unparsed)
+        elif self.state is SKIPPING and now - self._unparsed_since > LINGER_S:
             self._close()
         elif self._is_idle_too_long(now):
             if bytes_taken(self._transport) is None:
@@ -233,7 +233,7 @@ class Connection(ClientSocket):
 
     def _is_idle_too_long(self, now: float) -> bool:
         """Compares timestamps, since the periodic check may run late."""
-        if now - self._active_at <= self._idle_seconds_max or self.unanswered or self._held:
+        if now - self._active_at <= self._idle_seconds_max or self.unanswered or self._unparsed:
             return False
         return not self._is_still_receiving(now)
 
@@ -249,10 +249,10 @@ class Connection(ClientSocket):
         self._active_at = now
         self.server.bytes_received += len(data)
         if self.state is READY:
-            if self._held:
-                data = self._held + data
-                if len(data) < self._wanted_bytes:
-                    self._held = data
+            if self._unparsed:
+                data = self._unparsed + data
+                if len(data) < self._needed_bytes:
+                    self._unparsed = data
                     return
             self._take(data)
         elif self.state is not CLOSING and self.state is not CLOSED:
@@ -264,7 +264,7 @@ class Connection(ClientSocket):
         if body is not None:
             data = body.feed(data)
         if data:
-            self._held += data
+            self._unparsed += data
             self._account_memory()
         if data or (body is not None and body.is_full):
             self._transport.pause_reading()
@@ -279,20 +279,20 @@ class Connection(ClientSocket):
             if self._stalled is not None or len(self.unanswered) >= UNANSWERED_MAX:
                 self._enter(WAITING)
                 break
-            taken = self._take_one(data, at)
-            if not taken:
+            consumed = self._take_one(data, at)
+            if not consumed:
                 break
-            at += taken
+            at += consumed
         if at:
-            self._begun = True
+            self._has_request = True
         if self.state is TAKING:
             self.state = READY
-        if at or not self._held:
-            self._held_since = self._active_at  # the held bytes now belong to another request
-        self._held = data[at:] if at < end and self.state not in (CLOSING, CLOSED) else b""
-        if self._held and self.state is not READY:
+        if at or not self._unparsed:
+            self._unparsed_since = self._active_at  # the held bytes now belong to another request
+        self._unparsed = data[at:] if at < end and self.state not in (CLOSING, CLOSED) else b""
+        if self._unparsed and self.state is not READY:
             self._transport.pause_reading()
-        if len(self._held) > FREE_BYTES or self._memory is not None:
+        if len(self._unparsed) > FREE_BYTES or self._memory is not None:
             self._account_memory()
         if self.unanswered and self.unanswered[0].response is not None:
             if self.state is READY:
@@ -325,7 +325,7 @@ class Connection(ClientSocket):
                 if self._start(endpoint, head, target, key, query, data[body_at:end]):
                     return end - at
             elif end - at <= PLAIN_BYTES_MAX and not self._is_overdue(at, UNFINISHED_S):
-                self._wanted_bytes = end - at
+                self._needed_bytes = end - at
                 return 0
         return self._start_task(line, head, data, at, body_at) if self.state is TAKING else 0
 
@@ -363,7 +363,7 @@ class Connection(ClientSocket):
         )
         requests.append(request)
         server.requests_in_flight += 1
-        server.asked = self.who
+        server.last_client = self.who
         if pipeline.start(request):
             return True
         requests.pop()
@@ -383,7 +383,7 @@ class Connection(ClientSocket):
         if self.unanswered:
             self._enter(WAITING)
             return 0
-        request = self._add_call(line, head)
+        request = self._add_request(line, head)
         body = Body(head.length, self, awaits_continue=head.expects_continue)
         rest = body.feed(data[body_at:])
         if self._client_ended:
@@ -400,11 +400,11 @@ class Connection(ClientSocket):
         if len(part) < len(data) - at:
             return len(data) - at - len(part)
         limits = self.server.limits
-        if not self._begun and part.startswith(PREFACE):
+        if not self._has_request and part.startswith(PREFACE):
             self._speak_http2(part)
             return len(data) - at
         try:
-            if self._begun or not PREFACE.startswith(part):
+            if self._has_request or not PREFACE.startswith(part):
                 check_unfinished(part, limits)
             if self._client_ended:
                 raise BadRequest("the request is incomplete: it ends inside its headers")
@@ -415,22 +415,22 @@ class Connection(ClientSocket):
                 )
         except RaftkvError as error:
             return self._refuse(error)
-        self._wanted_bytes = 0
+        self._needed_bytes = 0
         return 0
 
     def _is_overdue(self, at: int, seconds: float) -> bool:
         """Returns whether an incomplete request has hit EOF, or began more than `seconds` ago."""
-        waited = not at and self._held and monotonic() - self._held_since > seconds
+        waited = not at and self._unparsed and monotonic() - self._unparsed_since > seconds
         return self._client_ended or bool(waited)
 
     def _refuse(self, error: RaftkvError) -> int:
         """Responds with an error instead of parsing a request, and closes the connection afterwards."""
-        request = self._add_call(NO_LINE, NO_HEAD)
+        request = self._add_request(NO_LINE, NO_HEAD)
         self._enter(CLOSING)
         self._pipeline.fail(request, error)
         return 0
 
-    def _add_call(self, line: re.Match[bytes], head: Head) -> Request:
+    def _add_request(self, line: re.Match[bytes], head: Head) -> Request:
         """Adds a call whose route is not known yet."""
         server = self.server
         request_id = head.request_id or server.new_request_id()
@@ -455,9 +455,9 @@ class Connection(ClientSocket):
     def unthrottle(self) -> None:
         if self.state is THROTTLED:
             self._enter(WAITING)
-            self._go_on()
+            self._resume()
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         """Retries the buffered requests, unless they predate a process pause."""
         now = monotonic()
         self.server.presence.stay()
@@ -465,10 +465,10 @@ class Connection(ClientSocket):
             return
         if len(self.unanswered) > UNANSWERED_MAX // 2:
             return
-        held, self._held = self._held, b""
-        self._take(held)
-        self._held_since = now  # the time until now does not count against the client
-        if self.state is READY or (self.state is TASK and not self._held):
+        unparsed, self._unparsed = self._unparsed, b""
+        self._take(unparsed)
+        self._unparsed_since = now  # the time until now does not count against the client
+        if self.state is READY or (self.state is TASK and not self._unparsed):
             self._transport.resume_reading()
 
     def restart_in_task(self, request: Request) -> None:
@@ -487,10 +487,12 @@ class Connection(ClientSocket):
             self._client_ended = True
         # A request with a chunked body always gets a task.
         first = _serialized(request) + b"Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n"
-        self._held = b"".join((first, *(_serialized(each) + b"\r\n" for each in others), self._held))
+        self._unparsed = b"".join(
+            (first, *(_serialized(later) + b"\r\n" for later in others), self._unparsed)
+        )
         if self.state in (READY, CLOSING):
             self._enter(WAITING)
-        self._go_on()
+        self._resume()
 
     def _skip(self) -> None:
         """Continues with the next request once the unread body has been discarded."""
@@ -503,7 +505,7 @@ class Connection(ClientSocket):
             self._close()
         else:
             self._enter(WAITING)
-            self._go_on()
+            self._resume()
 
     # --- outgoing responses ------------------------------------------------------------------------
 
@@ -522,7 +524,7 @@ class Connection(ClientSocket):
         now = monotonic()
         out: list[bytes] = []
         size = count = 0
-        ending = GOES_ON
+        ending = PERSISTENT
         if requests and self._stalled is None:
             ends = self._ends()
             while (
@@ -558,11 +560,11 @@ class Connection(ClientSocket):
             elif size >= JOINED_BYTES_MAX:
                 server.flush_soon(self)
         if self.state is WAITING:
-            self._loop.call_soon(self._go_on)
+            self._loop.call_soon(self._resume)
 
     def _ends(self) -> bool:
         """Returns whether no more requests will follow those already started."""
-        return self.server.closing or (self._client_ended and not self._held)
+        return self.server.closing or (self._client_ended and not self._unparsed)
 
     def _run_deferred(self, request: Request) -> Response | None:
         """Runs the step that was deferred until this call is first in line. Returns the response, if any."""
@@ -582,7 +584,7 @@ class Connection(ClientSocket):
         """Called after a task's response. The rest of the request's body may still arrive."""
         body = self._body
         assert body is not None
-        self._active_at = self._held_since = monotonic()
+        self._active_at = self._unparsed_since = monotonic()
         if body.ended:
             self._body = None
             self._enter(WAITING)
@@ -605,13 +607,13 @@ class Connection(ClientSocket):
 
     async def _respond(self, request: Request, method: bytes, body: Body, *, chunked: bool) -> None:
         try:
-            made = await self._pipeline.serve(request, method, ops=self._ops)
+            response = await self._pipeline.serve(request, method, ops=self._ops)
             if body.failed or body.is_awaited:
                 request.ending = CLOSES  # the rest of the body would look like the next request
-            if isinstance(made, Response):
-                request.reply(made)
+            if isinstance(response, Response):
+                request.reply(response)
             else:
-                await self._stream(request, made, chunked=chunked)
+                await self._stream(request, response, chunked=chunked)
         except ConnectionError:  # the client is gone
             if self.state is not CLOSED:
                 self.abort()
@@ -621,37 +623,37 @@ class Connection(ClientSocket):
             # its error as well, both would stay in memory.
             request.stream = request.head.refusal = self._task = None
 
-    async def _stream(self, request: Request, made: Streamed, *, chunked: bool) -> None:
+    async def _stream(self, request: Request, response: Streamed, *, chunked: bool) -> None:
         """Streams a body. With `then`, that protocol takes the connection over afterwards."""
-        chunked = chunked and not made.has_content_length
-        if made.then is not None or not (chunked or made.has_content_length) or self._ends():
+        chunked = chunked and not response.has_content_length
+        if response.then is not None or not (chunked or response.has_content_length) or self._ends():
             request.ending = CLOSES
-        self._kept = made.holds
+        self._stream_bytes = response.holds
         try:
-            async with chunks_of(self._pipeline, request, made) as chunks:
-                self._write(self._stream_head(request, made.head, chunked=chunked))
+            async with chunks_of(self._pipeline, request, response) as chunks:
+                self._write(self._stream_head(request, response.head, chunked=chunked))
                 await self._drain()  # the next protocol would not learn that writing is paused
                 if request.method != "HEAD":
                     async for chunk in chunks:
                         if chunk:
-                            self._kept = max(0, self._kept - len(chunk))
+                            self._stream_bytes = max(0, self._stream_bytes - len(chunk))
                             self._write(*(_framed(chunk) if chunked else (chunk,)))
                             await self._drain()
-                    if chunked and made.then is None:
+                    if chunked and response.then is None:
                         self._write(b"0\r\n\r\n")
         finally:
-            self._kept = 0
+            self._stream_bytes = 0
         if self.state is CLOSED:
             return
         self.unanswered.popleft()
         self.server.requests_in_flight -= 1
-        if made.then is not None and request.method != "HEAD":
-            self._leave_to(made.then(chunked))
+        if response.then is not None and request.method != "HEAD":
+            self._leave_to(response.then(chunked))
         elif request.ending is CLOSES or self._ends():
             self._finish()
         else:
             self._end_task()
-            self._loop.call_soon(self._go_on)
+            self._loop.call_soon(self._resume)
 
     def _stream_head(self, request: Request, response: Response, *, chunked: bool) -> bytes:
         fields = fields_of(response, chunked=chunked)
@@ -684,7 +686,7 @@ class Connection(ClientSocket):
         self._write(CONTINUE)
 
     def resume_body(self) -> None:
-        if self.state is TASK and not self._held:
+        if self.state is TASK and not self._unparsed:
             self._transport.resume_reading()
 
 

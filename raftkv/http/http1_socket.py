@@ -26,16 +26,16 @@ JOINED_BYTES_MAX: Final = 64 << 10  # of responses that are joined into one writ
 class ClientSocket(asyncio.Protocol):
     __slots__ = (
         "_active_at",
+        "_delivered",
         "_drained",
-        "_held",
-        "_kept",
+        "_long_response_bytes",
         "_loop",
         "_memory",
-        "_place",
-        "_sent_much",
+        "_slot",
         "_stalled",
-        "_taken",
+        "_stream_bytes",
         "_transport",
+        "_unparsed",
         "_unread",
         "caller",
         "certificate",
@@ -51,15 +51,17 @@ class ClientSocket(asyncio.Protocol):
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport
         self._active_at = monotonic()  # when the last bytes arrived, or the last response left
-        self._place: Part | None = None
+        self._slot: Part | None = None
         self._memory: Part | None = None
-        self._held = b""  # received bytes that have not been parsed yet
+        self._unparsed = b""  # received bytes that have not been parsed yet
         self._unread = 0  # buffered response bytes that the client has not read
-        self._kept = 0  # bytes held to produce the rest of a streamed response
+        self._stream_bytes = 0  # bytes held to produce the rest of a streamed response
         self._stalled: tuple[float, object] | None = None  # when the stall began, and its `unsent_mark`
         self._drained: asyncio.Future[None] | None = None  # a streamed response waits for the client
-        self._taken = 0  # with TLS: how much the client had received at the last check
-        self._sent_much = 0  # with TLS: the length of a long response that the client may not have yet
+        self._delivered = 0  # with TLS: how much the client had received at the last check
+        self._long_response_bytes = (
+            0  # with TLS: the length of a long response that the client may not have yet
+        )
 
     @property
     def gone(self) -> bool:
@@ -84,7 +86,7 @@ class ClientSocket(asyncio.Protocol):
         self.caller = request.caller
         if "Raftkv-Forwarded-By" not in request.headers and request.caller.id != self.who:
             self.who = request.caller.id
-            for part in (self._place, self._memory):
+            for part in (self._slot, self._memory):
                 if part is not None:
                     part.move(self.who)
 
@@ -93,7 +95,7 @@ class ClientSocket(asyncio.Protocol):
 
     def _account_memory(self) -> None:
         """Updates the memory that this connection is charged for, and evicts it if there is no room."""
-        size = len(self._held) + self._unread
+        size = len(self._unparsed) + self._unread
         if self._memory is None:
             self._memory = Part(self.server.memory, self.who, self)
         if not self._memory.resize(size):
@@ -104,7 +106,7 @@ class ClientSocket(asyncio.Protocol):
     def _release_shares(self) -> None:
         """Call this only once nothing is left to send, since an unread response still takes up memory."""
         self._unread = 0
-        for part in (self._place, self._memory):
+        for part in (self._slot, self._memory):
             if part is not None:
                 part.release()
 
@@ -131,7 +133,7 @@ class ClientSocket(asyncio.Protocol):
 
     def pause_writing(self) -> None:
         self._stalled = monotonic(), unsent_mark(self._transport)
-        self._unread = self._transport.get_write_buffer_size() + self._kept
+        self._unread = self._transport.get_write_buffer_size() + self._stream_bytes
         self._loop.call_soon(self._account_memory)  # not now, since the transport is in the middle of a write
 
     def resume_writing(self) -> None:
@@ -145,15 +147,17 @@ class ClientSocket(asyncio.Protocol):
     def _note_long_response(self, size: int) -> None:
         """With TLS, a long response waits in the layer below. Only the next one causes `pause_writing`."""
         if secured(self._transport):
-            self._sent_much = size
+            self._long_response_bytes = size
 
     def _check_stall(self, now: float) -> bool:
         """Returns whether writing is stalled. Aborts the connection if that lasts too long."""
-        if self._sent_much:
-            self._unread = 0 if bytes_taken(self._transport) is None else self._sent_much + self._kept
+        if self._long_response_bytes:
+            self._unread = (
+                0 if bytes_taken(self._transport) is None else self._long_response_bytes + self._stream_bytes
+            )
             self._account_memory()
             if not self._unread:
-                self._sent_much = 0
+                self._long_response_bytes = 0
         if self._stalled is None:
             return False
         since, mark = self._stalled
@@ -166,8 +170,8 @@ class ClientSocket(asyncio.Protocol):
 
     def _is_still_receiving(self, now: float) -> bool:
         """Whether a client with TLS has read more of its response since the last check."""
-        taken = bytes_taken(self._transport)
-        if taken is None or taken == self._taken:
+        delivered = bytes_taken(self._transport)
+        if delivered is None or delivered == self._delivered:
             return False
-        self._taken, self._active_at = taken, now
+        self._delivered, self._active_at = delivered, now
         return True

@@ -2,7 +2,7 @@
 
 **Limits on a client.** Every connection shares the event loop with Raft's heartbeats.
 
-- One loop iteration handles at most `FRAMES_A_TURN` frames. Backpressure holds back the rest.
+- One loop iteration handles at most `FRAMES_PER_TURN` frames. Backpressure holds back the rest.
 - Control frames, such as PING, SETTINGS and RST_STREAM, spend credit, and the connection ends when none is
   left. A client gets `CONTROL_FRAMES_PER_SECOND`, and more for each response and each DATA frame that it is
   sent: grpc-go estimates bandwidth with a PING after every message, and resets streams that it is done with.
@@ -26,7 +26,7 @@ from raftkv.budget import Part
 from raftkv.http import connection
 from raftkv.http.http2_requests import RequestStream
 from raftkv.net.tls.port import unsent_mark
-from raftkv.wire.body import PATIENCE_S
+from raftkv.wire.body import EVICTION_GRACE_S
 from raftkv.wire.http2 import frames
 from raftkv.wire.http2.frames import (
     ENHANCE_YOUR_CALM,
@@ -58,8 +58,8 @@ from raftkv.wire.pause_detector import reset as reset_transport
 
 log = logging.getLogger("raftkv.http")
 
-FRAMES_A_TURN: Final = 128  # 64 small requests, the same as HTTP/1.1's pipelining limit
-HEADER_BYTES_A_FRAME: Final = 128  # this many header bytes cost as much as one frame
+FRAMES_PER_TURN: Final = 128  # 64 small requests, the same as HTTP/1.1's pipelining limit
+HEADER_BYTES_PER_FRAME: Final = 128  # this many header bytes cost as much as one frame
 CONTROL_FRAMES_PER_SECOND: Final = 1000
 CREDIT_PER_RESPONSE: Final = 3  # a PING, a RST_STREAM, and a browser's PRIORITY
 CREDIT_MAX: Final = 10_000  # carried into the next second, for frames that are still in flight
@@ -89,8 +89,8 @@ class Http2Connection(asyncio.Protocol):
         self.memory = server.memory
         self.who = ""  # the client's address
         self.certificate: Certificate | None = None
-        self._places = server.ops_places if ops else server.places
-        self._place: Part | None = None
+        self._slots = server.ops_slots if ops else server.slots
+        self._slot: Part | None = None
         self._transport: asyncio.Transport
         self._stay = server.presence.stay()
         self._streams: dict[int, Stream] = {}
@@ -102,12 +102,12 @@ class Http2Connection(asyncio.Protocol):
         self._block_bytes_max = limits.request_line_bytes_max + limits.header_bytes_max
         self._blocks = HeaderBlocks(2 * self._block_bytes_max)
         self._block: list[bytes] = []  # the parts of an unfinished header block
-        self._block_of: tuple[int, bool] | None = None  # its stream ID and END_STREAM flag
+        self._block_stream: tuple[int, bool] | None = None  # its stream ID and END_STREAM flag
         self._block_since = 0.0
-        self._begun = False  # the client's preface has arrived
-        self._held = b""  # received bytes that have not been parsed yet
-        self._held_since = self.active_at
-        self._behind = False  # `_held` may contain complete frames
+        self._has_preface = False  # the client's preface has arrived
+        self._unparsed = b""  # received bytes that have not been parsed yet
+        self._unparsed_since = self.active_at
+        self._has_backlog = False  # `_unparsed` may contain complete frames
         self._room = CLIENT_ROOM_BYTES  # the remaining receive window
         self._owed = 0
         self.control_credit = CONTROL_FRAMES_PER_SECOND
@@ -127,26 +127,26 @@ class Http2Connection(asyncio.Protocol):
         server.connections.add(self)
         self.who = connection.address_of(transport)
         self.certificate = connection.certificate_of(transport)
-        self._place = self._places.take(self.who, self)
-        said = {
+        self._slot = self._slots.take(self.who, self)
+        settings = {
             frames.STREAMS_MAX: STREAMS_MAX,
             frames.INITIAL_WINDOW: ROOM_BYTES,
             frames.HEADERS_SIZE_MAX: self._block_bytes_max,
         }
-        self.send(frames.settings(said) + frames.window_update(0, CLIENT_ROOM_BYTES - FIRST_WINDOW))
-        if self._place is None:
-            self._fail(Broken(ENHANCE_YOUR_CALM, f"{self._places.most} connections are open already"))
+        self.send(frames.settings(settings) + frames.window_update(0, CLIENT_ROOM_BYTES - FIRST_WINDOW))
+        if self._slot is None:
+            self._fail(Broken(ENHANCE_YOUR_CALM, f"{self._slots.most} connections are open already"))
 
     def connection_lost(self, error: Exception | None) -> None:
         self._end()
         self._out.clear()  # a flush may still be scheduled, and uvloop raises on a write after this point
         self.server.connections.discard(self)
-        if self._place is not None:
-            self._place.release()
+        if self._slot is not None:
+            self._slot.release()
 
     def _end(self) -> None:
         self._closed = True
-        self._held = b""
+        self._unparsed = b""
         for stream in list(self._streams.values()):
             stream.lose()
         self._streams.clear()
@@ -170,7 +170,7 @@ class Http2Connection(asyncio.Protocol):
     @property
     def is_idle(self) -> bool:
         if self._stalled is not None:
-            return monotonic() - self._stalled[0] > PATIENCE_S
+            return monotonic() - self._stalled[0] > EVICTION_GRACE_S
         return self._is_idle
 
     def evict(self) -> bool:
@@ -240,11 +240,11 @@ class Http2Connection(asyncio.Protocol):
     def _is_overdue(self, now: float) -> bool:
         """Returns whether an incomplete header block or frame has timed out."""
         limits = self.server.limits
-        if self._block_of is not None and now - self._block_since > limits.header_seconds_max:
+        if self._block_stream is not None and now - self._block_since > limits.header_seconds_max:
             return True
         # The frame may belong to a body, which is allowed to arrive slowly.
         frame_s = limits.header_seconds_max + PAYLOAD_BYTES_MAX / limits.body_bytes_per_second_min
-        return bool(self._held) and not self._behind and now - self._held_since > frame_s
+        return bool(self._unparsed) and not self._has_backlog and now - self._unparsed_since > frame_s
 
     # --- incoming frames ---------------------------------------------------------------------------
 
@@ -258,10 +258,10 @@ class Http2Connection(asyncio.Protocol):
         server.bytes_received += len(data)
         if self._closed:
             return
-        data = self._held + data if self._held else data
-        if self._behind:
-            self._held = data
-        elif self._begun:
+        data = self._unparsed + data if self._unparsed else data
+        if self._has_backlog:
+            self._unparsed = data
+        elif self._has_preface:
             self._take(data)
         else:
             self._begin(data)
@@ -269,19 +269,19 @@ class Http2Connection(asyncio.Protocol):
     def _begin(self, data: bytes) -> None:
         """Consumes the client's preface."""
         if data.startswith(PREFACE):
-            self._begun, self._held = True, b""
+            self._has_preface, self._unparsed = True, b""
             self._take(data[len(PREFACE) :])
         elif PREFACE.startswith(data):
-            self._held = data
+            self._unparsed = data
         else:
             self._fail(Broken(PROTOCOL_ERROR, "the connection does not begin with the HTTP/2 preface"))
 
     def _take(self, data: bytes) -> None:
         """Handles the complete frames in `data`, and buffers the rest."""
-        at, end, left = 0, len(data), FRAMES_A_TURN
+        at, end, budget = 0, len(data), FRAMES_PER_TURN
         self._taking = True
         try:
-            while end - at >= HEAD_BYTES and left > 0:
+            while end - at >= HEAD_BYTES and budget > 0:
                 high, low, kind, flags, number = HEAD.unpack_from(data, at)
                 size = high << 8 | low
                 if size > PAYLOAD_BYTES_MAX:
@@ -293,33 +293,35 @@ class Http2Connection(asyncio.Protocol):
                     break
                 payload = data[at + HEAD_BYTES : stop]
                 at = stop
-                left -= 1 if kind == frames.DATA else 1 + size // HEADER_BYTES_A_FRAME
+                budget -= 1 if kind == frames.DATA else 1 + size // HEADER_BYTES_PER_FRAME
                 self._take_frame(kind, flags, number & frames.STREAM_MAX, payload)
         except Broken as error:
             self._fail(error)
         self._taking = False
         if self._closed:
             return
-        if at or not self._held:
-            self._held_since = self.active_at
-        self._held = data[at:]
-        self._behind = left <= 0
-        if self._behind:
+        if at or not self._unparsed:
+            self._unparsed_since = self.active_at
+        self._unparsed = data[at:]
+        self._has_backlog = budget <= 0
+        if self._has_backlog:
             self._transport.pause_reading()
-            asyncio.get_running_loop().call_soon(self._go_on)
+            asyncio.get_running_loop().call_soon(self._resume)
         self.flush()
 
-    def _go_on(self) -> None:
+    def _resume(self) -> None:
         """Handles the buffered frames, unless they predate a process pause."""
         self.server.presence.stay()
-        if self._behind and not self.paused and not self._closed:
+        if self._has_backlog and not self.paused and not self._closed:
             self._transport.resume_reading()
-            held, self._held = self._held, b""
-            self._take(held)
+            unparsed, self._unparsed = self._unparsed, b""
+            self._take(unparsed)
 
     def _take_frame(self, kind: int, flags: int, number: int, payload: bytes) -> None:
         """Raises Broken on a connection error. A stream error only resets its stream."""
-        if self._block_of is not None and (kind != frames.CONTINUATION or number != self._block_of[0]):
+        if self._block_stream is not None and (
+            kind != frames.CONTINUATION or number != self._block_stream[0]
+        ):
             raise Broken(PROTOCOL_ERROR, "a header block is interrupted")
         try:
             if kind == frames.DATA:
@@ -362,13 +364,13 @@ class Http2Connection(asyncio.Protocol):
             self.taken(stream, size - len(payload))
         if not payload and not ends:
             self._spend_credit()
-        is_over = stream.ended
+        has_ended = stream.ended
         try:
             stream.receive(payload, ends=ends)
         except Broken:
             self._give_back(len(payload))
             raise
-        if is_over and ends:
+        if has_ended and ends:
             self._forget(number)
 
     def _on_headers(self, flags: int, number: int, payload: bytes) -> None:
@@ -382,17 +384,17 @@ class Http2Connection(asyncio.Protocol):
         if flags & frames.END_HEADERS:
             self._on_block(number, payload, ends=ends)
         else:
-            self._block_of = number, ends
+            self._block_stream = number, ends
             self._block_since = self.active_at
             self._add_to_block(payload)
 
     def _on_continuation(self, flags: int, payload: bytes) -> None:
-        if self._block_of is None:
+        if self._block_stream is None:
             raise Broken(PROTOCOL_ERROR, "a CONTINUATION frame has no preceding HEADERS frame")
         self._spend_credit()
         self._add_to_block(payload)
         if flags & frames.END_HEADERS:
-            (number, ends), self._block_of = self._block_of, None
+            (number, ends), self._block_stream = self._block_stream, None
             block, self._block = b"".join(self._block), []
             self._on_block(number, block, ends=ends)
 
@@ -431,9 +433,9 @@ class Http2Connection(asyncio.Protocol):
             check_fields(fields)
         except Malformed as error:
             raise Broken(PROTOCOL_ERROR, str(error), number) from error
-        is_over = stream.ended
+        has_ended = stream.ended
         stream.receive(b"", ends=True)
-        if is_over:
+        if has_ended:
             self._forget(number)
 
     def _on_window_update(self, number: int, payload: bytes) -> None:
@@ -574,18 +576,18 @@ class Http2Connection(asyncio.Protocol):
 
     def _start(self, stream: Stream, work: Coroutine[Any, Any, None]) -> None:
         """Each task uses a connection slot, as it would with HTTP/1.1."""
-        place = stream.place = self._places.take(self.who, stream)
-        if place is None:
+        slot = stream.slot = self._slots.take(self.who, stream)
+        if slot is None:
             work.close()
             raise Broken(REFUSED_STREAM, "too many connections and streams are open", stream.number)
         self._tasks += 1
         stream.task = self.server.pipeline.spawn(work)
-        stream.task.add_done_callback(partial(self._ran, stream, place))
+        stream.task.add_done_callback(partial(self._on_task_done, stream, slot))
 
-    def _ran(self, stream: Stream, place: Part, task: asyncio.Task[None]) -> None:
+    def _on_task_done(self, stream: Stream, slot: Part, task: asyncio.Task[None]) -> None:
         stream.task = None
         self._tasks -= 1
-        place.release()
+        slot.release()
         if self.server.closing:
             self.server.flush_soon(self)
 
@@ -693,7 +695,7 @@ class Http2Connection(asyncio.Protocol):
         self._stalled = None
         self._transport.resume_reading()
         self._push_waiting()
-        self._go_on()
+        self._resume()
 
 
 def _check_dependency(number: int, payload: bytes) -> None:

@@ -18,7 +18,7 @@ from raftkv.access.caller import ANYONE
 from raftkv.api.request import Request, Streamed
 from raftkv.errors import Overloaded, RaftkvError
 from raftkv.http.connection import Server, chunks_of
-from raftkv.wire.body import PATIENCE_S, Body, no_room
+from raftkv.wire.body import EVICTION_GRACE_S, Body, no_room
 from raftkv.wire.http2.frames import INTERNAL_ERROR, PROTOCOL_ERROR, Broken, header_frames
 from raftkv.wire.http2.header_blocks import RequestHeaders, encoded, encoded_once
 from raftkv.wire.http2.streams import Link, Stream
@@ -29,7 +29,7 @@ from raftkv.wire.responses import Response, fields_of
 class RequestStream(Stream):
     """A stream that also acts as the connection of its `Request`."""
 
-    __slots__ = ("_body", "_left", "_request", "_untaken", "caller", "certificate", "server")
+    __slots__ = ("_body", "_remaining", "_request", "_untaken", "caller", "certificate", "server")
 
     def __init__(self, link: Link, number: int, received: RequestHeaders, server: Server) -> None:
         super().__init__(link, number, received)
@@ -38,7 +38,7 @@ class RequestStream(Stream):
         self.certificate = link.certificate
         self._request: Request | None = None
         self._body: Body | None = None
-        self._left: int | None = None  # body bytes left, if Content-Length was given
+        self._remaining: int | None = None  # body bytes left, if Content-Length was given
         self._untaken = 0  # bytes received that the reader has not consumed
 
     def start(self, *, ops: bool, ends: bool) -> Coroutine[Any, Any, None] | None:
@@ -49,7 +49,7 @@ class RequestStream(Stream):
         except RaftkvError as error:
             self.server.pipeline.fail(self._add_request(NO_LINE, NO_HEAD), error)
             return None
-        self._left = head.length
+        self._remaining = head.length
         self._count_body(0, ends=ends)
         request = self._add_request(line, head)
         body = Body(0 if ends else None, self, awaits_continue=head.expects_continue)
@@ -71,11 +71,11 @@ class RequestStream(Stream):
 
     async def _respond(self, request: Request, body: Body, *, ops: bool) -> None:
         try:
-            made = await self.server.pipeline.serve(request, self.received.method, ops=ops)
-            if isinstance(made, Response):
-                request.reply(made)
+            response = await self.server.pipeline.serve(request, self.received.method, ops=ops)
+            if isinstance(response, Response):
+                request.reply(response)
             else:
-                await self._stream(request, made)
+                await self._stream(request, response)
         except ConnectionError:
             self.reset(INTERNAL_ERROR)
         finally:
@@ -96,7 +96,7 @@ class RequestStream(Stream):
             self.send(response.body, last=True)
         else:
             self._begin(request, response, response.fields or fields_of(response), ends=True)
-            self._over()
+            self._on_end()
 
     def _begin(self, request: Request, response: Response, fields: str, *, ends: bool) -> None:
         heads = self.server.response_heads
@@ -106,25 +106,25 @@ class RequestStream(Stream):
             + _encoded_lines(heads.own(request, response))
             + _encoded_lines(request.extra + fields)
         )
-        self._begun = True
+        self._headers_sent = True
         self.link.send(header_frames(self.number, block, ends=ends))
 
-    async def _stream(self, request: Request, made: Streamed) -> None:
+    async def _stream(self, request: Request, response: Streamed) -> None:
         """Streams a body. With `then`, that protocol sends the rest of the body."""
-        self.holds = made.holds
+        self.holds = response.holds
         try:
-            async with chunks_of(self.server.pipeline, request, made) as chunks:
-                self._begin(request, made.head, fields_of(made.head, chunked=False), ends=False)
+            async with chunks_of(self.server.pipeline, request, response) as chunks:
+                self._begin(request, response.head, fields_of(response.head, chunked=False), ends=False)
                 if request.method != "HEAD":
                     async for chunk in chunks:
                         self.holds = max(0, self.holds - len(chunk))
                         await self.write(chunk)
         finally:
             self.holds = 0
-        if made.then is None or request.method == "HEAD":
+        if response.then is None or request.method == "HEAD":
             self.end()
         elif not self.ended:
-            self._leave_to(made.then(False))
+            self._leave_to(response.then(False))
 
     def _leave_to(self, protocol: asyncio.Protocol) -> None:
         """`protocol` sends the rest of the response, without a task."""
@@ -137,10 +137,10 @@ class RequestStream(Stream):
             self._request = None
             self.server.requests_in_flight -= 1
 
-    def _over(self) -> None:
+    def _on_end(self) -> None:
         self._forget()
         self.resume_body()  # An unread body would otherwise shrink the connection's window for good.
-        super()._over()
+        super()._on_end()
 
     def lose(self) -> None:
         if self._body is not None:
@@ -161,9 +161,9 @@ class RequestStream(Stream):
 
     def _count_body(self, size: int, *, ends: bool) -> None:
         """Compares the body with its Content-Length (RFC 9113 §8.1.1). Raises Broken."""
-        if self._left is not None:
-            self._left -= size
-            if self._left < 0 or (ends and self._left):
+        if self._remaining is not None:
+            self._remaining -= size
+            if self._remaining < 0 or (ends and self._remaining):
                 raise Broken(PROTOCOL_ERROR, "the body's length does not match Content-Length", self.number)
 
     # --- what a call needs of its connection -------------------------------------------------------
@@ -185,14 +185,14 @@ class RequestStream(Stream):
         self.caller = request.caller
         if "Raftkv-Forwarded-By" not in request.headers:
             self.who = request.caller.id
-            for part in (self.place, self._memory):
+            for part in (self.slot, self._memory):
                 if part is not None:
                     part.move(self.who)
 
     @property
     def is_idle(self) -> bool:
         waits_since = math.inf if self._body is None else self._body.waits_since
-        return super().is_idle or monotonic() - waits_since > PATIENCE_S
+        return super().is_idle or monotonic() - waits_since > EVICTION_GRACE_S
 
     def evict(self) -> bool:
         return (self._body is not None and self._body.refuse(self.no_room())) or super().evict()

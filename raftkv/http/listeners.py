@@ -43,8 +43,8 @@ class Listeners:
         server = await asyncio.get_running_loop().create_server(
             connect, both_families(host), port, backlog=BACKLOG, reuse_address=True
         )
-        for each in server.sockets:
-            limit_unsent(each)
+        for bound in server.sockets:
+            limit_unsent(bound)
         self.add(server)
         return int(server.sockets[0].getsockname()[1])
 
@@ -88,9 +88,9 @@ def limit_unsent(listening: socket.socket) -> None:
 def raise_open_files_limit() -> int:
     """Raises the limit as far as possible. Returns how many files this process may have open."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    wanted = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else hard
+    limit = OPEN_FILES_MAX if hard == resource.RLIM_INFINITY else hard
     with suppress(ValueError, OSError):  # a container may forbid it; then the soft limit stands
-        resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, hard))
+        resource.setrlimit(resource.RLIMIT_NOFILE, (limit, hard))
     return resource.getrlimit(resource.RLIMIT_NOFILE)[0]
 
 
@@ -105,7 +105,7 @@ def connections_within(limits: Limits, open_files: int) -> Limits:
 
 
 @contextmanager
-def address_named(flag: str, host: str, port: int) -> Iterator[None]:
+def explain_bind_errors(flag: str, host: str, port: int) -> Iterator[None]:
     try:
         yield
     except OSError as error:

@@ -58,7 +58,7 @@ async def batch(request: Request) -> Streamed:
     refuse_media_type(request, NDJSON, JSON, "application/jsonl", "application/octet-stream")
     idempotency_key_of(request.headers)
     request.check_writable()
-    request.body.ask()  # the response starts before the body is read
+    request.body.send_continue()  # the response starts before the body is read
     return Streamed(Response(200, content_type=NDJSON), Batch(request).responses())
 
 
@@ -102,15 +102,15 @@ class Batch:
         self._unfinished = 0  # bytes of an incomplete line
         self._unanswered = 0  # parts that await their responses
         self._ended = False  # no more lines will arrive
-        self._left = False  # the response has ended, though writes may still be in flight
+        self._response_ended = False  # the response has ended, though writes may still be in flight
         self._failure: RaftkvError | None = None
-        self._to_hand_out = asyncio.Event()  # there may be responses to send
+        self._output_ready = asyncio.Event()  # there may be responses to send
         self._to_go_on = asyncio.Event()  # there may be room again, or a response has arrived
 
     async def responses(self) -> AsyncIterator[bytes]:
         """Yields the responses. An error in a line becomes that line's response. An error in the body is
         reported in a final line, and closes the connection."""
-        gone = False
+        disconnected = False
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self._read())
@@ -119,13 +119,13 @@ class Batch:
                     if out:
                         yield out
                         continue
-                    self._to_hand_out.clear()
-                    await self._to_hand_out.wait()
+                    self._output_ready.clear()
+                    await self._output_ready.wait()
         except* GeneratorExit:  # closed at a yield: the client is gone, and the group has ended its task
-            gone = True
+            disconnected = True
         finally:
-            self._left = True
-        if self._failure is not None and not gone:
+            self._response_ended = True
+        if self._failure is not None and not disconnected:
             yield self._refused(self._failure)
             raise self._failure
 
@@ -155,7 +155,7 @@ class Batch:
         except ConnectionError:
             pass  # the client is gone; writes continue, and the next send ends this batch
         self._ended = True
-        self._to_hand_out.set()
+        self._output_ready.set()
 
     async def _pieces(self) -> AsyncIterator[bytes]:
         """Yields the body, and accounts for the memory that this batch holds."""
@@ -166,14 +166,14 @@ class Batch:
             yield piece
 
     def _account_memory(self) -> None:
-        if self._left:  # the request is over, so these bytes would never be released
+        if self._response_ended:  # the request is over, so these bytes would never be released
             return
         unfinished = min(self._unfinished, self._request.limits.batch_line_bytes_max)
         self._request.body.keep(self._bytes + unfinished)
 
     async def _take_all(self, lines: Sequence[bytes | TooLongLine]) -> None:
-        for some in cut(lines, min(self._lines_max, PART_LINES_MAX)):
-            await self._take(some)
+        for group in cut(lines, min(self._lines_max, PART_LINES_MAX)):
+            await self._take(group)
 
     async def _take(self, lines: Sequence[bytes | TooLongLine]) -> None:
         """Waits until there is room, and starts the lines."""
@@ -236,10 +236,10 @@ class Batch:
 
     def _time_left_s(self) -> float:
         """Returns the time until the deadline. Raises Overloaded if it has passed."""
-        left_s = round(self._deadline - monotonic(), 3)
-        if left_s <= 0:
+        remaining_s = round(self._deadline - monotonic(), 3)
+        if remaining_s <= 0:
             raise Overloaded("earlier lines used up its timeout; this line was not applied, send it again")
-        return left_s
+        return remaining_s
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         while not condition():
@@ -363,7 +363,7 @@ class Batch:
         part.size = len(responses)
         self._account_memory()
         self._unanswered -= 1
-        self._to_hand_out.set()
+        self._output_ready.set()
         self._to_go_on.set()
 
     # --- errors ------------------------------------------------------------------------------------
@@ -376,23 +376,23 @@ class Batch:
         )
 
     def _refused(self, error: RaftkvError, **more: Any) -> bytes:
-        made = problem(
+        body = problem(
             error,
             request_id=self._request.request_id,
             leader_url=self._service.leadership.leader_url,
             write=True,
         )
-        told: dict[str, Any] = {
+        fields: dict[str, Any] = {
             "status": status_of(error).status,
-            "code": made.code,
-            "outcome": made.outcome,
-            "retryable": made.retryable,
-            "detail": made.detail,
+            "code": body.code,
+            "outcome": body.outcome,
+            "retryable": body.retryable,
+            "detail": body.detail,
         }
         for name in ("settled", "limit", "size", "flag", "current", "token"):
-            if getattr(made, name) is not None:
-                told[name] = getattr(made, name)
-        return _line({**told, **more})
+            if getattr(body, name) is not None:
+                fields[name] = getattr(body, name)
+        return _line({**fields, **more})
 
 
 def _line(body: dict[str, Any]) -> bytes:
@@ -435,10 +435,10 @@ class _UnfinishedLine:
 
     def complete(self, data: bytes) -> list[bytes | TooLongLine]:
         """Returns this line, which `data` ends, and the other whole lines in `data`."""
-        first, *others = data.split(b"\n")
+        first, *following = data.split(b"\n")
         self.add(first)
         lines: list[bytes | TooLongLine] = [TooLongLine()] if self._size > self._bytes_max else []
-        for line in (b"".join(self._pieces), *others):
+        for line in (b"".join(self._pieces), *following):
             if len(line) > self._bytes_max:
                 lines.append(TooLongLine())
             elif line and not line.isspace():

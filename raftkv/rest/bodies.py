@@ -100,7 +100,7 @@ def _members(takes: Iterable[Parameter]) -> dict[str, tuple[str, Any, Any]]:
     return made
 
 
-def _given(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> dict[str, Any]:
+def _arguments(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> dict[str, Any]:
     """Converts the body's members to the operation's arguments."""
     given: dict[str, Any] = {}
     for each in takes:
@@ -138,19 +138,19 @@ def _value(
         what = "missing" if value is encoded is document else "there twice"
         raise BadRequest(f"{at}: the value is {what}; give exactly one of value, base64 and json")
     if not isinstance(value, UnsetType):
-        place = f"{at}.value"
-        found = _text(value, place)
+        location = f"{at}.value"
+        found = _text(value, location)
     elif not isinstance(encoded, UnsetType):
-        place = f"{at}.base64"
-        found = decode_base64(encoded, place)
+        location = f"{at}.base64"
+        found = decode_base64(encoded, location)
     else:
         assert not isinstance(document, UnsetType)
-        place, found = f"{at}.json", bytes(document)
+        location, found = f"{at}.json", bytes(document)
         content_type = content_type or "application/json"
     kind = DEFAULT_CONTENT_TYPE
     if content_type is not None:
         kind = stored_content_type(content_type, f"{at}.content_type", limits)
-    return check_value(found, place, limits), kind
+    return check_value(found, location, limits), kind
 
 
 # --- a transaction ---------------------------------------------------------------------------------------
@@ -267,7 +267,7 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
     if _named(said, "key", at) is None:
         start, end = _range(said, at, limits)
         ranged = ON_RANGE[name]
-        return ranged.of(start, end, _given(said, ranged.takes, at, limits), limits)
+        return ranged.of(start, end, _arguments(said, ranged.takes, at, limits), limits)
     for each in ON_RANGE[name].takes:
         if each not in ON_KEY[name].takes and getattr(said, each.name) not in (UNSET, False, each.default):
             raise BadRequest(
@@ -278,7 +278,7 @@ def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
 
 def _on_key(name: str, said: Any, condition: Condition | None, at: str, limits: Limits) -> Any:
     kind = ON_KEY[name]
-    return kind.of(_key(said, at, limits), condition, _given(said, kind.takes, at, limits), limits)
+    return kind.of(_key(said, at, limits), condition, _arguments(said, kind.takes, at, limits), limits)
 
 
 def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | None]:
@@ -402,12 +402,12 @@ def _plain_puts(lines: Sequence[bytes]) -> Sequence[PlainPut] | None:
     The decoder reads one value after another and ignores newlines. But each line begins with { and ends with
     }, and no value can continue with a { after that }. So each line holds only whole values. If there are as
     many values as lines, each line holds exactly one."""
-    whole = b"\n".join(lines)
-    if whole[:1] != b"{" or whole[-1:] != b"}" or whole.count(b"}\n{") != len(lines) - 1:
+    joined = b"\n".join(lines)
+    if joined[:1] != b"{" or joined[-1:] != b"}" or joined.count(b"}\n{") != len(lines) - 1:
         return None
     try:
-        _check_utf8(whole, "lines")
-        found = _plain_decoder.decode_lines(whole)
+        _check_utf8(joined, "lines")
+        found = _plain_decoder.decode_lines(joined)
     except (BadRequest, msgspec.MsgspecError, RecursionError):
         return None
     return found if len(found) == len(lines) else None
@@ -528,7 +528,7 @@ def _check_utf8(body: bytes, what: str) -> None:
         ) from error
 
 
-_PLACE = re.compile(r" - at `\$([^`]*)`$")
+_LOCATION = re.compile(r" - at `\$([^`]*)`$")
 _LAST_NAME = re.compile(r"\.([a-z_]+)(?:\[(?:\d+|\.\.\.)\])?$")
 
 
@@ -539,13 +539,13 @@ def _explain(error: Exception, what: str, body: bytes, allowed_at: dict[str, str
     if not body.strip():
         return f"{what}: empty; expected a JSON object with {allowed_at['']}"
     text = str(error)
-    place = _PLACE.search(text)
-    path = place[1] if place else ""
-    if place:
-        text = text[: place.start()]
+    location = _LOCATION.search(text)
+    path = location[1] if location else ""
+    if location:
+        text = text[: location.start()]
     last = _LAST_NAME.search(path)
     allowed = allowed_at.get(last[1] if last else "", "")
-    told = f"; allowed: {allowed}" if allowed else ""
+    hint = f"; allowed: {allowed}" if allowed else ""
     if not text.startswith("JSON"):
         text = text[:1].lower() + text[1:]
-    return f"{what}{path}: {text}{told}"
+    return f"{what}{path}: {text}{hint}"

@@ -73,7 +73,7 @@ def _file(name: str, *, packed: bool) -> tuple[bytes, str]:
 def _names() -> frozenset[str]:
     """Returns the names that may be served. This allowlist prevents path traversal."""
     files = (resources.files("raftkv") / "console").iterdir()
-    return frozenset(each.name for each in files if each.name.rpartition(".")[2] in TYPES)
+    return frozenset(file.name for file in files if file.name.rpartition(".")[2] in TYPES)
 
 
 @cache

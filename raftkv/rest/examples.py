@@ -29,11 +29,11 @@ class AnyOf(tuple[Any, ...]):
     """A body of one of these types. msgspec itself supports only tagged unions of objects."""
 
 
-def _result_of(kind: type[msgspec.Struct]) -> Any:
+def _result_schema(kind: type[msgspec.Struct]) -> Any:
     """Returns the type that `wire.responses.result_body` renders an operation's result as."""
     name = kind.__name__
     return getattr(schemas, name, None) or msgspec.defstruct(
-        name, [(each.name, each.type) for each in msgspec.structs.fields(kind)]
+        name, [(field.name, field.type) for field in msgspec.structs.fields(kind)]
     )
 
 
@@ -42,7 +42,7 @@ RESPONSES: Final[dict[str, Any]] = {
     "get_key": schemas.Item,
     "put_key": schemas.Written,
     "delete_key": schemas.Deleted,
-    "change_key": AnyOf(_result_of(kind.result_type) for kind in POSTED.values()),
+    "change_key": AnyOf(_result_schema(kind.result_type) for kind in POSTED.values()),
     "list_keys": schemas.KeyPage,
     "delete_prefix": schemas.RangeDeleted,
     "transact": schemas.TransactionResult,

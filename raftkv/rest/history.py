@@ -40,13 +40,13 @@ def change_body(change: Change, *, previous: bool = False) -> dict[str, Any]:
     """Returns a change as JSON. `previous` includes the item that it replaced."""
     if is_gone(change.new):
         cause = "expired" if change.new == EXPIRED else "deleted"
-        made: dict[str, Any] = {"type": "delete", **key_fields(change.key), "cause": cause}
+        body: dict[str, Any] = {"type": "delete", **key_fields(change.key), "cause": cause}
     else:
-        made = {"type": "put", **envelope(record.item(change.key, change.new))}
+        body = {"type": "put", **envelope(record.item(change.key, change.new))}
     if previous:
         old = change.old
-        made["previous"] = None if old is None else envelope(record.item(change.key, old))
-    return made
+        body["previous"] = None if old is None else envelope(record.item(change.key, old))
+    return body
 
 
 async def get_history(request: Request) -> Response:
@@ -58,12 +58,12 @@ async def get_history(request: Request) -> Response:
     machine = request.service.machine
     check_revision(machine, machine.revision)
     revision, oldest = machine.revision, machine.history.floor
-    found = await latest_changes(machine, start, end, limit, request.service.list_bytes_max)
+    latest = await latest_changes(machine, start, end, limit, request.service.list_bytes_max)
     resolve = request.service.resolver.changes
-    resolved = await resolve([change for _, change in found], request.timeout_s, previous=previous)
+    resolved = await resolve([change for _, change in latest], request.timeout_s, previous=previous)
     changes = [
         {"revision": change.revision, "time": text_of(unix_ms), **change_body(change, previous=previous)}
-        for (unix_ms, _), change in zip(found, resolved, strict=True)
+        for (unix_ms, _), change in zip(latest, resolved, strict=True)
     ]
     return json_response(200, {"revision": revision, "oldest_revision": oldest, "changes": changes})
 

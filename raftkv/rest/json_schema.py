@@ -29,25 +29,25 @@ def _refine(part: Any) -> Any:
     return refined
 
 
-def _schema_of(kind: Any) -> Json:
+def _schema(kind: Any) -> Json:
     """Returns a type's schema, and adds the schemas that it refers to to `COMPONENTS`."""
     if isinstance(kind, AllOf | AnyOf):
-        return {"allOf" if isinstance(kind, AllOf) else "anyOf": [_schema_of(each) for each in kind]}
+        return {"allOf" if isinstance(kind, AllOf) else "anyOf": [_schema(each) for each in kind]}
     (schema,), components = msgspec.json.schema_components([kind], ref_template=_REFERENCE + "{name}")
     for name, component in _refine(components).items():
         if is_typeddict(declared := getattr(schemas, name, None)):  # msgspec sorts their fields by name.
             component["properties"] = {
                 each: component["properties"][each] for each in declared.__annotations__
             }
-        known = COMPONENTS.setdefault(name, component)
-        assert known == component, f"two types are named {name}"
+        registered = COMPONENTS.setdefault(name, component)
+        assert registered == component, f"two types are named {name}"
     return schema
 
 
 COMPONENTS: Final[dict[str, Json]] = {}
-RESPONSE_SCHEMAS: Final = {route: _schema_of(kind) for route, kind in RESPONSES.items()}
-REQUEST_SCHEMAS: Final = {route: _schema_of(kind) for route, (kind, _) in REQUESTS.items()}
-_schema_of(Problem)
+RESPONSE_SCHEMAS: Final = {route: _schema(kind) for route, kind in RESPONSES.items()}
+REQUEST_SCHEMAS: Final = {route: _schema(kind) for route, (kind, _) in REQUESTS.items()}
+_schema(Problem)
 _EXAMPLES: Final = {_REFERENCE + kind.__name__: example for kind, example in EXAMPLES.items()}
 
 
@@ -65,6 +65,6 @@ def example_of(schema: Json) -> Any:
         case {"items": items}:
             return [example_of(items)]
         case {"properties": fields, "required": required}:
-            shown = (name for name, field in fields.items() if name in required or "examples" in field)
-            return {name: example_of(fields[name]) for name in shown}
+            included = (name for name, field in fields.items() if name in required or "examples" in field)
+            return {name: example_of(fields[name]) for name in included}
     return {"boolean": False, "integer": 1, "object": {}}[schema["type"]]

@@ -119,17 +119,17 @@ def _encode_item(
     if not as_json:
         return _encode_raw(request, item)
     body = envelope(item)
-    left_ms = request.service.lease_left_ms(item.lease) if item.lease and revision is None else None
-    if left_ms is not None:
-        body["expires_in_ms"] = left_ms
+    remaining_ms = request.service.lease_left_ms(item.lease) if item.lease and revision is None else None
+    if remaining_ms is not None:
+        body["expires_in_ms"] = remaining_ms
     return json_response(200, body, ("ETag", f'"{item.mod_revision}"'))
 
 
 def _encode_raw(request: Request, item: Item) -> Response | Steps:
     """Returns the value's bytes, or the requested range of them. Raises RangeNotSatisfiable."""
     response, offsets = item_response(item), range(item.size)
-    wanted = request.head.read_conditions and request.head.read_conditions.byte_range
-    if wanted and request.method == "GET" and (part := wanted.resolve(item.size, item.mod_revision)):
+    byte_range = request.head.read_conditions and request.head.read_conditions.byte_range
+    if byte_range and request.method == "GET" and (part := byte_range.resolve(item.size, item.mod_revision)):
         headers = (*response.headers, content_range(part, item.size))
         response, offsets = (
             Response(206, item.value[part.start : part.stop], response.content_type, headers),
@@ -148,7 +148,7 @@ async def _receive_write(request: Request) -> bytes:
     _decode_write(request)
     kind, _, takes_value = _operation(request.method, request.parsed)
     if not takes_value:
-        example = "".join(f"&{each.name}={each.default}" for each in kind.takes)
+        example = "".join(f"&{parameter.name}={parameter.default}" for parameter in kind.takes)
         posted = f"other arguments belong in the query, as in ?op={kind.name}{example}"
         await no_body(request, posted if request.method == "POST" else "send an empty body")
         return b""
@@ -165,13 +165,13 @@ async def _receive_write(request: Request) -> bytes:
 def _decode_write(request: Request) -> Plan:
     command, conditions = _command(request)
     if conditions.revisions:
-        return partial(_write_over_one_of, request, command, conditions)
+        return partial(_write_if_any_revision, request, command, conditions)
     return Write(command, _encode_result, len(request.value))
 
 
 def _command(request: Request) -> tuple[Command, WriteConditions]:
     head, query, value, limits = request.head, request.parsed, request.value, request.pipeline.limits
-    kind, given, takes_value = _operation(request.endpoint.method, query)
+    kind, arguments, takes_value = _operation(request.endpoint.method, query)
     key = key_of(request)
     conditions = head.write_conditions
     if conditions is None or query.values:
@@ -182,10 +182,10 @@ def _command(request: Request) -> tuple[Command, WriteConditions]:
         )
         if len(value) > limits.value_bytes_max:
             raise value_too_large(limits, len(value))
-        given = {**given, "value": value, "content_type": content_type}
+        arguments = {**arguments, "value": value, "content_type": content_type}
     elif value:
         raise BadRequest(f"{kind.name} takes no body")
-    return kind.of(key, conditions.condition, given, limits), conditions
+    return kind.of(key, conditions.condition, arguments, limits), conditions
 
 
 @lru_cache(maxsize=256)
@@ -194,7 +194,7 @@ def _operation(method: str, query: Query) -> tuple[type[KeyWrites], Mapping[str,
     kind = _posted(query.values) if method == "POST" else WRITES[method.lower()]
     return (
         kind,
-        {each.name: query.values.get(each.name, each.missing) for each in kind.takes},
+        {parameter.name: query.values.get(parameter.name, parameter.missing) for parameter in kind.takes},
         VALUE in kind.takes,
     )
 
@@ -205,15 +205,15 @@ def _posted(query: Mapping[str, Any]) -> type[KeyWrites]:
         raise BadRequest(f"query parameter op: missing; expected op={' or op='.join(POSTED)}")
     kind = POSTED[op]
     for other in POSTED.values():
-        for each in other.takes:
-            if each.name in query and each not in kind.takes:
+        for parameter in other.takes:
+            if parameter.name in query and parameter not in kind.takes:
                 raise BadRequest(
-                    f"query parameter {each.name}: op={op} does not take it; it requires op={other.name}"
+                    f"query parameter {parameter.name}: op={op} does not take it; it requires op={other.name}"
                 )
     return kind
 
 
-async def _write_over_one_of(request: Request, command: Command, conditions: WriteConditions) -> Response:
+async def _write_if_any_revision(request: Request, command: Command, conditions: WriteConditions) -> Response:
     """Handles a write whose If-Match lists several revisions."""
     return _encode_result(request, await write(request, command, conditions, len(request.value)))
 

@@ -106,9 +106,9 @@ def _store(request: Request) -> ValueStore:
 def _check_preconditions(request: Request, put: Put) -> None:
     """Saves the client an upload that is bound to fail. The commit checks again."""
     machine = request.service.machine
-    found = machine.lookup(put.key)
-    if put.condition is not None and not put.condition.holds(found):
-        error = refusal(PreconditionFailed(0 if found is None else record.mod_revision(found)))
+    current = machine.lookup(put.key)
+    if put.condition is not None and not put.condition.holds(current):
+        error = refusal(PreconditionFailed(0 if current is None else record.mod_revision(current)))
     elif any(machine.leases.get(lease) is None for lease in put.leases()):
         error = refusal(LeaseRefused("missing"))
     else:

@@ -65,17 +65,17 @@ async def grant_lease(request: Request) -> Response:
     request.permit(GrantLease(0))  # before the body is read
     body = await read_body(request, LeaseBody, '{"ttl": "30s"}')
     ttl_ms = ttl_ms_of(body.ttl, "body.ttl")
-    named = 0 if isinstance(body.id, UnsetType) else lease_of(body.id, "body.id")
+    requested_id = 0 if isinstance(body.id, UnsetType) else lease_of(body.id, "body.id")
     # The id is random, because anyone who guesses the id of an empty lease could revoke it.
-    drawn = named or secrets.randbits(63) or 1
-    result = await write(request, GrantLease(ttl_ms, drawn), asked=GrantLease(ttl_ms, named))
+    drawn = requested_id or secrets.randbits(63) or 1
+    result = await write(request, GrantLease(ttl_ms, drawn), requested=GrantLease(ttl_ms, requested_id))
     assert isinstance(result, LeaseGranted)
     return json_response(201, schemas.LeaseGranted(id=f"{result.lease:x}", ttl_ms=result.ttl_ms))
 
 
 async def keep_lease(request: Request) -> Response:
     await no_body(request)
-    lease = _lease_of(request)
+    lease = _lease_id(request)
     permit_renewal(request, (lease,))
     ttl_ms = await request.service.leases.renew(lease, timeout_s=request.timeout_s)
     return json_response(200, schemas.LeaseRenewed(ttl_ms=ttl_ms))
@@ -83,7 +83,7 @@ async def keep_lease(request: Request) -> Response:
 
 async def end_lease(request: Request) -> Response:
     await no_body(request)
-    lease = _lease_of(request)
+    lease = _lease_id(request)
     request.permit(EndLease(lease))  # a first check; the leader knows which keys the lease has
     request.service.check_leads()
     await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
@@ -96,7 +96,7 @@ async def end_lease(request: Request) -> Response:
 async def get_lease(request: Request) -> Response:
     """Shows only those keys that the caller may read."""
     await no_body(request)
-    lease = _lease_of(request)
+    lease = _lease_id(request)
     request.service.check_leads()
     await read_barrier(request)
     found = request.service.machine.leases.get(lease)
@@ -120,16 +120,16 @@ async def list_leases(request: Request) -> Response:
 
 
 def _described(request: Request, lease: Lease) -> schemas.Lease:
-    left_ms = request.service.consensus.lease_left_ms(lease.id)
+    remaining_ms = request.service.consensus.lease_left_ms(lease.id)
     return {
         "id": f"{lease.id:x}",
         "ttl_ms": lease.ttl_ms,
-        "expires_in_ms": left_ms or 0,
+        "expires_in_ms": remaining_ms or 0,
         "keys_total": lease.keys,
     }
 
 
-def _lease_of(request: Request) -> int:
+def _lease_id(request: Request) -> int:
     assert request.rest is not None
     return lease_of(request.rest.decode("ascii", "replace"), "path: id")
 
@@ -138,18 +138,18 @@ def _lease_of(request: Request) -> int:
 
 
 async def take_lock(current: Request) -> Response:
-    prefix = _prefix_of(current)
+    prefix = _lock_prefix(current)
     current.permit(Put(prefix, b""))
     body = await read_body(current, LockBody, '{"ttl": "10s", "wait": "30s", "value": "who I am"}')
     ttl_ms = ttl_ms_of(body.ttl, "body.ttl")
     wait_s = wait_s_of(body.wait, "body.wait", current.limits)
     value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", current.limits)
-    own = not isinstance(body.lease, UnsetType)
-    repeats = own or "Idempotency-Key" in current.headers
+    has_lease = not isinstance(body.lease, UnsetType)
+    repeats = has_lease or "Idempotency-Key" in current.headers
     # After a leader change, the request continues there and finds its claim by this key.
     if "Idempotency-Key" not in current.headers:
         current.head = current.head.under_key(secrets.token_hex(16))
-    lease = lease_of(str(body.lease), "body.lease") if own else _own_lease(current, prefix)
+    lease = lease_of(str(body.lease), "body.lease") if has_lease else _implicit_lease(current, prefix)
     if not repeats:  # the client can't return to its claim
         current.lease = lease
     await _check_present(current)
@@ -158,7 +158,7 @@ async def take_lock(current: Request) -> Response:
     permit_renewal(current, (lease,))
     check_kept(current.service.machine)
     await _lock_turn(current, prefix)
-    before = None if own else current.service.machine.lookup(prefix + b"%x" % lease)
+    before = None if has_lease else current.service.machine.lookup(prefix + b"%x" % lease)
     if before is not None:  # from an earlier request under this idempotency key
         if not record.has_value(before, value):
             raise idempotency_mismatch()
@@ -171,7 +171,7 @@ async def take_lock(current: Request) -> Response:
         timeout_s,
         wait_s,
         ttl_ms,
-        returns=own,
+        returns=has_lease,
         repeats=repeats,
         owner=current.caller.id,
         forwards=current.may_forward,
@@ -204,15 +204,15 @@ async def _lock_turn(request: Request, prefix: bytes) -> None:
     request.wrote(0, await request.range_turn(Fenced(prefix, 0, Put(prefix, b""))))
 
 
-def _own_lease(request: Request, prefix: bytes) -> int:
+def _implicit_lease(request: Request, prefix: bytes) -> int:
     """Derives the lease id from the idempotency key, so that a retry finds its claim."""
     key = request.headers["Idempotency-Key"]
-    asked = b"\0".join((request.caller.id.encode(), key.encode(), prefix))
-    return int.from_bytes(hashlib.blake2b(asked, digest_size=8).digest(), "big") >> 1 or 1
+    requested = b"\0".join((request.caller.id.encode(), key.encode(), prefix))
+    return int.from_bytes(hashlib.blake2b(requested, digest_size=8).digest(), "big") >> 1 or 1
 
 
 async def get_lock(request: Request) -> Response:
-    prefix = _prefix_of(request)
+    prefix = _lock_prefix(request)
     await no_body(request)
     await read_barrier(request)
     queue = [claim.item for claim in claims(request.service.machine, prefix)]
@@ -220,13 +220,13 @@ async def get_lock(request: Request) -> Response:
         raise ValueNotInline("the values of this lock's keys are too large to show; list its keys instead")
     order = await request.service.resolver.items(queue, request.timeout_s)
     holder, waiting = (order[0], order[1:]) if order else (None, [])
-    told = {"token": None, "value": None, "lease": None} if holder is None else _claim(holder)
-    return json_response(200, {**told, "waiting": [_claim(each) for each in waiting]})
+    body = {"token": None, "value": None, "lease": None} if holder is None else _claim(holder)
+    return json_response(200, {**body, "waiting": [_claim(each) for each in waiting]})
 
 
 async def release_lock(request: Request) -> Response:
     """Removes the claim with this token, whether it holds the lock or waits for it."""
-    prefix = _prefix_of(request)
+    prefix = _lock_prefix(request)
     token = request.query.get("token")
     if token is None:
         raise BadRequest("query parameter token: missing; expected the token that was returned with the lock")
@@ -244,9 +244,10 @@ async def release_lock(request: Request) -> Response:
     item = claim.item
     lease = machine.leases.get(item.lease)
     request.permit(Put(item.key, b""))
-    alone = lease is not None and lease.keys == 1 and item.key == prefix + b"%x" % item.lease
+    is_only_key = lease is not None and lease.keys == 1 and item.key == prefix + b"%x" % item.lease
     result = await write(
-        request, EndLease(item.lease) if alone else Delete(item.key, Condition(revision=item.mod_revision))
+        request,
+        EndLease(item.lease) if is_only_key else Delete(item.key, Condition(revision=item.mod_revision)),
     )
     assert isinstance(result, LeaseEnded | Deleted)
     return json_response(200, schemas.LockReleased(revision=result.revision, released=True))
@@ -260,7 +261,7 @@ def _claim(item: Item) -> schemas.Claim:
     }
 
 
-def _prefix_of(request: Request) -> bytes:
+def _lock_prefix(request: Request) -> bytes:
     assert request.rest is not None
     name = decoded(request.rest, "path: name")
     if name.endswith(b"/"):

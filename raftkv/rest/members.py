@@ -64,8 +64,10 @@ async def promote_member(request: Request) -> Response:
 
 async def _change(request: Request, change: Change) -> Response:
     dry_run: bool = request.query.get("dry_run", False)
-    made = await request.service.change_membership(change, dry_run=dry_run, timeout_s=request.timeout_s)
-    return json_response(200, schemas.MembershipChange(dry_run=dry_run, before=made.before, after=made.after))
+    result = await request.service.change_membership(change, dry_run=dry_run, timeout_s=request.timeout_s)
+    return json_response(
+        200, schemas.MembershipChange(dry_run=dry_run, before=result.before, after=result.after)
+    )
 
 
 def _parsed(field: str, parse: Callable[[str], str], text: str, allowed: str) -> str:

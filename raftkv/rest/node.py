@@ -89,16 +89,16 @@ def _security_status(security: Security) -> schemas.Security:
 async def cluster(request: Request) -> Response:
     if request.query.get("view") == "leader":
         request.service.check_leads()
-    known = request.service.consensus.status()
+    node_status = request.service.consensus.status()
     body: schemas.Cluster = {
-        "cluster_id": known.cluster_id,
-        "term": known.term,
-        "leader": known.leader,
-        "quorum": known.quorum.quorum,
-        "voters": len(known.quorum.voters),
-        "reachable": known.quorum.reachable,
-        "failures_tolerated": max(0, known.quorum.tolerance),
-        "members": list(known.peers),
+        "cluster_id": node_status.cluster_id,
+        "term": node_status.term,
+        "leader": node_status.leader,
+        "quorum": node_status.quorum.quorum,
+        "voters": len(node_status.quorum.voters),
+        "reachable": node_status.quorum.reachable,
+        "failures_tolerated": max(0, node_status.quorum.tolerance),
+        "members": list(node_status.peers),
     }
     return json_response(200, body)
 
@@ -127,9 +127,11 @@ async def readyz(request: Request) -> Response:
 
 
 async def startupz(request: Request) -> Response:
-    known = request.service.consensus.status()
-    if not known.started:
-        return unhealthy(request, NotReady(known.ready_reason or "the node is still starting"), "started")
+    node_status = request.service.consensus.status()
+    if not node_status.started:
+        return unhealthy(
+            request, NotReady(node_status.ready_reason or "the node is still starting"), "started"
+        )
     return healthy(request, [("started", "recovered, and a member of its cluster")])
 
 
@@ -144,7 +146,7 @@ def unhealthy(request: Request, error: RaftkvError, check: str) -> Response:
     """Returns a response that names the failed check if the request is verbose. Otherwise raises `error`."""
     if not request.query.get("verbose", False):
         raise error
-    made = msgspec.to_builtins(
+    body = msgspec.to_builtins(
         problem(
             error,
             request_id=request.request_id,
@@ -152,8 +154,8 @@ def unhealthy(request: Request, error: RaftkvError, check: str) -> Response:
             write=False,
         )
     )
-    made["checks"] = [{"name": check, "ok": False, "detail": str(error)}]
-    return Response(made["status"], encode_json(made), "application/problem+json", (("Retry-After", "1"),))
+    body["checks"] = [{"name": check, "ok": False, "detail": str(error)}]
+    return Response(body["status"], encode_json(body), "application/problem+json", (("Retry-After", "1"),))
 
 
 # --- snapshots and operations ----------------------------------------------------------------------------
@@ -205,12 +207,12 @@ class Operations:
         await asyncio.gather(*tasks, return_exceptions=True)
 
 
-def _id_of(request: Request) -> str:
+def _snapshot_id(request: Request) -> str:
     assert request.rest is not None
     return decoded(request.rest, "path: id").decode()
 
 
-def _chunk_of(request: Request) -> tuple[str, int]:
+def _chunk_address(request: Request) -> tuple[str, int]:
     assert request.rest is not None
     name, _, number = request.rest.partition(b"/")
     if not _NUMBER.fullmatch(number):
@@ -256,14 +258,14 @@ class NodeHandlers:
 
     async def status(self, request: Request) -> Response:
         service = self._service
-        known = service.consensus.status()
+        node_status = service.consensus.status()
         machine = service.machine
         capacity, refusing = service.capacity, service.capacity.refusing(machine.bytes)
         body: schemas.ServiceStatus = {
             "time": time.time(),
             "alarms": list(
                 alarms(
-                    known,
+                    node_status,
                     machine.bytes,
                     self._security,
                     refusing,
@@ -290,8 +292,8 @@ class NodeHandlers:
             "acknowledged_means": schemas.ACKNOWLEDGED_MEANS,
             "security": _security_status(self._security),
         }
-        draining = service.retiring or known.draining
-        return json_response(200, {**msgspec.to_builtins(known), "draining": draining, **body})
+        draining = service.retiring or node_status.draining
+        return json_response(200, {**msgspec.to_builtins(node_status), "draining": draining, **body})
 
     async def list_snapshots(self, request: Request) -> Response:
         listed = await self._service.consensus.snapshots.listed()
@@ -311,15 +313,15 @@ class NodeHandlers:
         return describe_snapshot(await self._service.consensus.snapshots.create())
 
     async def get_snapshot(self, request: Request) -> Response:
-        manifest = await self._service.consensus.snapshots.manifest(_id_of(request))
+        manifest = await self._service.consensus.snapshots.manifest(_snapshot_id(request))
         return json_response(200, inspect_snapshot(manifest))
 
     async def get_snapshot_manifest(self, request: Request) -> Response:
-        data = encode_manifest(await self._service.consensus.snapshots.manifest(_id_of(request)))
+        data = encode_manifest(await self._service.consensus.snapshots.manifest(_snapshot_id(request)))
         return _octets(data, hashlib.sha256(data).hexdigest())
 
     async def get_snapshot_chunk(self, request: Request) -> Streamed:
-        name, number = _chunk_of(request)
+        name, number = _chunk_address(request)
         if self._chunks_sent >= CHUNKS_SENT_MAX:
             raise Overloaded(f"{self._chunks_sent} chunks of snapshots are on their way; try again shortly")
         chunk, data = await self._service.consensus.snapshots.chunk(name, number)
@@ -336,13 +338,13 @@ class NodeHandlers:
             self._chunks_sent -= 1
 
     async def delete_snapshot(self, request: Request) -> Response:
-        name = _id_of(request)
+        name = _snapshot_id(request)
         await self._service.consensus.snapshots.delete(name)
         return json_response(200, schemas.SnapshotDeleted(deleted=name))
 
     async def verify_snapshot(self, request: Request) -> Response:
         await no_body(request)
-        name = _id_of(request)
+        name = _snapshot_id(request)
         # Fail with 404 now, rather than start an operation that fails.
         await self._service.consensus.snapshots.manifest(name)
         return self._started(f"verify-{name}", self._verify(name))
@@ -356,7 +358,7 @@ class NodeHandlers:
         return json_response(202, operation, ("Location", location))
 
     async def get_operation(self, request: Request) -> Response:
-        name = _id_of(request)
+        name = _snapshot_id(request)
         operation = self._operations.by_id.get(name)
         if operation is None:
             raise NoSuchOperation(

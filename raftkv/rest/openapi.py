@@ -105,10 +105,10 @@ def document(version: str, *, tokens: bool = False) -> dict[str, Any]:
 def paths() -> dict[str, Any]:
     made: dict[str, Any] = {}
     for route in ROUTES:
-        place = made.setdefault(route.template, {})
-        place[route.method.lower()] = operation(route, route.name)
+        path_item = made.setdefault(route.template, {})
+        path_item[route.method.lower()] = operation(route, route.name)
         if route.method == "GET":
-            place["head"] = without_bodies(operation(route, "head_" + route.name))
+            path_item["head"] = without_bodies(operation(route, "head_" + route.name))
     store = made[STORE_TEMPLATE]
     for method, route in BY_QUERY.items():
         _merge(store, method.lower(), operation(route, route.name + "_by_query"))
@@ -125,34 +125,36 @@ def without_bodies(described: dict[str, Any]) -> dict[str, Any]:
     return described
 
 
-def _merge(place: dict[str, Any], method: str, other: dict[str, Any]) -> None:
+def _merge(path_item: dict[str, Any], method: str, second: dict[str, Any]) -> None:
     """Merges `/v1/kv?key=` into the same path and method, for which OpenAPI allows only one operation."""
-    if method not in place:
-        place[method] = other
+    if method not in path_item:
+        path_item[method] = second
         return
-    one = place[method]
-    one["summary"] = f"{one['summary']}; with ?key=: {other['summary'].lower()}"
-    known = {(each["in"], each["name"]) for each in one["parameters"]}
-    one["parameters"] += [each for each in other["parameters"] if (each["in"], each["name"]) not in known]
-    for status, response in other["responses"].items():
-        if status not in one["responses"]:
-            one["responses"][status] = response
+    first = path_item[method]
+    first["summary"] = f"{first['summary']}; with ?key=: {second['summary'].lower()}"
+    declared = {(each["in"], each["name"]) for each in first["parameters"]}
+    first["parameters"] += [
+        each for each in second["parameters"] if (each["in"], each["name"]) not in declared
+    ]
+    for status, response in second["responses"].items():
+        if status not in first["responses"]:
+            first["responses"][status] = response
         elif status == "200":
-            both = one["responses"][status]
+            both = first["responses"][status]
             both["description"] = f"{both['description']} With ?key=: {response['description']}"
             both["headers"] |= response["headers"]
             if "content" in both:
                 both["content"] = _either(response["content"], both["content"])
 
 
-def _either(one: dict[str, Any], other: dict[str, Any]) -> dict[str, Any]:
+def _either(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
     """Returns content that matches either of two schemas."""
-    made = {**one, **other}
-    for kind in one.keys() & other.keys():
-        made[kind] = {"schema": {"anyOf": [other[kind]["schema"], one[kind]["schema"]]}}
+    made = {**first, **second}
+    for kind in first.keys() & second.keys():
+        made[kind] = {"schema": {"anyOf": [second[kind]["schema"], first[kind]["schema"]]}}
         made[kind]["examples"] = {
-            "many": {"value": other[kind]["example"]},
-            "one": {"value": one[kind]["example"]},
+            "many": {"value": second[kind]["example"]},
+            "one": {"value": first[kind]["example"]},
         }
     return made
 
@@ -197,11 +199,11 @@ def _path_parameters(route: Route) -> list[dict[str, Any]]:
 
 def _query_parameters(parameter: Parameter) -> Iterator[dict[str, Any]]:
     """Yields the parameter, and for a key or prefix also its base64 variant."""
-    told = [(parameter.name, parameter.help, _schema(parameter))]
+    described = [(parameter.name, parameter.help, _schema(parameter))]
     for name, plain in IN_BASE64.items():
         if plain == parameter.name:
-            told.append((name, f"`{plain}` in base64, if it is not UTF-8.", BASE64))
-    for name, help, schema in told:
+            described.append((name, f"`{plain}` in base64, if it is not UTF-8.", BASE64))
+    for name, help, schema in described:
         yield {"name": name, "in": "query", "required": False, "description": help, "schema": schema}
 
 
@@ -289,10 +291,10 @@ def _headers(names: tuple[str, ...]) -> dict[str, Any]:
 
 def codes_of(route: Route) -> tuple[str, ...]:
     """Returns every problem code that the route can respond with."""
-    return tuple(dict.fromkeys((*EVERYWHERE, *_DENIALS.get(route.access, _OF_TOKENS), *route.problems)))
+    return tuple(dict.fromkeys((*EVERYWHERE, *_DENIALS.get(route.access, _AUTH_CODES), *route.problems)))
 
 
-_OF_TOKENS = ("unauthenticated", "forbidden", "rate_limited")
+_AUTH_CODES = ("unauthenticated", "forbidden", "rate_limited")
 _DENIALS: dict[Access, tuple[str, ...]] = {"open": (), "token": ("unauthenticated", "rate_limited")}
 
 
@@ -304,7 +306,7 @@ def _problems(route: Route) -> dict[str, Any]:
     return {
         str(status): {
             "description": " or ".join(f"`{code}`: {STATUS_BY_CODE[code].title}" for code in codes),
-            "headers": _headers(_headers_of_problems(codes)),
+            "headers": _headers(_problem_headers(codes)),
             "content": {
                 PROBLEM: {
                     "schema": {"$ref": "#/components/schemas/Problem"},
@@ -317,17 +319,15 @@ def _problems(route: Route) -> dict[str, Any]:
     }
 
 
-def _headers_of_problems(codes: list[str]) -> tuple[str, ...]:
+def _problem_headers(codes: list[str]) -> tuple[str, ...]:
     rows = [STATUS_BY_CODE[code] for code in codes]
     found = ["Retry-After"] if any(row.retry_after_seconds is not None for row in rows) else []
     found += ["WWW-Authenticate"] if "unauthenticated" in codes else []
     found += ["Allow"] if "method_not_allowed" in codes else []
     found += ["ETag"] if "precondition_failed" in codes else []
     found += ["Content-Range"] if "range_not_satisfiable" in codes else []
-    of_a_read = not {"key_not_found", "lease_not_found", "compacted", "range_not_satisfiable"}.isdisjoint(
-        codes
-    )
-    found += ["Raftkv-Consistency", "Raftkv-Applied-Revision"] if of_a_read else []
+    is_read = not {"key_not_found", "lease_not_found", "compacted", "range_not_satisfiable"}.isdisjoint(codes)
+    found += ["Raftkv-Consistency", "Raftkv-Applied-Revision"] if is_read else []
     return tuple(found)
 
 

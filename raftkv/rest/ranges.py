@@ -35,7 +35,7 @@ DEFAULT_LIMITS = Limits()
 async def list_keys(request: Request) -> Response | Streamed:
     query = request.query
     limit = bounded(request, "limit", "list_items_max")
-    wanted = Range(
+    key_range = Range(
         query.get("prefix", b""),
         query.get("start", b""),
         query.get("end") or None,
@@ -43,20 +43,20 @@ async def list_keys(request: Request) -> Response | Streamed:
     )
     await no_body(request)
     await read_barrier(request)
-    if not await has_changed(request, *wanted.bounds()):
+    if not await has_changed(request, *key_range.bounds()):
         return not_changed(query["after"])
     service = request.service
     page = await scan(
         lambda: service.machine,
-        *wanted.bounds(query.get("cursor")),
+        *key_range.bounds(query.get("cursor")),
         pause=request.next_turn,
         revision=query.get("revision"),
         limit=limit,
         bytes_max=service.list_bytes_max,
-        fold=wanted.fold if wanted.delimiter else None,
+        fold=key_range.fold if key_range.delimiter else None,
     )
     request.revision = page.revision  # clients start watching from this revision
-    cursor = None if page.following is None else wanted.cursor(page.following)
+    cursor = None if page.following is None else key_range.cursor(page.following)
     keys_only = query.get("keys_only", False)
     if not keys_only:  # before the status is sent, so that a store that is down gives 503
         page = await page.resolved(service.resolver, request.timeout_s)
@@ -64,7 +64,7 @@ async def list_keys(request: Request) -> Response | Streamed:
         headers = () if cursor is None else (("Raftkv-Next-Cursor", cursor),)
         head, parts = Response(200, content_type=NDJSON, headers=headers), _lines(page, cursor, keys_only)
     else:
-        head, parts = Response(200), _object(page, cursor, keys_only, folds=bool(wanted.delimiter))
+        head, parts = Response(200), _object(page, cursor, keys_only, folds=bool(key_range.delimiter))
     size_bytes = sum(page.sizes())
     if size_bytes >= STREAMED_BYTES_MIN:
         return Streamed(head, _in_turns(request, parts), holds=size_bytes)
@@ -77,8 +77,8 @@ def _object(page: Selection, cursor: str | None, keys_only: bool, *, folds: bool
     between = b""
     for part in page.parts(PART_BYTES, keys_only=False):
         rows = list(zip(page.keys[part], page.records[part], strict=True))
-        items = [_item(key, found, keys_only) for key, found in rows if found != FOLDED]
-        prefixes += [key for key, found in rows if found == FOLDED]
+        items = [_item(key, data, keys_only) for key, data in rows if data != FOLDED]
+        prefixes += [key for key, data in rows if data == FOLDED]
         if items:
             yield between + encode_json(items)[1:-1]
             between = b","
@@ -90,16 +90,16 @@ def _lines(page: Selection, cursor: str | None, keys_only: bool) -> Iterator[byt
     """Yields a line per item or folded prefix in key order, then `next_cursor` if there are more."""
     for part in page.parts(PART_BYTES, keys_only=False):
         rows = (
-            key_fields(key, "prefix") if found == FOLDED else _item(key, found, keys_only)
-            for key, found in zip(page.keys[part], page.records[part], strict=True)
+            key_fields(key, "prefix") if data == FOLDED else _item(key, data, keys_only)
+            for key, data in zip(page.keys[part], page.records[part], strict=True)
         )
         yield b"".join(encode_json(row) + b"\n" for row in rows)
     if cursor is not None:
         yield encode_json({"next_cursor": cursor}) + b"\n"
 
 
-def _item(key: bytes, found: bytes, keys_only: bool) -> object:
-    return envelope(record.item(key, found), keys_only=keys_only)
+def _item(key: bytes, data: bytes, keys_only: bool) -> object:
+    return envelope(record.item(key, data), keys_only=keys_only)
 
 
 async def _in_turns(request: Request, parts: Iterator[bytes]) -> AsyncIterator[bytes]:
@@ -114,17 +114,17 @@ async def delete_prefix(request: Request) -> Response:
     if "start" in query or "end" in query:
         return await delete_range(request)
     prefix: bytes = query.get("prefix", b"")
-    everything = query.get("all", False)
-    if not prefix and not everything:
+    all_keys = query.get("all", False)
+    if not prefix and not all_keys:
         raise BadRequest(
             "query parameter prefix: an empty prefix matches every key; give a prefix, or all=true"
         )
-    if prefix and everything:
+    if prefix and all_keys:
         raise BadRequest("query parameter all: cannot be combined with prefix")
     limit = bounded(request, "limit", "delete_keys_max")
     await no_body(request)
-    asked = DeletePrefix(prefix, request.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
-    result = await write(request, DeletePrefix(prefix, limit), asked=asked)
+    requested = DeletePrefix(prefix, request.query.get("limit", DEFAULT_LIMITS.delete_keys_max))
+    result = await write(request, DeletePrefix(prefix, limit), requested=requested)
     assert isinstance(result, Deleted)
     return json_response(
         200, schemas.RangeDeleted(revision=result.revision, deleted=result.deleted, more=result.more)

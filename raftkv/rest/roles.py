@@ -42,8 +42,8 @@ async def list_roles(request: Request) -> Response:
     await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
     request.admission.recheck_token(request.caller)
     machine = request.service.machine
-    found = [_described(role) for role in machine.tokens.roles.values()]
-    return json_response(200, schemas.RoleList(revision=machine.revision, roles=found))
+    roles = [_described(role) for role in machine.tokens.roles.values()]
+    return json_response(200, schemas.RoleList(revision=machine.revision, roles=roles))
 
 
 async def set_role(request: Request) -> Response:
@@ -55,9 +55,9 @@ async def set_role(request: Request) -> Response:
         )
     body = await read_body(request, RoleBody, _ALLOWED)
     role = Role(name, grants_of(body.grants, request))
-    for each in role.grants:
-        if each.role not in BUILT_IN:
-            raise BadRequest(f"body.grants: {quoted(each.role)} is not one of {', '.join(BUILT_IN)}")
+    for grant in role.grants:
+        if grant.role not in BUILT_IN:
+            raise BadRequest(f"body.grants: {quoted(grant.role)} is not one of {', '.join(BUILT_IN)}")
     result = await write(request, SetRole(role))
     assert isinstance(result, RoleChanged)
     return json_response(200, schemas.RoleSet(**_described(role), revision=result.revision))
@@ -80,7 +80,7 @@ def grants_of(bodies: Sequence[GrantBody], request: Request) -> tuple[Grant, ...
     """Raises BadRequest."""
     if not 1 <= len(bodies) <= GRANTS_MAX:
         raise BadRequest(f"body.grants: must have 1 to {GRANTS_MAX} grants, not {len(bodies)}")
-    return tuple(_grant(each, f"body.grants[{number}]", request) for number, each in enumerate(bodies))
+    return tuple(_grant(grant, f"body.grants[{number}]", request) for number, grant in enumerate(bodies))
 
 
 def _grant(body: GrantBody, where: str, request: Request) -> Grant:
@@ -103,31 +103,31 @@ def _grant(body: GrantBody, where: str, request: Request) -> Grant:
 
 async def check_roles(request: Request, grants: Iterable[Grant]) -> None:
     """Raises BadRequest if a role doesn't exist. Call it on the leader."""
-    asked = [each.role for each in grants if each.role not in BUILT_IN]
-    if not asked:
+    names = [grant.role for grant in grants if grant.role not in BUILT_IN]
+    if not names:
         return
     await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
-    known = request.service.machine.tokens.roles
-    for name in asked:
-        if name not in known:
+    defined = request.service.machine.tokens.roles
+    for name in names:
+        if name not in defined:
             raise BadRequest(f"body.grants: there is no role {quoted(name)}; see `raftkv role list`")
 
 
 def described_grants(grants: Iterable[Grant]) -> list[schemas.Grant]:
     return [
-        {"role": each.role, "prefix": each.prefix.decode()}
-        if each.role in ROLES_OF_A_PREFIX
-        else {"role": each.role}
-        for each in grants
+        {"role": grant.role, "prefix": grant.prefix.decode()}
+        if grant.role in ROLES_OF_A_PREFIX
+        else {"role": grant.role}
+        for grant in grants
     ]
 
 
 def described_ranges(permissions: Iterable[Permission]) -> list[schemas.Grant]:
     """Returns etcd's permissions as grants, each with a key, a prefix, or a start and perhaps an end."""
     return [
-        cast(schemas.Grant, {"role": role, **_key_fields(each)})
-        for each in permissions
-        for role, has in (("read", each.reads), ("write", each.writes))
+        cast(schemas.Grant, {"role": role, **_key_fields(grant)})
+        for grant in permissions
+        for role, has in (("read", grant.reads), ("write", grant.writes))
         if has
     ]
 

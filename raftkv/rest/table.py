@@ -22,9 +22,9 @@ from raftkv.rest import (
 from raftkv.rest.watch import Watching
 
 
-def handlers(own: node.NodeHandlers, watching: Watching, hasher: Hasher) -> dict[str, Handler]:
+def handlers(node_handlers: node.NodeHandlers, watching: Watching, hasher: Hasher) -> dict[str, Handler]:
     """Returns the handlers by route name."""
-    found: dict[str, Handler] = {
+    by_name: dict[str, Handler] = {
         "get_key": keys.get_key,
         "put_key": keys.put_key,
         "delete_key": keys.write_key,
@@ -48,7 +48,7 @@ def handlers(own: node.NodeHandlers, watching: Watching, hasher: Hasher) -> dict
         "get_history": history.get_history,
         "compact_history": history.compact_history,
         "batch": batch.batch,
-        "status": own.status,
+        "status": node_handlers.status,
         "limits": node.limits,
         "cluster": node.cluster,
         "add_member": members.add_member,
@@ -67,18 +67,18 @@ def handlers(own: node.NodeHandlers, watching: Watching, hasher: Hasher) -> dict
         "livez": node.livez,
         "readyz": node.readyz,
         "startupz": node.startupz,
-        "list_snapshots": own.list_snapshots,
-        "create_snapshot": own.create_snapshot,
-        "get_snapshot": own.get_snapshot,
-        "get_snapshot_manifest": own.get_snapshot_manifest,
-        "get_snapshot_chunk": own.get_snapshot_chunk,
-        "delete_snapshot": own.delete_snapshot,
-        "verify_snapshot": own.verify_snapshot,
-        "get_operation": own.get_operation,
-        "metrics": own.metrics,
-        "openapi": own.openapi,
-        "docs": own.docs,
+        "list_snapshots": node_handlers.list_snapshots,
+        "create_snapshot": node_handlers.create_snapshot,
+        "get_snapshot": node_handlers.get_snapshot,
+        "get_snapshot_manifest": node_handlers.get_snapshot_manifest,
+        "get_snapshot_chunk": node_handlers.get_snapshot_chunk,
+        "delete_snapshot": node_handlers.delete_snapshot,
+        "verify_snapshot": node_handlers.verify_snapshot,
+        "get_operation": node_handlers.get_operation,
+        "metrics": node_handlers.metrics,
+        "openapi": node_handlers.openapi,
+        "docs": node_handlers.docs,
         "console": console.console,
         "console_file": console.console_file,
     }
-    return {route.name: found.get(route.name, not_implemented) for route in ROUTES}
+    return {route.name: by_name.get(route.name, not_implemented) for route in ROUTES}

@@ -17,7 +17,7 @@ import msgspec
 
 from raftkv.access.caller import NEVER
 from raftkv.access.guard import Hasher
-from raftkv.access.secret import COST_OF_RANDOM, SALT_BYTES, new_token, split
+from raftkv.access.secret import RANDOM_SECRET_COST, SALT_BYTES, new_token, split
 from raftkv.api.request import Request, no_body, read_body
 from raftkv.api.writes import write
 from raftkv.errors import BadRequest, NoSuchToken, TooManyTokens
@@ -77,7 +77,7 @@ class Creator:
             return await _create_for(body.identity, token, request)
         request.permit(CreateToken(token))
         request.service.check_leads()
-        _check_place(request)
+        _check_token_count(request)
         await check_roles(request, token.grants)
         parts = split(text)
         assert parts is not None
@@ -96,12 +96,12 @@ class Creator:
                 "body.name: must be 1 to 64 of A-Z a-z 0-9 _ . @ -, starting with a letter or digit, not "
                 f"{quoted(body.name)}"
             )
-        for what, value, most in (
+        for field, value, most in (
             ("rate", body.rate, RATE_MAX),
             ("expires_in_seconds", body.expires_in_seconds, EXPIRES_SECONDS_MAX),
         ):
             if not 0 <= value <= most:
-                raise BadRequest(f"body.{what}: must be an integer from 0 to {most}, not {value}")
+                raise BadRequest(f"body.{field}: must be an integer from 0 to {most}, not {value}")
         now_ms = int(time.time() * 1000)
         caller = request.caller
         expires_ms = now_ms + 1000 * body.expires_in_seconds if body.expires_in_seconds else 0
@@ -113,7 +113,7 @@ class Creator:
             grants_of(body.grants, request),
             secrets.token_bytes(SALT_BYTES),
             b"",
-            COST_OF_RANDOM,
+            RANDOM_SECRET_COST,
             now_ms,
             expires_ms,
             body.rate,
@@ -121,7 +121,7 @@ class Creator:
         )
 
 
-def _check_place(request: Request) -> None:
+def _check_token_count(request: Request) -> None:
     count = request.service.machine.tokens.count
     if count >= TOKENS_MAX - TOKENS_KEPT and b"" not in request.caller.admins:
         raise TooManyTokens(
@@ -131,10 +131,10 @@ def _check_place(request: Request) -> None:
 
 
 async def _create_for(identity: IdentityBody, token: Token, request: Request) -> Response:
-    for what, text in (("issuer", identity.issuer), ("subject", identity.subject)):
+    for field, text in (("issuer", identity.issuer), ("subject", identity.subject)):
         if not (0 < len(text) <= IDENTITY_CHARACTERS_MAX and text.isascii() and text.isprintable()):
             raise BadRequest(
-                f"body.identity.{what}: must be 1 to {IDENTITY_CHARACTERS_MAX} printable ASCII characters, "
+                f"body.identity.{field}: must be 1 to {IDENTITY_CHARACTERS_MAX} printable ASCII characters, "
                 f"not {quoted(text)}"
             )
     fields = msgspec.structs.asdict(token)
@@ -153,8 +153,8 @@ async def list_tokens(request: Request) -> Response:
     await request.service.read_barrier(LINEARIZABLE, timeout_s=request.timeout_s)
     request.admission.recheck_token(request.caller)
     machine = request.service.machine
-    found = [described(token) for token in machine.tokens if request.caller.rules(token)]
-    return json_response(200, schemas.TokenList(revision=machine.revision, tokens=found))
+    visible = [described(token) for token in machine.tokens if request.caller.rules(token)]
+    return json_response(200, schemas.TokenList(revision=machine.revision, tokens=visible))
 
 
 async def get_own_token(request: Request) -> Response:
@@ -186,9 +186,9 @@ async def revoke_token(request: Request) -> Response:
     result = await write(request, RevokeToken(name))
     assert isinstance(result, TokenRevoked)
     # These are unusable already. The caller's own token may be among them, so they are revoked last.
-    made = request.service.machine.tokens.made_from(name)
+    derived = request.service.machine.tokens.made_from(name)
     await asyncio.gather(
-        *(request.service.write(RevokeToken(each.id), timeout_s=request.timeout_s) for each in made),
+        *(request.service.write(RevokeToken(each.id), timeout_s=request.timeout_s) for each in derived),
         return_exceptions=True,
     )
     return json_response(200, schemas.TokenRevoked(revision=result.revision, revoked=name))

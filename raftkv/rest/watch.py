@@ -61,8 +61,8 @@ class Form:
     only: str | None = None
 
     def encode(self, changes: Sequence[Change]) -> bytes:
-        wanted = changes if self.only is None else filter(self._wants, changes)
-        return encode_json([change_body(change, previous=self.previous) for change in wanted])[1:-1]
+        matching = changes if self.only is None else filter(self._wants, changes)
+        return encode_json([change_body(change, previous=self.previous) for change in matching])[1:-1]
 
     def records(self, change: Change) -> tuple[Record, ...]:
         return records_of(change, previous=self.previous) if self._wants(change) else ()
@@ -88,8 +88,8 @@ class Form:
     def _message(self, event: str, body: dict[str, Any], *, resumable: bool = True) -> bytes:
         if not self.events:
             return encode_json(body) + b"\n"
-        place = b"id: %d\n" % body["revision"] if resumable else b""
-        return b"%bevent: %b\ndata: %b\n\n" % (place, event.encode(), encode_json(body))
+        event_id = b"id: %d\n" % body["revision"] if resumable else b""
+        return b"%bevent: %b\ndata: %b\n\n" % (event_id, event.encode(), encode_json(body))
 
     def _framed(self, data: bytes) -> bytes:
         return b"%x\r\n%b\r\n" % (len(data), data) if self.chunked and data else data
@@ -99,7 +99,7 @@ class Server(Protocol):
     """What a `WatchStream` needs from its server."""
 
     service: KVService
-    places: Budget
+    slots: Budget
     memory: Budget
     bytes_sent: int
     followers: set[WatchStream]
@@ -111,12 +111,12 @@ class WatchStream(asyncio.Protocol):
 
     __slots__ = (
         "_check",
+        "_ended",
         "_feed",
         "_memory",
-        "_over",
         "_paused",
-        "_place",
         "_server",
+        "_slot",
         "_transport",
         "_written_bytes",
         "form",
@@ -139,17 +139,17 @@ class WatchStream(asyncio.Protocol):
         self.ranges = ranges
         self.form = form
         self._check = check
-        self._place = Part(server.places, who, self)
+        self._slot = Part(server.slots, who, self)
         self._memory = Part(server.memory, who, self)  # charged while the client is not reading
         self._written_bytes = 0  # this watch's share of the last message, which others may share
         self._paused = False
-        self._over = False
+        self._ended = False
         self._transport: asyncio.Transport
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         server = self._server
-        self._place.resize(1)  # takes over the request's connection slot
+        self._slot.resize(1)  # takes over the request's connection slot
         server.followers.add(self)
         self._feed = server.service.watches.follow(self, self.ranges, self.form)
 
@@ -170,22 +170,22 @@ class WatchStream(asyncio.Protocol):
         self._paused = True
         # One large message must get through, even when the memory limit is low.
         size = min(self._written_bytes, self._server.memory.most // 2)
-        if not self._over and not self._memory.resize(size):
+        if not self._ended and not self._memory.resize(size):
             asyncio.get_running_loop().call_soon(self.abort)
 
     def resume_writing(self) -> None:
         self._paused = False
         self._memory.release()
-        if not self._over:
+        if not self._ended:
             self._server.service.watches.resume(self._feed, self)
 
     def take(self, *, last: bool) -> bool | None:
         """See `Watcher`."""
-        if self._over or self._paused:
+        if self._ended or self._paused:
             return None
         try:
             self._check()
-            piece = self._feed.after(self.position)
+            batch = self._feed.after(self.position)
         except RaftkvError as error:
             self.fail(error)
             return None
@@ -193,20 +193,20 @@ class WatchStream(asyncio.Protocol):
             log.exception("watch_failed position=%d", self.position)
             self.abort()
             return None
-        self.position = piece.position
-        if piece.message:
-            self._write(piece.message)
+        self.position = batch.position
+        if batch.message:
+            self._write(batch.message)
         if self._paused:
             return None
-        whole = self._feed.is_whole(piece.position)
-        if last and whole:
+        caught_up = self._feed.is_whole(batch.position)
+        if last and caught_up:
             self._finish(b"")
             return None
-        return not whole
+        return not caught_up
 
     def progress(self, revision: int) -> None:
         """See `Watcher`. Never reports an older revision to a client that came from a node that was ahead."""
-        if self._over or self._paused:
+        if self._ended or self._paused:
             return
         try:
             self._check()
@@ -220,7 +220,7 @@ class WatchStream(asyncio.Protocol):
 
     def _probe(self) -> None:
         """Writes to the client, to find out whether it is still there."""
-        revision = None if self._over else self._server.service.watches.reached(self._feed, self)
+        revision = None if self._ended else self._server.service.watches.reached(self._feed, self)
         if revision is not None:
             self.progress(revision)
 
@@ -249,11 +249,11 @@ class WatchStream(asyncio.Protocol):
         self._end()
 
     def _end(self) -> None:
-        if self._over:
+        if self._ended:
             return
-        self._over = True
+        self._ended = True
         server = self._server
-        self._place.release()
+        self._slot.release()
         self._memory.release()
         server.followers.discard(self)
         server.service.watches.leave(self._feed, self)

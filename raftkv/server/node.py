@@ -330,7 +330,7 @@ async def first_token(text: str, service: KVService, api: ApiServer, audit: Audi
 
     timeout_s = float(api.limits.timeout_seconds)
 
-    async def ask_to_lead() -> None:
+    async def request_leadership() -> None:
         leader_url = service.leadership.leader_url
         credentials = api.security.api
         if leader_url is not None:
@@ -345,6 +345,6 @@ async def first_token(text: str, service: KVService, api: ApiServer, audit: Audi
         machine=lambda: service.machine,
         leads=lambda: service.leads,
         propose=lambda command: service.write(command, timeout_s=timeout_s),
-        ask_to_lead=ask_to_lead,
+        request_leadership=request_leadership,
         audit=audit,
     )

@@ -101,34 +101,34 @@ class Capacity:
         returned = max(0, self._resident_at_peak - resident)
         return max(0, self._peak_data_bytes - data_bytes - returned)
 
-    def _is_low(self, reason: Reason, left: int | None, least: int) -> bool:
+    def _is_low(self, reason: Reason, free: int | None, least: int) -> bool:
         was = reason in self._low
-        if left is None or not least:
+        if free is None or not least:
             low = False
         else:
-            low = left < (least + least // CLEAR_PART if was else least)
+            low = free < (least + least // CLEAR_PART if was else least)
         if low and not was:
-            log.warning("room_low what=%s left=%d least=%d", reason, left, least)
+            log.warning("room_low what=%s left=%d least=%d", reason, free, least)
         if was and not low:
-            log.info("room_again what=%s left=%d", reason, left or 0)
+            log.info("room_again what=%s left=%d", reason, free or 0)
             del self._low[reason]
         return low
 
     def update_quota(self, state_bytes: int) -> None:
         """Logs when the state reaches the quota, and when it is below it again."""
-        over = 0 < self.quota_bytes <= state_bytes
-        if over and not self._over_quota:
+        exceeded = 0 < self.quota_bytes <= state_bytes
+        if exceeded and not self._over_quota:
             log.warning("room_low what=quota bytes=%d quota=%d", state_bytes, self.quota_bytes)
-        elif self._over_quota and not over:
+        elif self._over_quota and not exceeded:
             log.info("room_again what=quota bytes=%d quota=%d", state_bytes, self.quota_bytes)
-        self._over_quota = over
+        self._over_quota = exceeded
 
     def refusing(self, state_bytes: int) -> dict[str, str]:
         """Returns a message for each reason why writes that grow the state are currently rejected."""
-        found: dict[str, str] = {}
+        reasons: dict[str, str] = {}
         if 0 < self.quota_bytes <= state_bytes:
-            found["quota"] = str(self._beyond(state_bytes))
-        return {**found, **{str(reason): detail for reason, detail in self._low.items()}}
+            reasons["quota"] = str(self._beyond(state_bytes))
+        return {**reasons, **{str(reason): detail for reason, detail in self._low.items()}}
 
     # --- admitting writes --------------------------------------------------------------------------
 
@@ -138,15 +138,15 @@ class Capacity:
         """Returns how many leading commands fit, given `in_flight_bytes` of other writes. `size_bytes` is the
         total size of their values. Call this only if `bounded`, and not for commands that were applied
         already."""
-        taken = machine.bytes + in_flight_bytes
-        enough = taken + size_bytes + OVERHEAD_BYTES_MAX * len(commands) <= self.quota_bytes
+        used_bytes = machine.bytes + in_flight_bytes
+        enough = used_bytes + size_bytes + OVERHEAD_BYTES_MAX * len(commands) <= self.quota_bytes
         if not self._low and enough:
             return len(commands)
         for number, command in enumerate(commands):
             more = command.growth(Sizes(machine))
-            if more > 0 and (self._low or 0 < self.quota_bytes < taken + more):
+            if more > 0 and (self._low or 0 < self.quota_bytes < used_bytes + more):
                 return number
-            taken += max(more, 0)
+            used_bytes += max(more, 0)
         return len(commands)
 
     def refusal(self, machine: Machine) -> NoRoom:

@@ -47,11 +47,11 @@ def may_be_overtaken(command: Command, machine: Machine) -> bool:
         return False
     if not isinstance(command, KeyWrite):
         return True
-    found = machine.lookup(command.key)
-    if found is None or record.value_length(found) < mover.VALUE_BYTES_MIN:
+    stored = machine.lookup(command.key)
+    if stored is None or record.value_length(stored) < mover.VALUE_BYTES_MIN:
         return False
-    is_old = 2 * record.mod_revision(found) <= machine.open_history.floor + machine.revision
-    return is_old or record.is_reference(found)
+    is_old = 2 * record.mod_revision(stored) <= machine.open_history.floor + machine.revision
+    return is_old or record.is_reference(stored)
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,16 +84,16 @@ class ColdWrites:
         deadline = loop.time() + timeout_s
         values: dict[bytes, bytes] = {}
         while True:  # Another value may move while this waits for the store.
-            needed = {each.digest: each for each in command.needs(self._machine())}
-            missing = [each for digest, each in needed.items() if digest not in values]
+            needed = {reference.digest: reference for reference in command.needs(self._machine())}
+            missing = [reference for digest, reference in needed.items() if digest not in values]
             if not missing:
                 attached = tuple((digest, values[digest]) for digest in needed)
                 return WithValues(command, attached, command.idempotency) if needed else command
-            if any(each.large for each in missing):
+            if any(reference.large for reference in missing):
                 raise ValueNotInline(
                     "a large value can be compared for equality, but not ordered or extended"
                 )
-            size = sum(each.length for each in needed.values())
+            size = sum(reference.length for reference in needed.values())
             if size > ATTACHED_BYTES_MAX and len(needed) > 1:
                 raise BadRequest(
                     f"nothing was done: the transaction appends to, orders or sorts {size:,} bytes of values "
@@ -135,7 +135,7 @@ class Throttle:
     def __init__(self, machine: Callable[[], Machine], stall_bytes: int) -> None:
         self._machine = machine
         self._stall_bytes = stall_bytes
-        self._held: dict[Callable[[], None], asyncio.TimerHandle] = {}
+        self._delayed: dict[Callable[[], None], asyncio.TimerHandle] = {}
 
     def applies(self, command: Command) -> bool:
         """Whether memory is short, and the command is large enough for the mover to make room for it."""
@@ -155,16 +155,18 @@ class Throttle:
             done(outcome)
             return
         loop, respond = asyncio.get_running_loop(), partial(done, outcome)
-        self._held[respond] = loop.call_later(min(DELAY_S, (deadline - loop.time()) / 2), self._end, respond)
+        self._delayed[respond] = loop.call_later(
+            min(DELAY_S, (deadline - loop.time()) / 2), self._end, respond
+        )
 
     def applied(self) -> None:
         """Call this after each change to the machine."""
-        if self._held and not self._is_stalled():
-            held, self._held = self._held, {}
-            for respond, timer in held.items():
+        if self._delayed and not self._is_stalled():
+            delayed, self._delayed = self._delayed, {}
+            for respond, timer in delayed.items():
                 timer.cancel()
                 asyncio.get_running_loop().call_soon(respond)
 
     def _end(self, respond: Callable[[], None]) -> None:
-        del self._held[respond]
+        del self._delayed[respond]
         respond()

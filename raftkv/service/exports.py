@@ -22,35 +22,35 @@ class Exports:
     def __init__(self, machine: Callable[[], Machine], holds: Holds, *, count_max: int) -> None:
         self._holds = holds
         self._machine = machine
-        self._places = Budget(count_max)
+        self._slots = Budget(count_max)
 
     @property
     def count(self) -> int:
         """The number of exports in progress."""
-        return self._places.taken
+        return self._slots.taken
 
     def check_count(self, caller: str, holder: Holder) -> None:
         """Raises Overloaded if no slot is available."""
-        self._place(caller, holder).release()
+        self._take_slot(caller, holder).release()
 
-    def _place(self, caller: str, holder: Holder) -> Part:
-        place = self._places.take(caller, holder)
-        if place is None:
+    def _take_slot(self, caller: str, holder: Holder) -> Part:
+        part = self._slots.take(caller, holder)
+        if part is None:
             raise Overloaded(
-                f"{self.count} exports are already in progress (--exports-max {self._places.most}); try "
+                f"{self.count} exports are already in progress (--exports-max {self._slots.most}); try "
                 "again when one has ended"
             )
-        return place
+        return part
 
     @contextmanager
     def slot(self, caller: str, holder: Holder) -> Iterator[None]:
         """Counts as one export for the duration of the block. Raises Overloaded."""
-        place = self._place(caller, holder)
+        part = self._take_slot(caller, holder)
         try:
             with self._holds.reading():
                 yield
         finally:
-            place.release()
+            part.release()
 
     @contextmanager
     def image(self, prefix: bytes, caller: str, holder: Holder) -> Iterator[Image]:
@@ -64,12 +64,12 @@ class Exports:
     ) -> Iterator[TableView]:
         """Yields a point-in-time view of `start <= key < end`. Only a long view takes a slot, since others
         end immediately. Raises Overloaded."""
-        place = self._place(caller, holder) if is_long else None
+        part = self._take_slot(caller, holder) if is_long else None
         view = self._machine().view(start, end)
         try:
             with self._holds.reading():
                 yield view
         finally:
             view.close()
-            if place is not None:
-                place.release()
+            if part is not None:
+                part.release()

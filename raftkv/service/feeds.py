@@ -28,10 +28,10 @@ PIECES_KEPT: Final = 16  # by a feed with several watchers, which are mostly at 
 REVISION_BYTES_MAX: Final = 64 << 20  # with cold values, a revision could otherwise exceed the node's memory
 # The unit of work is one write to a socket: about 10 µs, or 30 on a busy machine.
 STEP_WORK: Final = 50  # in one call of `Feed.after`
-CHANGES_ENCODED_A_WORK: Final = 2
-CHANGES_SCANNED_A_WORK: Final = 160
-SEGMENTS_SKIPPED_A_WORK: Final = 8
-BYTES_SENT_A_WORK: Final = 16 << 10  # beyond the first
+CHANGES_ENCODED_PER_WORK_UNIT: Final = 2
+CHANGES_SCANNED_PER_WORK_UNIT: Final = 160
+SEGMENTS_SKIPPED_PER_WORK_UNIT: Final = 8
+BYTES_SENT_PER_WORK_UNIT: Final = 16 << 10  # beyond the first
 
 
 class Form(Protocol):
@@ -103,7 +103,7 @@ class Feed:
         if position in self.needs:
             return Piece(position, b"")
         piece = self._pieces.get(position) or self._continue(position)
-        self.work += len(piece.message) // BYTES_SENT_A_WORK
+        self.work += len(piece.message) // BYTES_SENT_PER_WORK_UNIT
         return piece
 
     def is_whole(self, position: int) -> bool:
@@ -197,7 +197,7 @@ class Feed:
         return cold[: bisect_right(list(accumulate(each.length for each in cold)), BATCH_BYTES)]
 
     def _encode(self, changes: Sequence[Change]) -> bytes:
-        self.work += len(changes) / CHANGES_ENCODED_A_WORK
+        self.work += len(changes) / CHANGES_ENCODED_PER_WORK_UNIT
         return self.form.encode(changes)
 
     def _piece(self, position: int, revisions: Sequence[Revision]) -> Piece:
@@ -205,16 +205,18 @@ class Feed:
 
     def _matching(self, segment: Segment) -> Iterator[Change]:
         if not any(segment.may_have(start, end) for start, end in self.ranges):
-            self.work += 1 / SEGMENTS_SKIPPED_A_WORK
+            self.work += 1 / SEGMENTS_SKIPPED_PER_WORK_UNIT
             return iter(())
         keys = segment.keys
-        self.work += len(keys) / CHANGES_SCANNED_A_WORK
+        self.work += len(keys) / CHANGES_SCANNED_PER_WORK_UNIT
         if len(self.ranges) == 1:
             ((start, end),) = self.ranges
-            found = [at for at, key in enumerate(keys) if key >= start and (end is None or key < end)]
+            positions = [at for at, key in enumerate(keys) if key >= start and (end is None or key < end)]
         else:
-            found = [at for at, key in enumerate(keys) if self.has(key)]
-        return (Change(segment.revisions[at], keys[at], segment.olds[at], segment.news[at]) for at in found)
+            positions = [at for at, key in enumerate(keys) if self.has(key)]
+        return (
+            Change(segment.revisions[at], keys[at], segment.olds[at], segment.news[at]) for at in positions
+        )
 
 
 def _check_size(revision: int, size_bytes: int) -> None:

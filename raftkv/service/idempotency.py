@@ -29,12 +29,14 @@ OUTCOME_BYTES: Final = 300  # the size of an outcome without values
 SHARE_STEP_MS: Final = 10_000  # the resolution at which outcomes' ages are tracked
 
 
-def keyed(command: C, key: bytes, extra: bytes = b"", asked: Command | None = None, *, owner: str = "") -> C:
+def keyed(
+    command: C, key: bytes, extra: bytes = b"", requested: Command | None = None, *, owner: str = ""
+) -> C:
     """Returns the command with an idempotency key and a fingerprint. `owner` is the token's id.
 
-    `extra` covers parts of the request that are not in the command. `asked` is fingerprinted instead of
+    `extra` covers parts of the request that are not in the command. `requested` is fingerprinted instead of
     `command` if this node's settings filled in something that the client left open."""
-    fingerprint = hashlib.blake2b(meaning(asked or command) + extra, digest_size=16).digest()
+    fingerprint = hashlib.blake2b(meaning(requested or command) + extra, digest_size=16).digest()
     owned = b"%b\0%b" % (owner.encode(), key) if owner else key
     return msgspec.structs.replace(command, idempotency=Idempotency(owned, fingerprint))
 
@@ -58,10 +60,10 @@ class IdempotencyKeys:
 
     def known_outcome(self, keyed: Idempotency) -> Applied | None:
         """Returns the result for a key that was used before, or None for a new key. Raises InFlight."""
-        known = self._consensus.machine.outcome(keyed)
+        outcome = self._consensus.machine.outcome(keyed)
         first = self._in_flight.get(keyed.key)
-        if known is not None or first is None:
-            return known
+        if outcome is not None or first is None:
+            return outcome
         if first != keyed.fingerprint:
             return Applied(0, IdempotencyMismatch())
         raise InFlight(
@@ -125,9 +127,12 @@ class IdempotencyKeys:
         """Whether the outcomes exceed their limits, or this owner's take more memory than is left. So one
         owner can use half of the memory, two a third each, and some is always left for another."""
         machine = self._consensus.machine
-        taken = machine.idempotency_bytes
-        own = min(self._shares.of(owner), taken)
-        return self.outcome_bytes_max - taken < own or machine.idempotency_records > self.outcomes_max
+        used_bytes = machine.idempotency_bytes
+        owner_bytes = min(self._shares.of(owner), used_bytes)
+        return (
+            self.outcome_bytes_max - used_bytes < owner_bytes
+            or machine.idempotency_records > self.outcomes_max
+        )
 
     def charge(self, owner: str, keys: Sequence[Idempotency], response_bytes: int) -> None:
         """Charges the owner for storing these writes' outcomes. Most replace the client's older outcomes."""
@@ -149,7 +154,7 @@ class Shares:
 
     def __init__(self, log_time_ms: Callable[[], int]) -> None:
         self._log_time_ms = log_time_ms
-        self._held: Counter[str] = Counter()
+        self._bytes_by_owner: Counter[str] = Counter()
         self._noted: deque[tuple[int, Counter[str]]] = deque()  # start time, and bytes added by owner
 
     def note(self, owner: str, size: int) -> None:
@@ -157,9 +162,9 @@ class Shares:
         if not self._noted or now_ms >= self._noted[-1][0] + SHARE_STEP_MS:
             self._noted.append((now_ms, Counter()))
         self._noted[-1][1][owner] += size
-        self._held[owner] += size
+        self._bytes_by_owner[owner] += size
 
     def of(self, owner: str) -> int:
         while self._noted and self._noted[0][0] + SHARE_STEP_MS + KEEP_MS <= self._log_time_ms():
-            self._held -= self._noted.popleft()[1]  # this drops owners that reach zero
-        return self._held[owner]
+            self._bytes_by_owner -= self._noted.popleft()[1]  # this drops owners that reach zero
+        return self._bytes_by_owner[owner]

@@ -61,7 +61,7 @@ RENEWALS_PER_TTL: Final = 3
 RECHECK_S: Final = 1.0  # how often a waiter checks that its client is still there and still authorized
 HOLDER_FETCH_S: Final = 1.0
 RETRY_S: Final = 0.1  # while the cluster is unavailable
-PATIENCE_S: Final = 2.0  # an election takes less
+UNAVAILABLE_GRACE_S: Final = 2.0  # an election takes less
 DRAINING_RETRIES_MAX: Final = 20  # of a removal, while a leader that is shutting down hands over
 
 _UNAVAILABLE: Final = (NoLeader, LeaderChanged, CommitTimeout, NotReady)
@@ -149,18 +149,18 @@ class _Waiter:
         claimed = await self._claim_when_available()
         self._token = record.revisions(self._own_record())[0]
         confirmed = bool(self._id)  # the claim was this node's last write, and it renewed the lease
-        ahead: Key | None = None
+        predecessor: Key | None = None
         while True:
             self._check_client()
             own = self._own_record()
-            ahead = self._key_ahead(ahead)
-            if ahead is None and confirmed:
+            predecessor = self._predecessor(predecessor)
+            if predecessor is None and confirmed:
                 return Acquired(record.item(self._request.key, own), claimed, self._ttl_ms)
-            if ahead is None:
+            if predecessor is None:
                 confirmed = await self._confirm()
             else:
                 confirmed = False
-                await self._wait_for(ahead)
+                await self._wait_for(predecessor)
 
     def abandon(self) -> Command:
         """Returns the command that removes the claim."""
@@ -242,16 +242,16 @@ class _Waiter:
             raise self._lease_ended()
         return found
 
-    def _key_ahead(self, known: Key | None) -> Key | None:
-        """Returns the claim just ahead of ours. Reads the whole queue only if the `known` one has gone."""
+    def _predecessor(self, previous: Key | None) -> Key | None:
+        """Returns the claim just ahead of ours. Reads the whole queue only if the `previous` one has gone."""
         machine = self._service.machine
-        found = None if known is None else machine.lookup(known)
+        found = None if previous is None else machine.lookup(previous)
         if found is not None and record.lease(found) and record.revisions(found)[0] < self._token:
-            return known
-        earlier = [each for each in claim_records(machine, self._request.prefix) if each[0] < self._token]
+            return previous
+        earlier = [claim for claim in claim_records(machine, self._request.prefix) if claim[0] < self._token]
         return max(earlier)[1] if earlier else None
 
-    async def _wait_for(self, ahead: Key) -> None:
+    async def _wait_for(self, predecessor: Key) -> None:
         """Returns when that key or our own has changed, and at the latest after `RECHECK_S`."""
         service, began = self._service, self._now()
         if began >= self._deadline:
@@ -261,7 +261,7 @@ class _Waiter:
         if began >= self._renew_at:
             await self._confirm()
         else:
-            keys = tuple((key, key + b"\0") for key in (ahead, self._request.key))
+            keys = tuple((key, key + b"\0") for key in (predecessor, self._request.key))
             timeout_s = min(self._deadline, self._renew_at, began + RECHECK_S) - began
             try:
                 await service.watches.changed(keys, service.machine.revision, timeout_s=timeout_s)
@@ -295,7 +295,7 @@ class _Waiter:
         now = self._now()
         self._unavailable_since = min(self._unavailable_since, now)
         return now >= self._deadline or (
-            self._request.repeats and now - self._unavailable_since >= PATIENCE_S
+            self._request.repeats and now - self._unavailable_since >= UNAVAILABLE_GRACE_S
         )
 
     def _renewed(self, began: float, ttl_ms: int) -> None:

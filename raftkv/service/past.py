@@ -93,7 +93,7 @@ async def count_at(machine: Callable[[], Machine], revision: int, start: Key, en
     """Returns the number of keys in the range at `revision`. Raises like `record_at`."""
     began = machine()
     check_revision(began, revision)
-    was_there: dict[Key, bool] = {}  # for each key that has changed since, whether it existed
+    existed: dict[Key, bool] = {}  # for each key that has changed since, whether it existed
     at = revision
     while segments := list(began.history.after(at)):
         for number, segment in enumerate(segments, 1):
@@ -103,13 +103,13 @@ async def count_at(machine: Callable[[], Machine], revision: int, start: Key, en
                 continue
             for key, old in zip(segment.keys, segment.olds, strict=True):
                 if key >= start and (end is None or key < end):
-                    was_there.setdefault(key, old is not None)
+                    existed.setdefault(key, old is not None)
         at = segments[-1].revisions[-1]
         _check_same(machine, began)
         if not began.history.has(at):
             raise Compacted(revision, oldest_revision=began.history.floor)
     items = began.items
-    more = sum(was - (items.get(key) is not None) for key, was in was_there.items())
+    more = sum(was - (items.get(key) is not None) for key, was in existed.items())
     return items.count_within(start, end) + more
 
 
@@ -125,18 +125,18 @@ async def latest_changes(
     """Returns the latest changes to `start <= key < end`, newest first. Stops after `limit` changes, or after
     the change whose records bring the total to `bytes_max`."""
     history = machine.history
-    found: list[ChangeAt] = []
+    changes: list[ChangeAt] = []
     size = 0
     for number, segment in enumerate(reversed(list(history.after(history.floor))), 1):
         for at in reversed(range(len(segment.keys) if segment.may_have(start, end) else 0)):
             key = segment.keys[at]
             if key >= start and (end is None or key < end):
                 change = Change(segment.revisions[at], key, segment.olds[at], segment.news[at])
-                found.append(ChangeAt(history.unix_ms(segment.times[at]), change))
-                records = (each for each in (change.old, change.new) if each is not None)
-                size += sum(len(each) + (0 if is_gone(each) else cold_bytes(each)) for each in records)
-                if len(found) == limit or size >= bytes_max:
-                    return found
+                changes.append(ChangeAt(history.unix_ms(segment.times[at]), change))
+                records = (data for data in (change.old, change.new) if data is not None)
+                size += sum(len(data) + (0 if is_gone(data) else cold_bytes(data)) for data in records)
+                if len(changes) == limit or size >= bytes_max:
+                    return changes
         if number % STEPS_AT_ONCE == 0:
             await asyncio.sleep(0)
-    return found
+    return changes

@@ -39,7 +39,7 @@ class Reads:
         Overloaded."""
         self._consensus.check_formed()
         if freshness.min_revision is not None:
-            await self._reach_revision(freshness.min_revision, timeout_s)
+            await self._wait_for_revision(freshness.min_revision, timeout_s)
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self.read_barrier_soon(freshness, callback_for(future), timeout_s=timeout_s)
         await future
@@ -86,7 +86,7 @@ class Reads:
                 "try again shortly"
             )
 
-    async def _reach_revision(self, revision: int, timeout_s: float) -> None:
+    async def _wait_for_revision(self, revision: int, timeout_s: float) -> None:
         machine = self._consensus.machine
         if machine.revision >= revision:
             return

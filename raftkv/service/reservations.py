@@ -65,8 +65,8 @@ async def reserve(service: KVService, size: int, *, timeout_s: float) -> AsyncIt
     try:
         yield reservation
     finally:
-        found = service.machine.objects.get(reservation.object)
-        if found is None or not found.first_index:
+        entry = service.machine.objects.get(reservation.object)
+        if entry is None or not entry.first_index:
             abandon = AbandonObject(reservation.object, reservation.size)
             with suppress(RaftkvError):  # The reservation then expires by itself.
                 service.write_soon(

@@ -16,23 +16,23 @@ def read(data_dir: Path, root: Path = Path("/"), *, memory_bytes_max: int = 0) -
     """`memory_bytes_max` limits this process's memory; 0 means no limit."""
     available, resident = memory_available(root), memory_resident(root)
     if memory_bytes_max and resident is not None:
-        left = max(0, memory_bytes_max - resident)
-        available = left if available is None else min(available, left)
+        free = max(0, memory_bytes_max - resident)
+        available = free if available is None else min(available, free)
     return Reading(disk_free(data_dir), available, resident)
 
 
 def disk_free(path: Path) -> int | None:
     """Returns the bytes available to this user on the file system of `path`."""
     try:
-        found = os.statvfs(path)
+        stats = os.statvfs(path)
     except OSError:
         return None
-    return found.f_bavail * found.f_frsize
+    return stats.f_bavail * stats.f_frsize
 
 
 def memory_available(root: Path = Path("/")) -> int | None:
-    known = (_of_system(root), cgroups.memory_available(root))
-    return min((left for left in known if left is not None), default=None)
+    estimates = (_system_available(root), cgroups.memory_available(root))
+    return min((free for free in estimates if free is not None), default=None)
 
 
 def memory_limit(root: Path = Path("/")) -> int:
@@ -42,11 +42,11 @@ def memory_limit(root: Path = Path("/")) -> int:
 
 
 def memory_resident(root: Path = Path("/")) -> int | None:
-    words = _text(root / "proc/self/statm").split()
-    return int(words[1]) * os.sysconf("SC_PAGE_SIZE") if len(words) > 1 else None
+    fields = _text(root / "proc/self/statm").split()
+    return int(fields[1]) * os.sysconf("SC_PAGE_SIZE") if len(fields) > 1 else None
 
 
-def _of_system(root: Path) -> int | None:
+def _system_available(root: Path) -> int | None:
     for line in _text(root / "proc/meminfo").splitlines():
         name, _, rest = line.partition(":")
         if name == "MemAvailable":

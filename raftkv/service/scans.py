@@ -114,15 +114,15 @@ async def scan(
         revision, table = machine().revision, machine().items
     else:  # One more row shows whether the range goes on.
         table = await table_at(machine, revision, start, end, limit + 1, fold)
-    found = Selection(revision, [], [], has_references=table.extra_bytes is not None)
-    keys, records, step = found.keys, found.records, KEYS_PER_STEP if fold is None else 1
+    selection = Selection(revision, [], [], has_references=table.extra_bytes is not None)
+    keys, records, step = selection.keys, selection.records, KEYS_PER_STEP if fold is None else 1
     with closing(table.view(start, end)) as view:
         while len(keys) < limit and (bytes_max is None or bytes_max > 0):
             if keys:
                 await pause()
             more_keys, more_records = view.read(min(step, limit - len(keys)), bytes_max)
             if not more_keys:
-                return found
+                return selection
             following: Key | None = more_keys[-1] + b"\0"
             if fold is not None and (prefix := fold(more_keys[0])) is not None:
                 more_keys, more_records, following = [prefix], [FOLDED], prefix_end(prefix)
@@ -130,12 +130,12 @@ async def scan(
             keys.extend(more_keys)
             records.extend(more_records)
             if view.is_over:
-                return found
+                return selection
             assert following is not None
             start = following
             if bytes_max is not None:
-                bytes_max -= sum(found.sizes(slice(-len(more_keys), None)))
-        return replace(found, following=start) if view.read(1)[0] else found
+                bytes_max -= sum(selection.sizes(slice(-len(more_keys), None)))
+        return replace(selection, following=start) if view.read(1)[0] else selection
 
 
 async def select(
@@ -153,8 +153,8 @@ async def select(
     if not query.limit:
         return Selection(revision or machine().revision, [], []), count
     limit = query.limit if query.takes_first_keys else ALL_KEYS
-    found = await scan(machine, start, end, pause=pause, revision=revision, limit=limit)
-    return found if query.takes_first_keys else await _filter_and_sort(query, found, rank), count
+    selection = await scan(machine, start, end, pause=pause, revision=revision, limit=limit)
+    return selection if query.takes_first_keys else await _filter_and_sort(query, selection, rank), count
 
 
 async def read_transaction(machine: Machine, command: Command) -> Applied:
@@ -164,7 +164,9 @@ async def read_transaction(machine: Machine, command: Command) -> Applied:
     copy.revision = machine.revision
     copy.open_history.set_level(machine.level, 0)
     with ExitStack() as stack:
-        views = [stack.enter_context(closing(machine.view(*each))) for each in _merged(_ranges_of(command))]
+        views = [
+            stack.enter_context(closing(machine.view(*each))) for each in _merged(_operation_ranges(command))
+        ]
         for view in views:
             while not view.is_over:
                 copy.items.extend(*view.read(KEYS_PER_STEP))
@@ -172,23 +174,23 @@ async def read_transaction(machine: Machine, command: Command) -> Applied:
     return Applied(index, await asyncio.to_thread(command.apply, copy, copy.revision))
 
 
-def _ranges_of(operation: Operation) -> Iterator[Range]:
+def _operation_ranges(operation: Operation) -> Iterator[Range]:
     match operation:
         case Get(key=key):
             yield key, key + b"\0"
         case GetRange(start=start, end=end):
             yield start, end
         case WithValues(command=command):
-            yield from _ranges_of(command)
+            yield from _operation_ranges(command)
         case Fenced(lock=lock, command=command):
             yield lock, prefix_end(lock)
-            yield from _ranges_of(command)
+            yield from _operation_ranges(command)
         case Transaction(compare=compares, success=success, failure=failure):
             yield from ((each.key, each.key + b"\0") for each in compares)
             if isinstance(operation, RangeTransaction):
                 yield from ((each.start, each.end) for each in operation.ranges)
             for each in (*success, *failure):
-                yield from _ranges_of(each)
+                yield from _operation_ranges(each)
         case _:
             raise AssertionError(f"{operation} is not a read")
 
@@ -206,13 +208,17 @@ def _merged(ranges: Iterable[Range]) -> list[Range]:
     return merged
 
 
-async def _filter_and_sort(query: GetRange, found: Selection, rank: Rank) -> Selection:
+async def _filter_and_sort(query: GetRange, selection: Selection, rank: Rank) -> Selection:
     async def run(work: Callable[[], T]) -> T:
         """Sorting a million keys takes a second."""
-        return work() if len(found.keys) <= KEYS_PER_STEP else await asyncio.to_thread(work)
+        return work() if len(selection.keys) <= KEYS_PER_STEP else await asyncio.to_thread(work)
 
-    rows = zip(found.keys, found.records, strict=True)
-    if query.order == "value" and found.has_references and await run(lambda: bool(references(found.records))):
+    rows = zip(selection.keys, selection.records, strict=True)
+    if (
+        query.order == "value"
+        and selection.has_references
+        and await run(lambda: bool(references(selection.records)))
+    ):
         by_key = msgspec.structs.replace(query, order="key", descending=False)
         unsorted = await run(partial(by_key.matching, rows))
         ranks = await rank([each for _, each in unsorted])
@@ -221,4 +227,4 @@ async def _filter_and_sort(query: GetRange, found: Selection, rank: Rank) -> Sel
     else:
         pairs = (await run(partial(query.matching, rows)))[: query.limit]
     keys, records = await run(lambda: ([key for key, _ in pairs], [each for _, each in pairs]))
-    return replace(found, keys=keys, records=records)
+    return replace(selection, keys=keys, records=records)

@@ -328,16 +328,16 @@ class _Waiter:
         if self.changed.done():
             return None
         try:
-            piece = self.feed.after(self.position)
+            batch = self.feed.after(self.position)
         except Compacted as error:
             self.fail(error)
             return None
-        self.position = piece.position
-        whole = self.feed.is_whole(piece.position)
-        if piece.message or (last and whole):
-            self.changed.set_result(bool(piece.message))
+        self.position = batch.position
+        caught_up = self.feed.is_whole(batch.position)
+        if batch.message or (last and caught_up):
+            self.changed.set_result(bool(batch.message))
             return None
-        return not whole
+        return not caught_up
 
     def progress(self, revision: int) -> None:
         pass

@@ -77,7 +77,7 @@ class Writes:
         self._name = name
         self._in_flight_max = in_flight_max
         self._bytes_in_flight_max = bytes_in_flight_max
-        self._answer_bytes_max = response_bytes_max
+        self._response_bytes_max = response_bytes_max
         self.etcd_response_bytes_max = max(response_bytes_max, min(bytes_in_flight_max, RESPONSE_BYTES_MAX))
         # Returns the check of forwarded writes against this node's tokens, which may be newer than the
         # follower's, or None if they need no token.
@@ -130,7 +130,7 @@ class Writes:
                 commands = list(takewhile(lambda each: not may_need_values(each), commands)) or commands[:1]
                 size_bytes = sum(command.size_bytes for command in commands)
                 if may_need_values(commands[0]):
-                    submit = partial(self._write_again, owner, forward)
+                    submit = partial(self._retry_write, owner, forward)
                     done = partial(self.cold.ended, Attempt(commands[0], done, _now() + timeout_s, submit))
             if self._throttle.applies(commands[0]):
                 done = partial(self._throttle.hold, done, _now() + timeout_s)
@@ -144,10 +144,10 @@ class Writes:
         if not new:
             keyed = commands[0].idempotency
             assert keyed is not None
-            known = self.keys.known_outcome(keyed)
-            if known is not None:
+            outcome = self.keys.known_outcome(keyed)
+            if outcome is not None:
                 if origin is None:
-                    done((known,))
+                    done((outcome,))
                 else:  # The follower reads results from the log, where the outcome is replayed.
                     self._consensus.propose_soon(_marked(commands[:1], origin), done, timeout_s=timeout_s)
                 return 1
@@ -198,15 +198,15 @@ class Writes:
                 size_bytes -= sum([command.size_bytes for command in commands[start:end]])
             start = end
 
-    def _write_again(self, owner: str, forward: bool, command: Command, done: Done, timeout_s: float) -> None:
+    def _retry_write(self, owner: str, forward: bool, command: Command, done: Done, timeout_s: float) -> None:
         size = command.size_bytes
         self.write_soon((command,), done, timeout_s=timeout_s, size_bytes=size, owner=owner, forward=forward)
 
     def _forward(self, command: Command, done: Done, timeout_s: float, size_bytes: int, owner: str) -> None:
         keyed = command.idempotency
-        known = None if keyed is None else self._consensus.machine.outcome(keyed)
-        if known is not None:
-            done((known,))
+        outcome = None if keyed is None else self._consensus.machine.outcome(keyed)
+        if outcome is not None:
+            done((outcome,))
             return
         if type(command) is not RenewLeases:
             self._free_slots(size_bytes)
@@ -261,7 +261,7 @@ class Writes:
         complete. `keys` are their idempotency keys. Raises if the first one is rejected."""
         try:
             count = self._admit(commands, size_bytes, owner, keyed=bool(keys))
-            count, response_bytes = self._answers_that_fit(commands[:count])
+            count, response_bytes = self._responses_that_fit(commands[:count])
             if count < len(commands):
                 commands = commands[:count]
                 keys = keys_of(commands)
@@ -276,24 +276,24 @@ class Writes:
             if keys and owner:
                 self.keys.charge(owner, keys, response_bytes)
         except RaftkvError as error:
-            told = self.keys.truthful(error, keys_of(commands[:1]))
-            if told is error:
+            reported = self.keys.truthful(error, keys_of(commands[:1]))
+            if reported is error:
                 raise
-            raise told from error
+            raise reported from error
         return count
 
     def check_response_size(self, command: Command, size_bytes: int) -> None:
         """Raises BadRequest if the command's result may not be that large. etcd has no such limit, so from
         level 5 on its transactions are bounded only by the memory for writes in flight."""
         etcds = type(command) is RangeTransaction and self._consensus.machine.level
-        most = self.etcd_response_bytes_max if etcds else self._answer_bytes_max
+        most = self.etcd_response_bytes_max if etcds else self._response_bytes_max
         if size_bytes > most:
             raise response_too_large(most)
 
-    def _answers_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
+    def _responses_that_fit(self, commands: Sequence[Command]) -> tuple[int, int]:
         """Returns how many leading commands have responses that fit together, and their size in bytes. The
         size is computed before anything is built. Raises BadRequest or Overloaded."""
-        most, total = self._answer_bytes_max, 0
+        most, total = self._response_bytes_max, 0
         for number, command in enumerate(commands):
             if type(command) is Put and not command.return_previous:  # the common case
                 continue
@@ -320,16 +320,16 @@ class Writes:
         if type(commands[0]) is RenewLeases:  # a lease that is renewed in time must survive an overload
             return 1
         free = self._free_slots(size_bytes)
-        taken = commands if len(commands) <= free else commands[:free]
+        admitted = commands if len(commands) <= free else commands[:free]
         if keyed and self.keys.has_no_room_for(owner):
-            taken = list(takewhile(lambda command: command.idempotency is None, taken))
-            if not taken:
+            admitted = list(takewhile(lambda command: command.idempotency is None, admitted))
+            if not admitted:
                 raise self.keys.refusal()
         capacity = self._capacity
         if not capacity.bounded:
-            return len(taken)
+            return len(admitted)
         machine = self._consensus.machine
-        count = capacity.fits(taken, machine, self.bytes_in_flight, size_bytes)
+        count = capacity.fits(admitted, machine, self.bytes_in_flight, size_bytes)
         if not count:
             if self.expects_room() and "disk" not in capacity.refusing(0):
                 raise Overloaded(
@@ -362,11 +362,12 @@ def _marked(commands: Sequence[Command], origin: Origin) -> Sequence[Command]:
     return [Forwarded(*origin, len(commands)), *commands]
 
 
-def not_leading(leadership: Leadership, name: str, why: Callable[[], str]) -> NoLeader | NotLeader:
-    """Returns the error for a write on the non-leader `name`. `why` explains a missing leader, or is ""."""
+def not_leading(leadership: Leadership, name: str, explain: Callable[[], str]) -> NoLeader | NotLeader:
+    """Returns the error for a write on the non-leader `name`. `explain` explains a missing leader, or is
+    ""."""
     leader, url = leadership.leader, leadership.leader_url
     if leader is None or url is None or leader == name:
-        reason = why() or "no leader is known to this node"
+        reason = explain() or "no leader is known to this node"
         return NoLeader(f"{reason}. This write was not applied; try again shortly")
     return NotLeader(f"{leader} is the leader; send writes to {url}", leader=leader, leader_url=url)
 
@@ -396,7 +397,7 @@ class _Group:
 class _Pending:
     """Writes that succeed or fail together. They are in flight until they complete or time out."""
 
-    __slots__ = ("_answer_bytes", "_count", "_done", "_keys", "_size_bytes", "_writes")
+    __slots__ = ("_count", "_done", "_keys", "_response_bytes", "_size_bytes", "_writes")
 
     def __init__(
         self,
@@ -411,7 +412,7 @@ class _Pending:
         self._keys = keys
         self._count = count
         self._size_bytes = size_bytes
-        self._answer_bytes = response_bytes
+        self._response_bytes = response_bytes
         self._done = done
         writes.in_flight += count
         writes.bytes_in_flight += size_bytes
@@ -431,6 +432,6 @@ class _Pending:
         writes = self._writes
         writes.in_flight -= self._count
         writes.bytes_in_flight -= self._size_bytes
-        writes.response_bytes_in_flight -= self._answer_bytes
+        writes.response_bytes_in_flight -= self._response_bytes
         if self._keys:
             writes.keys.end(self._keys)

@@ -1,8 +1,8 @@
 """A request body, which one handler reads as it arrives.
 
 The reader sets a size limit, and no more than that is buffered. Until the handler starts reading,
-backpressure stops the client after `AHEAD_BYTES_MAX`. A body that arrives too slowly closes the connection.
-Buffers are charged to a memory budget that all clients share (`raftkv/budget.py`).
+backpressure stops the client after `BUFFERED_BYTES_MAX`. A body that arrives too slowly closes the
+connection. Buffers are charged to a memory budget that all clients share (`raftkv/budget.py`).
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from raftkv.wire.parsing import quoted
 from raftkv.wire.problems import RequestTimeout
 from raftkv.wire.request_head import HEADER
 
-AHEAD_BYTES_MAX = 128 << 10
+BUFFERED_BYTES_MAX = 128 << 10
 LINE_BYTES_MAX = 4096  # for a chunk-size line or a trailer
 FREE_BYTES = 4096  # a body up to this size is not charged to the budget
 # How long a connection waits for its client before it counts as idle. Idle ones are evicted first.
-PATIENCE_S = 2.0
+EVICTION_GRACE_S = 2.0
 
 _CHUNK_SIZE = re.compile(rb"([0-9A-Fa-f]{1,15})(?:;[\t\x20-\x7e\x80-\xff]*)?")
 
@@ -43,7 +43,7 @@ class Chunks:
 
     def __init__(self) -> None:
         self.ended = False
-        self._left = 0  # bytes left in this chunk, including its CRLF
+        self._remaining = 0  # bytes left in this chunk, including its CRLF
         self._last = False  # the last chunk has arrived, and trailers follow
         self._kept = b""  # an incomplete line
 
@@ -53,14 +53,14 @@ class Chunks:
         pieces: list[bytes] = []
         at = 0
         while at < len(data) and not self.ended:
-            if self._left > 2:
-                piece = data[at : at + self._left - 2]
+            if self._remaining > 2:
+                piece = data[at : at + self._remaining - 2]
                 pieces.append(piece)
-                self._left -= len(piece)
+                self._remaining -= len(piece)
                 at += len(piece)
                 continue
             end = data.find(b"\r\n", at)
-            if end < 0 or (self._left and end > at):
+            if end < 0 or (self._remaining and end > at):
                 self._keep(data[at:])
                 return pieces, b""
             self._take_line(data[at:end])
@@ -68,13 +68,13 @@ class Chunks:
         return pieces, data[at:]
 
     def _keep(self, line: bytes) -> None:
-        if len(line) > LINE_BYTES_MAX or (self._left and not b"\r\n".startswith(line)):
+        if len(line) > LINE_BYTES_MAX or (self._remaining and not b"\r\n".startswith(line)):
             raise _broken(line)
         self._kept = line
 
     def _take_line(self, line: bytes) -> None:
-        if self._left:
-            self._left = 0
+        if self._remaining:
+            self._remaining = 0
         elif self._last:
             self.ended = not line
             if line and not HEADER.fullmatch(line):
@@ -83,10 +83,10 @@ class Chunks:
             size = _CHUNK_SIZE.fullmatch(line)
             if size is None:
                 raise _broken(line)
-            self._left = int(size[1], 16) + 2
-            self._last = self._left == 2
+            self._remaining = int(size[1], 16) + 2
+            self._last = self._remaining == 2
             if self._last:
-                self._left = 0
+                self._remaining = 0
 
 
 def _broken(line: bytes) -> BadRequest:
@@ -144,10 +144,10 @@ class Body:
         self.waits_since = inf
         self._part: Part | None = None
         self._chunks = Chunks() if length is None else None
-        self._left = length or 0
-        self._ahead: list[bytes] = []  # pieces that the reader has not taken yet
-        self._ahead_bytes = 0
-        self._taken = 0  # bytes that the reader has taken
+        self._remaining = length or 0
+        self._buffered: list[bytes] = []  # pieces that the reader has not taken yet
+        self._buffered_bytes = 0
+        self._consumed_bytes = 0  # bytes that the reader has taken
         self._skipped = False
         self.failed = False  # if so, the start of the next request is unknown
         self._failure: Exception | None = None
@@ -156,7 +156,7 @@ class Body:
         self._read: bytes | None = b"" if length == 0 else None
 
     @classmethod
-    def whole(cls, data: bytes, carrier: Carrier) -> Body:
+    def from_bytes(cls, data: bytes, carrier: Carrier) -> Body:
         """Wraps a body that has already been read."""
         body = cls(0, carrier)
         body._read = data
@@ -169,9 +169,9 @@ class Body:
         if self.ended:
             return data
         if self._chunks is None:
-            piece, rest = data[: self._left], data[self._left :]
-            self._left -= len(piece)
-            self.ended = not self._left
+            piece, rest = data[: self._remaining], data[self._remaining :]
+            self._remaining -= len(piece)
+            self.ended = not self._remaining
             pieces = [piece]
         else:
             try:
@@ -190,8 +190,8 @@ class Body:
 
     def _add(self, pieces: list[bytes]) -> None:
         if not self._skipped:
-            self._ahead += pieces
-            self._ahead_bytes += sum(map(len, pieces))
+            self._buffered += pieces
+            self._buffered_bytes += sum(map(len, pieces))
             self._account_memory()
             self._wake()
 
@@ -203,14 +203,14 @@ class Body:
     @property
     def is_full(self) -> bool:
         """Whether the reader must consume some bytes before more are accepted."""
-        return self._ahead_bytes > AHEAD_BYTES_MAX
+        return self._buffered_bytes > BUFFERED_BYTES_MAX
 
     def cut(self) -> None:
         """Handles EOF from the client, which fails an incomplete body."""
         self._client_ended = True
-        whole = "the chunk that ends it" if self.length is None else f"all of its {self.length} bytes"
-        came = self._taken + self._ahead_bytes
-        self.fail(BadRequest(f"body: it ends after {came} bytes, before {whole}, so it is incomplete"))
+        expected = "the chunk that ends it" if self.length is None else f"all of its {self.length} bytes"
+        received = self._consumed_bytes + self._buffered_bytes
+        self.fail(BadRequest(f"body: it ends after {received} bytes, before {expected}, so it is incomplete"))
 
     def fail(self, error: Exception) -> None:
         if not self.ended:
@@ -221,8 +221,8 @@ class Body:
     def skip(self) -> None:
         """Discards the rest of the body."""
         self._skipped = True
-        self._ahead.clear()
-        self._ahead_bytes = 0
+        self._buffered.clear()
+        self._buffered_bytes = 0
 
     def release(self) -> None:
         """Returns the body's memory to the budget when the request ends. The bytes are dropped at once,
@@ -240,7 +240,7 @@ class Body:
 
     def _account_memory(self) -> None:
         """Charges the buffered bytes to the budget, and rejects the body if they don't fit."""
-        size = self._ahead_bytes + self._kept
+        size = self._buffered_bytes + self._kept
         if self._part is None:
             if size <= FREE_BYTES:
                 return
@@ -260,12 +260,12 @@ class Body:
         """Fails the reader with `error`. Returns False if the reader already has the whole body."""
         if self._read is not None or self._skipped or self._failure is not None:
             return False
-        if self.ended and not self._ahead:
+        if self.ended and not self._buffered:
             return False
         self.failed = self.failed or not self.ended
         self.ended, self._failure = True, error
-        self._ahead.clear()
-        self._ahead_bytes = 0
+        self._buffered.clear()
+        self._buffered_bytes = 0
         self._wake()
         return True
 
@@ -292,7 +292,7 @@ class Body:
         if self.length is not None and self.length > limit:
             raise too_large(self.length)
 
-    def ask(self) -> None:
+    def send_continue(self) -> None:
         """Sends 100 Continue if the client waits for it. Call this before the response begins."""
         if self.is_awaited:
             self.awaits_continue = False
@@ -320,9 +320,9 @@ class Body:
             size += len(piece)
             parts.append(piece)
             if size > limit:
-                self._ahead[:0] = parts
-                self._ahead_bytes += size
-                self._taken -= size
+                self._buffered[:0] = parts
+                self._buffered_bytes += size
+                self._consumed_bytes -= size
                 self._kept = 0
                 return True
             self._kept = size
@@ -334,10 +334,10 @@ class Body:
         `stall_s`, BadRequest if it is malformed, and ConnectionResetError if the client has disconnected."""
         loop, limits = asyncio.get_running_loop(), self._carrier.server.limits
         deadline = loop.time() + limits.header_seconds_max
-        self.ask()
+        self.send_continue()
         while True:
             self.waits_since = inf
-            if self._ahead:
+            if self._buffered:
                 yield self._take()
             elif self._failure is not None:
                 raise self._failure
@@ -347,19 +347,19 @@ class Body:
                 self._waiter = loop.create_future()
                 self.waits_since = monotonic()
                 least, flag = limits.body_bytes_per_second_min, limits.flag("body_bytes_per_second_min")
-                left_s = deadline + self._taken / least - loop.time()
+                remaining_s = deadline + self._consumed_bytes / least - loop.time()
                 try:
-                    async with asyncio.timeout(min(left_s, stall_s)):
+                    async with asyncio.timeout(min(remaining_s, stall_s)):
                         await self._waiter
                 except TimeoutError:
                     slow, stalled = f"at less than {least} a second ({flag})", f"then none for {stall_s:g} s"
-                    how = slow if left_s < stall_s else stalled
-                    self.fail(RequestTimeout(f"body: {self._taken} bytes arrived, {how}"))
+                    reason = slow if remaining_s < stall_s else stalled
+                    self.fail(RequestTimeout(f"body: {self._consumed_bytes} bytes arrived, {reason}"))
 
     def _take(self) -> bytes:
-        piece = self._ahead[0] if len(self._ahead) == 1 else b"".join(self._ahead)
-        self._ahead.clear()
-        self._ahead_bytes = 0
-        self._taken += len(piece)
+        piece = self._buffered[0] if len(self._buffered) == 1 else b"".join(self._buffered)
+        self._buffered.clear()
+        self._buffered_bytes = 0
+        self._consumed_bytes += len(piece)
         self._carrier.resume_body()
         return piece

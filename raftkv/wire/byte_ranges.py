@@ -42,7 +42,7 @@ def parse_range(headers: Mapping[str, str]) -> ByteRange | None:
     match = _RANGE.fullmatch(headers.get("Range", ""))
     if match is None or not any(match.groups()):
         return None
-    first, last = (int(each) if each else None for each in match.groups())
+    first, last = (int(bound) if bound else None for bound in match.groups())
     if first is not None and last is not None and last < first:
         return None
     return ByteRange(first, last, headers.get("If-Range"))

@@ -70,8 +70,8 @@ class AllowedSites:
         address."""
         name = _name_in(host)
         last = name.rpartition(".")[2]
-        own = last == name or last.isdigit() or last in _PRIVATE or name in self._names
-        return own or self._any_host or name.startswith("[")
+        allowed = last == name or last.isdigit() or last in _PRIVATE or name in self._names
+        return allowed or self._any_host or name.startswith("[")
 
     def knows(self, host: str, headers: Mapping[str, str]) -> bool:
         """Returns True if `check` accepts these headers with any method."""
@@ -87,8 +87,8 @@ class AllowedSites:
         if origin is None:
             foreign = site in ("cross-site", "same-site") and method not in ("GET", "HEAD")
         else:
-            own = site == "same-origin" or origin in self.origins or self._is_own(origin, host)
-            foreign = not own
+            allowed = site == "same-origin" or origin in self.origins or self._is_own(origin, host)
+            foreign = not allowed
         if foreign:
             raise ForeignOrigin(
                 f"a web page from {origin or 'another site'} sent this request; only this node's own origin "
@@ -97,8 +97,8 @@ class AllowedSites:
             )
 
     def _is_own(self, origin: str, host: str) -> bool:
-        place = origin.partition("://")[2]
-        return place.lower() == host.lower() or _name_in(place) in self._names
+        authority = origin.partition("://")[2]
+        return authority.lower() == host.lower() or _name_in(authority) in self._names
 
 
 def _name_in(host: str) -> str:

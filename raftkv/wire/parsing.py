@@ -26,11 +26,11 @@ from raftkv.wire.byte_ranges import ByteRange, parse_range
 from raftkv.wire.problems import ConditionFailed
 from raftkv.wire.responses import NDJSON
 
-TooMuch = TypeVar("TooMuch", bound=LimitExceeded)
+LimitError = TypeVar("LimitError", bound=LimitExceeded)
 
 FORM = "application/x-www-form-urlencoded"
 
-SHOWN_MAX = 80  # characters of a rejected value that an error message quotes
+QUOTED_MAX = 80  # characters of a rejected value that an error message quotes
 
 
 # --- the request target ----------------------------------------------------------------------------------
@@ -104,8 +104,8 @@ def body_too_large(limits: Limits, size: int | None) -> BodyTooLarge:
 
 
 def over_limit(
-    kind: type[TooMuch], what: str, size: int | None, limits: Limits, name: str, unit: str = "bytes"
-) -> TooMuch:
+    kind: type[LimitError], what: str, size: int | None, limits: Limits, name: str, unit: str = "bytes"
+) -> LimitError:
     """Returns the error for exceeding the limit `name`. `size` is None if the full size is unknown."""
     most, flag = getattr(limits, name), limits.flag(name)
     has = f"more than {most}" if size is None else size
@@ -115,7 +115,7 @@ def over_limit(
 def quoted(value: bytes | str) -> str:
     """Quotes, escapes and truncates a rejected value for an error message."""
     text = value if isinstance(value, str) else value.decode("utf-8", "backslashreplace")
-    cut = text if len(text) <= SHOWN_MAX else text[:SHOWN_MAX] + "…"
+    cut = text if len(text) <= QUOTED_MAX else text[:QUOTED_MAX] + "…"
     return ascii(cut) if not cut.isprintable() or "'" in cut else f"'{cut}'"
 
 
@@ -206,11 +206,11 @@ def timeout_of(query: bytes | None, limits: Limits) -> float:
 
 
 def _parse_seconds(text: str, most: int) -> float | None:
-    seconds = _seconds_of(text)
+    seconds = _to_seconds(text)
     return seconds if 0 < seconds <= most else None
 
 
-def _seconds_of(text: str) -> float:
+def _to_seconds(text: str) -> float:
     """Returns -1 if `text` is not a duration."""
     match = _SECONDS.fullmatch(text)
     return -1.0 if match is None else float(match[1]) / (1000 if match[2] == "ms" else 1)
@@ -265,7 +265,7 @@ def ttl_ms_of(ttl: str | float, what: str) -> int:
 def wait_s_of(wait: str | float, what: str, limits: Limits) -> float:
     """Parses the longest time to wait into seconds. Zero means not to wait."""
     most = limits.timeout_seconds_max
-    seconds = _seconds_of(_written(wait))
+    seconds = _to_seconds(_written(wait))
     if not 0 <= seconds <= most:
         said = quoted(str(wait))
         raise BadRequest(f"{what}: must be a duration from 0 to {most}s, such as 30s, not {said}")
@@ -457,7 +457,7 @@ def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> Wr
         if if_match == "*":
             exists = True
         else:
-            revisions = _revisions_of(if_match)
+            revisions = _if_match_revisions(if_match)
     if revision is not None and revisions:
         if revisions != (revision,):
             raise BadRequest(
@@ -470,7 +470,7 @@ def write_conditions(headers: Mapping[str, str], query: Mapping[str, Any]) -> Wr
     return WriteConditions(Condition(revision, exists), revisions)
 
 
-def _revisions_of(if_match: str) -> tuple[int, ...]:
+def _if_match_revisions(if_match: str) -> tuple[int, ...]:
     """Returns the revisions in If-Match. Rejects weak tags, which never match (RFC 9110 §13.1.1), and tags
     that are not revisions."""
     revisions: list[int] = []
@@ -526,7 +526,7 @@ def read_conditions(headers: Mapping[str, str]) -> ReadConditions:
     byte_range = parse_range(headers) if "Range" in headers else None
     if if_match is None and if_none_match is None and byte_range is None:
         return NO_READ_CONDITIONS
-    match = None if if_match in (None, "*") else _revisions_of(if_match)
+    match = None if if_match in (None, "*") else _if_match_revisions(if_match)
     if if_none_match is None or if_none_match == "*":
         return ReadConditions(match, (), if_none_match is not None, byte_range)
     none_match = tuple(tag for _, tag in entity_tags("If-None-Match", if_none_match))

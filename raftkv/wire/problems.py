@@ -388,7 +388,7 @@ class Problem(msgspec.Struct, omit_defaults=True):
 def problem(error: RaftkvError, *, request_id: str, leader_url: str | None, write: bool) -> Problem:
     """Builds a problem document. If `write` is set, it always states the request's outcome."""
     row = status_of(error)
-    made = Problem(
+    body = Problem(
         type=f"/docs#{error.code}",
         title=row.title,
         status=row.status,
@@ -401,16 +401,16 @@ def problem(error: RaftkvError, *, request_id: str, leader_url: str | None, writ
         leader=leader_url,
     )
     if isinstance(error, LimitExceeded):
-        made.limit, made.size, made.flag = error.limit, error.size, error.flag
+        body.limit, body.size, body.flag = error.limit, error.size, error.flag
     if isinstance(error, ConditionFailed):
-        made.current = error.current
+        body.current = error.current
     if isinstance(error, Compacted):
-        made.oldest_revision = error.oldest_revision
+        body.oldest_revision = error.oldest_revision
     if isinstance(error, LockHeld | LockLost):
-        made.token = error.token
+        body.token = error.token
     if isinstance(error, LockHeld):
-        made.holder = error.holder
-    return made
+        body.holder = error.holder
+    return body
 
 
 def problem_headers(error: RaftkvError) -> tuple[tuple[str, str], ...]:

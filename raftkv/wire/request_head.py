@@ -53,16 +53,16 @@ REQUEST_LINE = re.compile(
     rb"((?:/v1/kv/([!-\"$->@-~]+)|[!-\"$->@-~]*)(?:\?([!-\"$-~]*))?)"
     rb" HTTP/1\.([01])\r\n"
 )
-_LINE_SO_FAR = re.compile(rb"[A-Z]+(?: [!-~]*(?: [!-~]*\r?)?)?")
+_PARTIAL_LINE = re.compile(rb"[A-Z]+(?: [!-~]*(?: [!-~]*\r?)?)?")
 _LINE = re.compile(rb"([!#$%&'*+.^_`|~0-9A-Za-z-]+) ([^ ]+)(?: (HTTP/[0-9]\.[0-9]))?")
 HEADER = re.compile(rb"[!#$%&'*+.^_`|~0-9A-Za-z-]+:[\t\x20-\x7e\x80-\xff]*")
 _HEADERS = re.compile(rb"(?:%b\r\n)*" % HEADER.pattern)
 _LENGTH = re.compile(rb"[0-9]{1,19}")
 
 # The end of a response head, which depends on the request's Connection header.
-GOES_ON = "\r\n"
+PERSISTENT = "\r\n"
 CLOSES = "Connection: close\r\n\r\n"
-KEPT_ALIVE = "Connection: keep-alive\r\n\r\n"  # HTTP/1.0 clients need this header
+KEEP_ALIVE = "Connection: keep-alive\r\n\r\n"  # HTTP/1.0 clients need this header
 
 
 class Head:
@@ -117,7 +117,7 @@ class Head:
         self.idempotency_key = or_none(lambda: idempotency_key_of(headers))
         self.plain = (
             refusal is None
-            and ending is GOES_ON
+            and ending is PERSISTENT
             and length is not None
             and not self.expects_continue
             and "Content-Encoding" not in headers
@@ -126,14 +126,14 @@ class Head:
 
     def under_key(self, key: str) -> Head:
         """Returns a copy with an idempotency key that the client did not send."""
-        made = copy(self)
-        made.headers = {**self.headers, "Idempotency-Key": key}
-        return made
+        head = copy(self)
+        head.headers = {**self.headers, "Idempotency-Key": key}
+        return head
 
     def without_token(self) -> Head:
-        made = copy(self)
-        made.headers = {name: value for name, value in self.headers.items() if name != "Authorization"}
-        return made
+        head = copy(self)
+        head.headers = {name: value for name, value in self.headers.items() if name != "Authorization"}
+        return head
 
 
 def or_none(parse: Callable[[], T]) -> T | None:
@@ -175,7 +175,7 @@ def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
     if not _HEADERS.fullmatch(lines):
         raise _malformed_header(lines)
     hosts: list[bytes] = []
-    about_body: list[tuple[bytes, bytes]] = []
+    framing_headers: list[tuple[bytes, bytes]] = []
     options: list[bytes] = []
     pairs: list[tuple[bytes, bytes]] = []
     for line in lines.split(b"\r\n")[:-1]:
@@ -184,22 +184,22 @@ def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
         if name == b"host":
             hosts.append(value)
         elif name == b"content-length" or name == b"transfer-encoding":
-            about_body.append((name, value))
+            framing_headers.append((name, value))
         elif name == b"connection":
             options.append(value)
         else:
             pairs.append((name, value))
-    count = len(hosts) + len(about_body) + len(options) + len(pairs)
+    count = len(hosts) + len(framing_headers) + len(options) + len(pairs)
     if count > limits.headers_max:
         raise over_limit(HeadersTooLarge, "the request has", count, limits, "headers_max", "headers")
     if len(hosts) != 1 and (hosts or not old_version):
         raise BadRequest(f"header Host: must be given once, not {len(hosts)} times")
-    length = _length_of(about_body) if about_body else 0
+    length = _body_length(framing_headers) if framing_headers else 0
     if length is None and old_version:
         raise BadRequest(
             "header Transfer-Encoding: not supported in HTTP/1.0; use Content-Length, or HTTP/1.1"
         )
-    ending = _ending(options, old_version=old_version) if options or old_version else GOES_ON
+    ending = _ending(options, old_version=old_version) if options or old_version else PERSISTENT
     headers: dict[str, str] = {}
     refusal: RaftkvError | None = None
     try:
@@ -226,10 +226,10 @@ def _malformed_header(lines: bytes) -> BadRequest:
     raise AssertionError("every line is one")
 
 
-def _length_of(about_body: list[tuple[bytes, bytes]]) -> int | None:
+def _body_length(framing_headers: list[tuple[bytes, bytes]]) -> int | None:
     """Returns the length of the body, or None if it is chunked."""
-    lengths = [value for name, value in about_body if name == b"content-length"]
-    codings = [value for name, value in about_body if name == b"transfer-encoding"]
+    lengths = [value for name, value in framing_headers if name == b"content-length"]
+    codings = [value for name, value in framing_headers if name == b"transfer-encoding"]
     if lengths and codings:
         raise BadRequest("headers Content-Length and Transfer-Encoding: cannot be combined")
     if codings:
@@ -246,10 +246,10 @@ def _length_of(about_body: list[tuple[bytes, bytes]]) -> int | None:
 
 
 def _ending(options: list[bytes], *, old_version: bool) -> str:
-    asked = {option.strip(b" \t") for option in b",".join(options).lower().split(b",")}
-    if b"close" in asked or (old_version and b"keep-alive" not in asked):
+    tokens = {option.strip(b" \t") for option in b",".join(options).lower().split(b",")}
+    if b"close" in tokens or (old_version and b"keep-alive" not in tokens):
         return CLOSES
-    return KEPT_ALIVE if old_version else GOES_ON
+    return KEEP_ALIVE if old_version else PERSISTENT
 
 
 # Placeholders for requests that could not be parsed.
@@ -266,7 +266,7 @@ def check_unfinished(data: bytes, limits: Limits) -> None:
     line = data if end < 0 else data[: end + 1]
     if len(line) > limits.request_line_bytes_max + len(b"\r\n"):
         raise over_limit(RequestLineTooLarge, "the request line has", None, limits, "request_line_bytes_max")
-    if not (_LINE_SO_FAR if end < 0 else REQUEST_LINE).fullmatch(line):
+    if not (_PARTIAL_LINE if end < 0 else REQUEST_LINE).fullmatch(line):
         raise _malformed_line(line.rstrip(b"\r\n"))
     if len(data) - len(line) > limits.header_bytes_max:
         raise over_limit(HeadersTooLarge, "the header lines have", None, limits, "header_bytes_max")
@@ -281,8 +281,8 @@ def _malformed_line(line: bytes) -> RaftkvError:
     if match is not None:
         method, target, version = match.groups()
         if version not in (b"HTTP/1.1", b"HTTP/1.0"):
-            said = "a request without a version" if version is None else version.decode()
-            return HttpVersionNotSupported(f"{said} is not supported; use HTTP/1.1 or HTTP/1.0")
+            description = "a request without a version" if version is None else version.decode()
+            return HttpVersionNotSupported(f"{description} is not supported; use HTTP/1.1 or HTTP/1.0")
         if not method.isalpha():
             return NotImplementedHere(
                 f"method {quoted(method)} is not implemented; allowed: GET, HEAD, PUT, POST, DELETE"

@@ -25,32 +25,32 @@ encode_json = msgspec.json.Encoder().encode
 
 def key_lists(keys: Iterable[bytes], name: str) -> dict[str, list[str]]:
     """Renders a list of keys. Any that are not UTF-8 go into a second list."""
-    made: dict[str, list[str]] = {name: []}
+    body: dict[str, list[str]] = {name: []}
     for key in keys:
         for kind, text in key_fields(key, name).items():
-            made.setdefault(kind, []).append(text)
-    return made
+            body.setdefault(kind, []).append(text)
+    return body
 
 
 def envelope(item: Item, *, keys_only: bool = False) -> dict[str, Any]:
     """Renders an item, with `value` if it is UTF-8 and `base64` otherwise. `keys_only` omits both. A large
     value has `size` and `sha256` instead. A cold one must have been resolved."""
-    made: dict[str, Any] = {**key_fields(item.key)}
+    body: dict[str, Any] = {**key_fields(item.key)}
     if item.reference is not None and not keys_only:
         assert item.reference.large, "the cold value was not resolved"
-        made["size"], made["sha256"] = item.reference.length, item.reference.digest.hex()
+        body["size"], body["sha256"] = item.reference.length, item.reference.digest.hex()
     elif not keys_only:
         try:
-            made["value"] = item.value.decode()
+            body["value"] = item.value.decode()
         except UnicodeDecodeError:
-            made["base64"] = base64.b64encode(item.value).decode()
-    made["content_type"] = item.content_type
-    made["create_revision"] = item.create_revision
-    made["mod_revision"] = item.mod_revision
-    made["version"] = item.version
+            body["base64"] = base64.b64encode(item.value).decode()
+    body["content_type"] = item.content_type
+    body["create_revision"] = item.create_revision
+    body["mod_revision"] = item.mod_revision
+    body["version"] = item.version
     if item.lease:
-        made["lease"] = f"{item.lease:x}"
-    return made
+        body["lease"] = f"{item.lease:x}"
+    return body
 
 
 def result_body(result: Result, *, prev: bool = False, keys_only: bool = False) -> dict[str, Any] | None:
@@ -58,20 +58,20 @@ def result_body(result: Result, *, prev: bool = False, keys_only: bool = False) 
     `keys_only` come from the request."""
     match result:
         case Written(revision=revision, previous=previous):
-            made: dict[str, Any] = {"revision": revision}
+            body: dict[str, Any] = {"revision": revision}
             if prev:
-                made["prev"] = None if previous is None else envelope(previous)
-            return made
+                body["prev"] = None if previous is None else envelope(previous)
+            return body
         case Deleted(revision=revision, deleted=deleted, previous=previous):
-            made = {"revision": revision, "deleted": deleted}
+            body = {"revision": revision, "deleted": deleted}
             if prev:
-                made["prev"] = None if previous is None else envelope(previous)
-            return made
+                body["prev"] = None if previous is None else envelope(previous)
+            return body
         case RangeDeleted(revision=revision, deleted=deleted, more=more, previous=items):
-            made = {"revision": revision, "deleted": deleted, "more": more}
+            body = {"revision": revision, "deleted": deleted, "more": more}
             if prev:
-                made["prevs"] = list(map(envelope, items))
-            return made
+                body["prevs"] = list(map(envelope, items))
+            return body
         case Got(item=item):
             return None if item is None else envelope(item)
         case GotRange(items=items, count=count):

@@ -59,7 +59,7 @@ log = logging.getLogger("raftkv.http")
 
 RECORD_BYTES_MAX = 4 << 10  # for a record that is queued behind other pipelined responses
 FOUND_BYTES_MAX = 1 << 20  # of records in one message
-TELL_S = 0.02  # between polls for state to send to the worker; changes are not signaled
+STATE_POLL_S = 0.02  # between polls for state to send to the worker; changes are not signaled
 COUNT_S = 1.0  # for a worker to report its metrics
 
 _decode = msgspec.msgpack.Decoder(FromWorker).decode
@@ -81,7 +81,7 @@ class Link:
         self._tokens_number = 0
         self._counts: dict[int, asyncio.Future[Counted]] = {}
         self._closing = self._lost = False
-        self._telling: asyncio.TimerHandle
+        self._state_timer: asyncio.TimerHandle
         self._paused = self._retired = False
         self._out: list[Message] = []  # to send before the responses
         self._written: list[tuple[int, list[int]]] = []
@@ -91,10 +91,10 @@ class Link:
         self._long: dict[str, deque[tuple[float, int, bytes]]] = {}  # large reads: see `_send_long`
         self._has_room = asyncio.Event()  # the worker has read what was sent
         self._has_room.set()
-        self._flush_is_due = False
-        self._following = Following(self._service.watches, server.followers, self._tell_next)
+        self._flush_scheduled = False
+        self._following = Following(self._service.watches, server.followers, self._send_events)
         server.connections.add(self)
-        self._tell_again()
+        self._poll_state()
 
     # --- requests from the worker -------------------------------------------------------------------
 
@@ -103,13 +103,13 @@ class Link:
             self.drop()
             return
         match _decode(payload):
-            case Requests() as asked:
-                self._asked(asked)
+            case Requests() as requests:
+                self._on_requests(requests)
             case PollWatches() as follow:
-                for wanted in follow.wanted:
-                    self._following.begin(wanted)
-            case LookUpToken() as who:
-                self._server.start(self._identify(who.authorization, who.address))
+                for poll in follow.wanted:
+                    self._following.begin(poll)
+            case LookUpToken() as lookup:
+                self._server.start(self._identify(lookup.authorization, lookup.address))
             case Denied() as denied:
                 error = denied.error.error()
                 self._server.admission.audit.denied(denied.who, denied.what, error, denied.request_id)
@@ -118,18 +118,18 @@ class Link:
                 if waiting is not None and not waiting.done():
                     waiting.set_result(counted)
 
-    def _asked(self, asked: Requests) -> None:
-        self._server.asked = asked.who
+    def _on_requests(self, requests: Requests) -> None:
+        self._server.last_client = requests.who
         guard = self._server.admission.guard
-        if guard is None or self._knows_tokens(asked.tokens):
-            self._carry_out(asked.writes, asked.reads)
+        if guard is None or self._knows_tokens(requests.tokens):
+            self._execute(requests.writes, requests.reads)
             return
-        for write in asked.writes:
+        for write in requests.writes:
             if self._is_still_permitted(guard, write, write[3]):
-                self._carry_out([write], [])
-        for read in asked.reads:
+                self._execute([write], [])
+        for read in requests.reads:
             if self._is_still_permitted(guard, read, Get(read[3])):
-                self._carry_out([], [read])
+                self._execute([], [read])
 
     def _is_still_permitted(self, guard: Guard, request: Write | Read, operation: Command | Get) -> bool:
         """Reauthorizes a request that the worker admitted with outdated tokens, and fails it if denied."""
@@ -140,10 +140,10 @@ class Link:
             return False
         return True
 
-    def _carry_out(self, writes: Sequence[Write], reads: Sequence[Read]) -> None:
+    def _execute(self, writes: Sequence[Write], reads: Sequence[Read]) -> None:
         """The writes must have consecutive numbers."""
-        for (timeout_s, caller, forward), some in groupby(writes, _same_terms):
-            group = list(some)
+        for (timeout_s, caller, forward), matching in groupby(writes, _same_terms):
+            group = list(matching)
             commands = [each[3] for each in group]
             self._service.writes.write_all(
                 commands,
@@ -195,22 +195,22 @@ class Link:
         except RaftkvError as error:
             done(error)
 
-    def _found(self) -> list[tuple[int, bytes | None]]:
+    def _read_records(self) -> list[tuple[int, bytes | None]]:
         """Looks up as many keys as fit in one message, at the revision that the message reports."""
         lookup = self._service.machine.lookup
         found: list[tuple[int, bytes | None]] = []
-        size = taken = 0
-        for number, timeout_s, caller, key, _, _, whole in self._reached:
-            taken += 1
+        size = count = 0
+        for number, timeout_s, caller, key, _, _, any_size in self._reached:
+            count += 1
             record = lookup(key)
             if record is not None and is_reference(record):
                 cached = self._service.resolver.cached(record, LONG_BYTES)
-                if cached is None and whole:
+                if cached is None and any_size:
                     self._server.start(self._send_cold(number, key, caller, timeout_s))
                     continue
                 record = cached or b""
             if record is not None:
-                if len(record) > RECORD_BYTES_MAX and not whole:
+                if len(record) > RECORD_BYTES_MAX and not any_size:
                     record = b""
                 elif len(record) > LONG_BYTES:
                     self._wait_for_turn(caller, (monotonic() + timeout_s, number, key))
@@ -219,14 +219,14 @@ class Link:
             found.append((number, record))
             if size > FOUND_BYTES_MAX:
                 break
-        del self._reached[:taken]
+        del self._reached[:count]
         return found
 
-    def _left(self, found: list[tuple[int, bytes | None]]) -> list[tuple[int, int]]:
+    def _lease_times(self, found: list[tuple[int, bytes | None]]) -> list[tuple[int, int]]:
         """Returns the remaining lease times for `Responses.left`."""
         leases = [(number, lease(record)) for number, record in found if record]
-        left = [(number, self._service.lease_left_ms(each)) for number, each in leases if each]
-        return [(number, left_ms) for number, left_ms in left if left_ms is not None]
+        lease_times = [(number, self._service.lease_left_ms(each)) for number, each in leases if each]
+        return [(number, remaining_ms) for number, remaining_ms in lease_times if remaining_ms is not None]
 
     def _wait_for_turn(self, caller: str, read: tuple[float, int, bytes]) -> None:
         if not self._long:
@@ -253,7 +253,7 @@ class Link:
             if monotonic() < until:
                 record = self._service.machine.lookup(key)
                 if record is None or not is_reference(record):
-                    self._send_found(number, record)
+                    self._send_record(number, record)
                 else:
                     self._server.start(self._send_cold(number, key, caller, until - monotonic()))
             else:
@@ -268,39 +268,39 @@ class Link:
             if self._service.has_long_value(key):
                 await self._server.pipeline.turns.take(caller)
             await self._has_room.wait()
-            self._send_found(number, await self._service.lookup(key, timeout_s))
+            self._send_record(number, await self._service.lookup(key, timeout_s))
         except RaftkvError as error:
             self._fail(number, error)
         except Exception:  # the edge: the worker's client gets a response in any case
             log.exception("internal_error read=cold")
             self._fail(number, InternalError("the read hit a bug; the node's log has the details"))
 
-    def _send_found(self, number: int, record: bytes | None) -> None:
+    def _send_record(self, number: int, record: bytes | None) -> None:
         found = [(number, record)]
-        self.send(Responses(self._service.machine.revision, [], [], [], found, self._left(found)))
+        self.send(Responses(self._service.machine.revision, [], [], [], found, self._lease_times(found)))
         self._flush()
 
     # --- watches -----------------------------------------------------------------------------------
 
-    def _tell_next(self, response: WatchEvents) -> None:
+    def _send_events(self, response: WatchEvents) -> None:
         """Sends large messages one at a time, so that they don't delay small responses."""
-        self.tell()  # the worker needs current tokens to authorize its watches
+        self.send_state()  # the worker needs current tokens to authorize its watches
         self.send(response)
         if len(response.message) > PIECE_BYTES:
             self._following.paused = True
-            asyncio.get_running_loop().call_soon(self._tell_watches_again)
+            asyncio.get_running_loop().call_soon(self._resume_watches)
 
-    def _tell_watches_again(self) -> None:
+    def _resume_watches(self) -> None:
         if not self._paused:
             self._following.resume()
 
     # --- state updates for the worker ---------------------------------------------------------------
 
-    def _tell_again(self) -> None:
-        self.tell()
-        self._telling = asyncio.get_running_loop().call_later(TELL_S, self._tell_again)
+    def _poll_state(self) -> None:
+        self.send_state()
+        self._state_timer = asyncio.get_running_loop().call_later(STATE_POLL_S, self._poll_state)
 
-    def tell(self) -> None:
+    def send_state(self) -> None:
         """Sends any change of leadership or tokens, and announces the node's shutdown."""
         if self._server.closing and not self._retired:
             self._retired = True
@@ -323,7 +323,7 @@ class Link:
             self.send(Tokens(self._tokens_number, list(keys), list(records)))
 
     def _knows_tokens(self, number: int) -> bool:
-        self.tell()
+        self.send_state()
         return number == self._tokens_number
 
     async def _identify(self, authorization: str, address: str) -> None:
@@ -335,7 +335,7 @@ class Link:
             caller = await guard.identify(authorization, timeout_s=timeout_s, address=address)
         except RaftkvError:
             return  # the node has already sent the client the error
-        self.tell()
+        self.send_state()
         expires_s = caller.expires_s if caller.origin is not None else None
         self.send(Known(authorization, caller.id, expires_s))
 
@@ -360,23 +360,25 @@ class Link:
         self._flush_soon()
 
     def _flush_soon(self) -> None:
-        if not self._flush_is_due:
-            self._flush_is_due = True
+        if not self._flush_scheduled:
+            self._flush_scheduled = True
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
         if self._lost:
             return
-        self.tell()
+        self.send_state()
         if self._written or self._results or self._failed or self._reached:
-            found = self._found() if self._reached and not self._paused else []
+            found = self._read_records() if self._reached and not self._paused else []
             revision = self._service.machine.revision
-            left = self._left(found)
-            self._out.append(Responses(revision, self._written, self._results, self._failed, found, left))
+            lease_times = self._lease_times(found)
+            self._out.append(
+                Responses(revision, self._written, self._results, self._failed, found, lease_times)
+            )
             self._written, self._results, self._failed = [], [], []
         out, self._out = self._out, []
         self._transport.write(b"".join([frame(MESSAGE, encode(message)) for message in out]))
-        self._flush_is_due = False
+        self._flush_scheduled = False
         if self._reached and not self._paused:
             self._flush_soon()
 
@@ -391,7 +393,7 @@ class Link:
         self._has_room.set()
         self._transport.resume_reading()
         # Let the node read the worker's new requests first.
-        asyncio.get_running_loop().call_soon(self._tell_watches_again)
+        asyncio.get_running_loop().call_soon(self._resume_watches)
         self._flush_soon()
 
     # --- as one of the server's connections --------------------------------------------------------
@@ -418,7 +420,7 @@ class Link:
         """Cleans up after a disconnect. The worker's writes continue, but their outcomes are discarded."""
         self._lost = True
         self._has_room.set()
-        self._telling.cancel()
+        self._state_timer.cancel()
         self._following.close()
         self._server.connections.discard(self)
         for waiting in [each for each in self._counts.values() if not each.done()]:

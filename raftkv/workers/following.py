@@ -15,7 +15,7 @@ from raftkv.errors import InternalError, RaftkvError
 from raftkv.rest.watch import Form
 from raftkv.service.feeds import Range
 from raftkv.service.watches import Watches
-from raftkv.workers.frames import Failure, Wanted, WatchEvents
+from raftkv.workers.frames import Failure, WatchEvents, WatchPoll
 
 log = logging.getLogger("raftkv.http")
 
@@ -30,8 +30,8 @@ class Following:
         self.watchers: set[WorkerWatcher] = set()
         self.held: list[WorkerWatcher] = []  # their turn came while it was paused
 
-    def begin(self, wanted: Wanted) -> None:
-        WorkerWatcher(self, *wanted)
+    def begin(self, poll: WatchPoll) -> None:
+        WorkerWatcher(self, *poll)
 
     def resume(self) -> None:
         self.paused = False
@@ -65,7 +65,7 @@ class WorkerWatcher:
             self._following.held.append(self)
             return None
         try:
-            piece = self.feed.after(self.position)
+            batch = self.feed.after(self.position)
         except RaftkvError as error:
             self.fail(error)
             return None
@@ -73,12 +73,12 @@ class WorkerWatcher:
             log.exception("watch_failed position=%d", self.position)
             self.fail(InternalError("internal error; see this node's log"))
             return None
-        self.position = piece.position
-        whole = self.feed.is_whole(piece.position)
-        if piece.message or (last and whole):
-            self._end(WatchEvents(self._number, piece.position, piece.message, last and whole))
+        self.position = batch.position
+        caught_up = self.feed.is_whole(batch.position)
+        if batch.message or (last and caught_up):
+            self._end(WatchEvents(self._number, batch.position, batch.message, last and caught_up))
             return None
-        return not whole
+        return not caught_up
 
     def progress(self, revision: int) -> None:
         if not self._following.paused:

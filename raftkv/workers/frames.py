@@ -70,29 +70,29 @@ class Frames:
     """Splits a byte stream into frames."""
 
     def __init__(self) -> None:
-        self._held = bytearray()
-        self._wanted = _HEAD.size  # bytes needed to complete the next frame
+        self._buffer = bytearray()
+        self._needed_bytes = _HEAD.size  # bytes needed to complete the next frame
 
     def take(self, data: bytes) -> list[tuple[int, bytes]]:
         """Returns the kind and payload of each frame that is now complete."""
-        held = self._held
-        if held:
-            held += data
-            if len(held) < self._wanted:
+        buffer = self._buffer
+        if buffer:
+            buffer += data
+            if len(buffer) < self._needed_bytes:
                 return []
-            data = bytes(held)
-            held.clear()
+            data = bytes(buffer)
+            buffer.clear()
         found: list[tuple[int, bytes]] = []
-        at, self._wanted = 0, _HEAD.size
+        at, self._needed_bytes = 0, _HEAD.size
         while len(data) - at >= _HEAD.size:
             length, kind = _HEAD.unpack_from(data, at)
             end = at + _HEAD.size + length
             if end > len(data):
-                self._wanted = end - at
+                self._needed_bytes = end - at
                 break
             found.append((kind, data[at + _HEAD.size : end]))
             at = end
-        held += data[at:]
+        buffer += data[at:]
         return found
 
 
@@ -132,7 +132,7 @@ Write = tuple[int, float, str, Command, bool]
 # (number, timeout in seconds, id of the caller's token, key, `max_staleness_ms` or None, stale, of any size)
 Read = tuple[int, float, str, bytes, int | None, bool, bool]
 # (number, ranges, form, position)
-Wanted = tuple[int, tuple[Range, ...], Form, int]
+WatchPoll = tuple[int, tuple[Range, ...], Form, int]
 
 
 class Requests(Message, frozen=True, gc=False, tag="a"):
@@ -149,7 +149,7 @@ class Requests(Message, frozen=True, gc=False, tag="a"):
 class PollWatches(Message, frozen=True, gc=False, tag="f"):
     """Requests the events after each position. The node responds with `WatchEvents` once there are some."""
 
-    wanted: list[Wanted]
+    wanted: list[WatchPoll]
 
 
 class LookUpToken(Message, frozen=True, gc=False, tag="w"):
@@ -270,9 +270,9 @@ class Failure(Message, frozen=True, gc=False):
 
     def error(self) -> RaftkvError:
         kind = _kinds(RaftkvError)[self.kind]
-        made = cast(RaftkvError, kind.__new__(kind, self.message))
-        made.__dict__.update(self.fields)
-        return made
+        error = cast(RaftkvError, kind.__new__(kind, self.message))
+        error.__dict__.update(self.fields)
+        return error
 
 
 def encode_result(result: Result) -> tuple[str, bytes]:
@@ -294,8 +294,8 @@ def _kinds(base: type[Any]) -> dict[str, type[Any]]:
     """Returns `base` and all of its subclasses, by name."""
     found = {base.__name__: base}
     derived: list[type[Any]] = base.__subclasses__()
-    for each in derived:
-        found |= _kinds(each)
+    for subclass in derived:
+        found |= _kinds(subclass)
     return found
 
 

@@ -116,7 +116,7 @@ class LentClient(asyncio.Protocol):
         self.transport = transport
         self._owner = owner
         self._stream = stream
-        self._taken = 0  # bytes received from the client
+        self._received_bytes = 0  # bytes received from the client
         self._sent = 0  # bytes of responses
         self._offered = -1
         self._paused = self._client_ended = False
@@ -131,7 +131,7 @@ class LentClient(asyncio.Protocol):
             self.pass_on(data)
 
     def pass_on(self, data: bytes) -> None:
-        self._taken += len(data)
+        self._received_bytes += len(data)
         self._stream.transport.write(data_frames(data))
 
     def eof_received(self) -> bool:
@@ -165,13 +165,13 @@ class LentClient(asyncio.Protocol):
         self._sent += len(data)
         self.transport.write(data)
 
-    def offered(self, taken: int) -> None:
-        self._offered = taken
+    def offered(self, received_bytes: int) -> None:
+        self._offered = received_bytes
         self._return()
 
     def _return(self) -> None:
         """Takes the connection back, unless the client has sent more meanwhile."""
-        if self._offered == self._taken and not self._paused and not self._client_ended:
+        if self._offered == self._received_bytes and not self._paused and not self._client_ended:
             self._stream.transport.write(frame(BACK))
             self._stream.release()
             self._owner.returned(self._sent)

@@ -25,8 +25,8 @@ class LentTransport(asyncio.Transport):
         self._client = client
         self._stream = stream
         self._server = server
-        self._taken = 0  # bytes received from the client
-        self._offered = 0  # `_taken` at the last offer
+        self._received_bytes = 0  # bytes received from the client
+        self._offered = 0  # `_received_bytes` at the last offer
         self._closing = False
         self.ended = False
         self._protocol: asyncio.Protocol = LentConnection(server)
@@ -36,7 +36,7 @@ class LentTransport(asyncio.Transport):
 
     def receive(self, data: bytes) -> None:
         if not self._closing:
-            self._taken += len(data)
+            self._received_bytes += len(data)
             counted = self._server.bytes_received
             self._protocol.data_received(data)
             self._server.bytes_received = counted  # the worker counts them
@@ -64,9 +64,9 @@ class LentTransport(asyncio.Transport):
 
     def offer(self) -> None:
         """Offers the connection back to the worker. Call this when no request is pending."""
-        if self._offered != self._taken and not self._closing:
-            self._offered = self._taken
-            self._stream.write(frame(IDLE, COUNT.pack(self._taken)))
+        if self._offered != self._received_bytes and not self._closing:
+            self._offered = self._received_bytes
+            self._stream.write(frame(IDLE, COUNT.pack(self._received_bytes)))
 
     def write(self, data: Any) -> None:
         if data and not self._closing:
@@ -133,8 +133,8 @@ class LentConnection(Connection):
         super().flush()
         self._offer()
 
-    def _go_on(self) -> None:
-        super()._go_on()
+    def _resume(self) -> None:
+        super()._resume()
         self._offer()
 
     def _leave_to(self, protocol: asyncio.Protocol) -> None:
@@ -158,5 +158,5 @@ class LentConnection(Connection):
         self._close()
 
     def _offer(self) -> None:
-        if self.state is READY and not self.unanswered and not self._held and self._stalled is None:
+        if self.state is READY and not self.unanswered and not self._unparsed and self._stalled is None:
             cast(LentTransport, self._transport).offer()

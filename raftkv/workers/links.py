@@ -20,7 +20,7 @@ from raftkv.workers.frames import Counted
 class Links:
     def __init__(self) -> None:
         self.processes: dict[Link, int] = {}  # each worker's process ID
-        self.heard: dict[Link, float] = {}  # the monotonic time of each worker's last report
+        self.last_report: dict[Link, float] = {}  # the monotonic time of each worker's last report
         self._counted: dict[Link, Counted] = {}  # each worker's last report
         self._requests: dict[tuple[str, str], RequestTimes] = {}  # totals of workers that exited
         self._counters: dict[tuple[str, ...], Sample] = {}  # the same, by name and labels
@@ -31,11 +31,11 @@ class Links:
 
     def add(self, link: Link, process: int) -> None:
         self.processes[link] = process
-        self.heard[link] = monotonic()
+        self.last_report[link] = monotonic()
         self._counted[link] = Counted(0, [], [], [])
 
     def remove(self, link: Link) -> None:
-        del self.processes[link], self.heard[link]
+        del self.processes[link], self.last_report[link]
         counted = self._counted.pop(link)
         for name, times in requests_of(counted).items():
             self._requests.setdefault(name, RequestTimes()).merge(times)
@@ -55,12 +55,12 @@ class Links:
                 causes.add(*cause)
             if counted is not None and link in self._counted:
                 self._counted[link] = counted
-                self.heard[link] = monotonic()
+                self.last_report[link] = monotonic()
 
     async def requests_in_flight(self, causes: Causes) -> int:
         """Returns the number of requests in flight in all workers. `causes` is passed to `gather`."""
         await self.gather(causes)
-        return int(sum(each.value for each in self.samples() if each.name == "http_requests_in_flight"))
+        return int(sum(sample.value for sample in self.samples() if sample.name == "http_requests_in_flight"))
 
     def requests(self) -> list[Requests]:
         return [self._requests, *map(requests_of, self._counted.values())]
@@ -79,18 +79,18 @@ def counted(number: int, requests: Requests, samples: Iterable[Sample], causes: 
             (route, method, dict(times.statuses), times.buckets, times.seconds)
             for (route, method), times in requests.items()
         ],
-        [(each.name, each.help, each.value, dict(each.labels), each.counter) for each in samples],
+        [(sample.name, sample.help, sample.value, dict(sample.labels), sample.counter) for sample in samples],
         causes.take(),
     )
 
 
 def requests_of(counted: Counted) -> dict[tuple[str, str], RequestTimes]:
-    made = {}
+    by_route = {}
     for route, method, statuses, buckets, seconds in counted.requests:
-        times = made[route, method] = RequestTimes()
+        times = by_route[route, method] = RequestTimes()
         times.statuses.update(statuses)
         times.buckets, times.seconds = buckets, seconds
-    return made
+    return by_route
 
 
 def samples_of(counted: Counted) -> Iterator[Sample]:

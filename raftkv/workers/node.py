@@ -52,7 +52,7 @@ from raftkv.workers.watches import HeldWatches
 
 _decode = msgspec.msgpack.Decoder(ToWorker).decode
 
-Found = Callable[[Record | RaftkvError | None], None]
+ReadDone = Callable[[Record | RaftkvError | None], None]
 
 
 class Node(asyncio.Protocol):
@@ -71,11 +71,11 @@ class Node(asyncio.Protocol):
         self.on_lost: Callable[[], None] = lambda: None
         self._stay = stay
         self._who = who
-        self._asked_in = 0  # the `stay` in which the unsent requests were queued
+        self._queued_in = 0  # the `stay` in which the unsent requests were queued
         self.tokens = 0  # the number of the newest `Tokens`
         self.left_ms: int | None = None  # time left on the lease of the key just read
-        self._writes_asked = 0
-        self._reads_asked = 0
+        self._last_write_number = 0
+        self._last_read_number = 0
         self._writes: list[Write] = []
         self._reads: list[Read] = []
         self._waiting: dict[int, Callable[[Any], None]] = {}  # writes have numbers above 0, reads below
@@ -103,34 +103,41 @@ class Node(asyncio.Protocol):
     def write(self, command: Command, done: Done, *, timeout_s: float, caller: str, forward: bool) -> None:
         """`done` is called once."""
         self._flush_soon()
-        number = self._writes_asked = self._writes_asked + 1
+        number = self._last_write_number = self._last_write_number + 1
         self._waiting[number] = done
         self._writes.append((number, timeout_s, caller, command, forward))
 
     def read(
-        self, key: bytes, freshness: Freshness, found: Found, *, timeout_s: float, caller: str, whole: bool
+        self,
+        key: bytes,
+        freshness: Freshness,
+        done: ReadDone,
+        *,
+        timeout_s: float,
+        caller: str,
+        any_size: bool,
     ) -> None:
-        """`found` is called once, with the key's record, None if there is none, or an error. The record is
-        empty if it is large and `whole` is False."""
+        """`done` is called once, with the key's record, None if there is none, or an error. The record is
+        empty if it is large and `any_size` is False."""
         self._flush_soon()
-        number = self._reads_asked = self._reads_asked - 1
-        self._waiting[number] = found
+        number = self._last_read_number = self._last_read_number - 1
+        self._waiting[number] = done
         stale = freshness.consistency == "stale"
-        self._reads.append((number, timeout_s, caller, key, freshness.max_staleness_ms, stale, whole))
+        self._reads.append((number, timeout_s, caller, key, freshness.max_staleness_ms, stale, any_size))
 
     def send(self, message: FromWorker) -> None:
         self._transport.write(frame(MESSAGE, encode(message)))
 
     def _flush_soon(self) -> None:
         if not self._writes and not self._reads:
-            self._asked_in = self._stay()
+            self._queued_in = self._stay()
             asyncio.get_running_loop().call_soon(self._flush)
 
     def _flush(self) -> None:
         """Sends the queued requests, unless the process was paused: their clients have retried elsewhere."""
         writes, reads = self._writes, self._reads
         self._writes, self._reads = [], []
-        if self._asked_in == self._stay():
+        if self._queued_in == self._stay():
             self.send(Requests(self.tokens, self._who(), writes, reads))
 
     # --- messages from the node --------------------------------------------------------------------
@@ -139,7 +146,7 @@ class Node(asyncio.Protocol):
         for _, payload in self._frames.take(data):
             match _decode(payload):
                 case Responses() as responded:
-                    self._answered(responded)
+                    self._on_responses(responded)
                 case WatchEvents() as response:
                     self.on_next(response)
                 case Leads() as leads:
@@ -147,8 +154,8 @@ class Node(asyncio.Protocol):
                     self.leadership = Leadership(
                         role, leads.term, leads.leader, leads.leader_url, leads.level
                     )
-                case Tokens() as told:
-                    self._take_tokens(told)
+                case Tokens() as message:
+                    self._take_tokens(message)
                 case Known() as known:
                     self.on_known(known)
                 case Count() as count:
@@ -158,7 +165,7 @@ class Node(asyncio.Protocol):
                 case Close():
                     self.on_close()
 
-    def _answered(self, responded: Responses) -> None:
+    def _on_responses(self, responded: Responses) -> None:
         self.machine.revision = responded.revision
         waiting = self._waiting
         results = {number: (kind, data, replayed) for number, kind, data, replayed in responded.results}
@@ -172,19 +179,19 @@ class Node(asyncio.Protocol):
         for first, count, failure in responded.failed:
             for number in range(first, first + count):
                 waiting.pop(number)(failure.error())
-        left = dict(responded.left)
+        lease_times = dict(responded.left)
         for number, record in responded.found:
-            self.left_ms = left.get(number)
+            self.left_ms = lease_times.get(number)
             waiting.pop(number)(record)
 
-    def _take_tokens(self, told: Tokens) -> None:
+    def _take_tokens(self, message: Tokens) -> None:
         """The table gets a new version, so that the guard notices."""
         machine = Machine()
         machine.revision = self.machine.revision
-        for key, record in zip(told.keys, told.records, strict=True):
+        for key, record in zip(message.keys, message.records, strict=True):
             machine.tokens.table.set(key, record)
         self.machine = machine
-        self.tokens = told.number
+        self.tokens = message.number
         self.ready.set()
 
 

@@ -97,8 +97,8 @@ def process_of(connection: socket.socket) -> int:
     """Returns the peer's process ID."""
     if sys.platform != "linux":
         raise NotImplementedError("`--workers` is refused here")
-    found = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
-    return int(_CREDENTIALS.unpack(found)[0])
+    credentials = connection.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, _CREDENTIALS.size)
+    return int(_CREDENTIALS.unpack(credentials)[0])
 
 
 async def open_worker_port(server: ApiServer, links: Links, is_worker: Callable[[int], bool]) -> bytes:

@@ -33,7 +33,7 @@ from raftkv.workers.port import open_worker_port
 log = logging.getLogger("raftkv.http")
 
 RESTART_S: Final = 1.0  # between two starts of the same worker, so that one that can't start costs little
-LOOK_S: Final = 5.0  # between liveness checks
+LIVENESS_CHECK_S: Final = 5.0  # between liveness checks
 HANGS_S: Final = AWAY_S  # after such a silence, a worker would reset all its connections anyway
 END_S: Final = 2.0  # for a worker to exit after its clients have their responses
 
@@ -64,7 +64,7 @@ class Workers:
         self._tasks: list[asyncio.Task[None]] = []
         self._address = b""
         self._closing = False
-        self._looking: asyncio.Task[None] | None = None
+        self._liveness_task: asyncio.Task[None] | None = None
 
     async def start(self, server: ApiServer, host: str, port: int) -> int:
         """Returns the port. Raises OSError if it can't be listened on."""
@@ -75,7 +75,7 @@ class Workers:
         loop = asyncio.get_running_loop()
         self._tasks = [loop.create_task(self._keep_running(number)) for number in range(self.count)]
         assert server.metrics.gather is not None
-        self._looking = loop.create_task(self._end_hanging(server.metrics.gather))
+        self._liveness_task = loop.create_task(self._end_hanging(server.metrics.gather))
         return int(self._sockets[0][0].getsockname()[1])
 
     def _samples(self) -> Iterable[Sample]:
@@ -125,13 +125,13 @@ class Workers:
         """Kills hung workers, to which the kernel would keep assigning connections. `gather` polls all
         workers."""
         while True:
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(LIVENESS_CHECK_S)
             await gather()
-            for link, heard_at in self._links.heard.items():
+            for link, reported_at in self._links.last_report.items():
                 process = self._processes.get(self._links.processes[link])
-                if process is not None and monotonic() - heard_at > HANGS_S:
+                if process is not None and monotonic() - reported_at > HANGS_S:
                     log.error("worker_hangs pid=%d", process.pid)
-                    self._links.heard[link] = monotonic()  # it takes a moment to exit
+                    self._links.last_report[link] = monotonic()  # it takes a moment to exit
                     with contextlib.suppress(ProcessLookupError):
                         process.kill()
 
@@ -145,8 +145,8 @@ class Workers:
     async def close(self) -> None:
         """Returns once all workers have exited."""
         self._closing = True
-        if self._looking is not None:
-            self._looking.cancel()
+        if self._liveness_task is not None:
+            self._liveness_task.cancel()
         for sockets in self._sockets:
             for each in sockets:
                 each.close()
@@ -160,11 +160,13 @@ class Workers:
 def listening_sockets(host: str, port: int, count: int) -> list[list[socket.socket]]:
     """Returns `count` lists of listening sockets, each with one socket per address of the host. Port 0 picks
     a free port. Raises OSError, including when another process listens there."""
-    found = socket.getaddrinfo(both_families(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
-    found = [each for each in found if _knows(each[0])] or found
+    addresses = socket.getaddrinfo(
+        both_families(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
+    )
+    addresses = [each for each in addresses if _knows(each[0])] or addresses
     made: list[list[socket.socket]] = [[] for _ in range(count)]
     with contextlib.ExitStack() as stack:
-        for family, _, _, _, address in dict.fromkeys(found):
+        for family, _, _, _, address in dict.fromkeys(addresses):
             for sockets in made:
                 each = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
                 each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)

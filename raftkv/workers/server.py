@@ -49,7 +49,7 @@ from raftkv.workers.watches import recheck_token
 
 log = logging.getLogger("raftkv.http")
 
-ASKED_MAX = 1024  # tokens that the node was asked about
+TOKEN_LOOKUPS_MAX = 1024  # tokens that the node was asked about
 
 
 class WorkerPipeline(Pipeline):
@@ -83,36 +83,36 @@ class WorkerPipeline(Pipeline):
         return super()._can_start(request, plan)
 
     def _read_barrier(self, request: Request, plan: Lookup) -> None:
-        self._fetch(request, whole=request.connection.is_next(request))
+        self._fetch(request, any_size=request.connection.is_next(request))
 
-    def _fetch(self, request: Request, *, whole: bool) -> None:
+    def _fetch(self, request: Request, *, any_size: bool) -> None:
         plan, caller = cast(Lookup, request.plan), request.caller.id or request.connection.who
         done = partial(self._fetched, request)
         self.server.node.read(
-            plan.key, plan.freshness, done, timeout_s=request.timeout_s, caller=caller, whole=whole
+            plan.key, plan.freshness, done, timeout_s=request.timeout_s, caller=caller, any_size=any_size
         )
 
-    def _fetched(self, request: Request, found: Record | RaftkvError | None) -> None:
+    def _fetched(self, request: Request, record: Record | RaftkvError | None) -> None:
         node = self.server.node
-        if isinstance(found, RaftkvError):
-            self.fail(request, found)
-        elif found != b"" and request.connection.is_next(request):
-            self._found(request, found)
+        if isinstance(record, RaftkvError):
+            self.fail(request, record)
+        elif record != b"" and request.connection.is_next(request):
+            self._found(request, record)
         elif request.connection.is_next(request):
-            self._fetch(request, whole=True)
+            self._fetch(request, any_size=True)
         else:
-            request.deferred = partial(self._use_or_fetch, found, node.machine.revision, node.left_ms)
+            request.deferred = partial(self._use_or_fetch, record, node.machine.revision, node.left_ms)
 
     def _use_or_fetch(
-        self, found: Record | None, revision: int, left_ms: int | None, request: Request
+        self, record: Record | None, revision: int, left_ms: int | None, request: Request
     ) -> None:
         """Fetches again if the record was too large to buffer here, or if the revision has changed."""
         node = self.server.node
-        if found != b"" and revision == node.machine.revision:
+        if record != b"" and revision == node.machine.revision:
             node.left_ms = left_ms
-            self._found(request, found)
+            self._found(request, record)
         else:
-            self._fetch(request, whole=True)
+            self._fetch(request, any_size=True)
 
 
 class WorkerConnection(Connection):
@@ -126,11 +126,11 @@ class WorkerConnection(Connection):
         return len(data) - at
 
     def _speak_http2(self, data: bytes) -> None:
-        if self._place is None:  # HTTP/2 was negotiated in the TLS handshake
+        if self._slot is None:  # HTTP/2 was negotiated in the TLS handshake
             self.who = address_of(self._transport)
             self.certificate = certificate_of(self._transport)
-            self._place = self.server.places.take(self.who, self)
-            if self._place is None:
+            self._slot = self.server.slots.take(self.who, self)
+            if self._slot is None:
                 self.abort()
                 return
         self._lend(data)
@@ -232,13 +232,13 @@ class WorkerServer(ApiServer):
         """`name` is the node's name. `options` are passed to `ApiServer`."""
         self.node = node
         self.streams = streams
-        self._asked: set[str] = set()
-        self._asked_with = 0  # the number of the `Tokens` that `_asked` applies to
+        self._looked_up: set[str] = set()
+        self._looked_up_with = 0  # the number of the `Tokens` that `_looked_up` applies to
         service = NodeService(node, name)
         super().__init__(service, audit=ForwardedAudit(node), **options)
         cast(WorkerPipeline, self.pipeline).server = self
         self._watches = service.held
-        node.on_known = self._known
+        node.on_known = self._on_token_known
         node.on_count = self._count
         node.on_retire = self.retire
         node.on_close = lambda: self.start_closing()
@@ -262,21 +262,21 @@ class WorkerServer(ApiServer):
     def look_up_token(self, request: Request) -> None:
         """Asks the node who owns this token, so that later requests with it can be served here."""
         authorization = self.admission.credentials(request.head, request.connection.certificate)
-        if self._asked_with != self.node.tokens or len(self._asked) >= ASKED_MAX:
-            self._asked_with = self.node.tokens
-            self._asked.clear()
-        if authorization is None or authorization in self._asked:
+        if self._looked_up_with != self.node.tokens or len(self._looked_up) >= TOKEN_LOOKUPS_MAX:
+            self._looked_up_with = self.node.tokens
+            self._looked_up.clear()
+        if authorization is None or authorization in self._looked_up:
             return
-        self._asked.add(authorization)
+        self._looked_up.add(authorization)
         self.node.send(LookUpToken(authorization, request.connection.who))
 
-    def _known(self, known: Known) -> None:
+    def _on_token_known(self, known: Known) -> None:
         guard = self.admission.guard
         if guard is not None:
             guard.trust(
                 known.authorization, known.caller, math.inf if known.expires_s is None else known.expires_s
             )
-        self._asked.discard(known.authorization)
+        self._looked_up.discard(known.authorization)
 
     # --- metrics -----------------------------------------------------------------------------------
 
@@ -288,7 +288,7 @@ class WorkerServer(ApiServer):
             for each in http_samples(self)
         ]
         # The node already counts each pending `PollWatches` request as a watch.
-        held = self._watches.count - len(self._watches.asked)
+        held = self._watches.count - len(self._watches.pending)
         samples.append(Sample("watches", "Watches on this node.", held, {}))
         samples += [each for each in tls_samples(self.security) if each.name == "tls_handshakes_refused"]
         help = "CPU time of the worker processes."
@@ -311,7 +311,7 @@ async def start_worker(
     Raises OSError if the node is already gone.
     """
     streams = NodeStreams(address)
-    node = Node(lambda: server.presence.stay(), lambda: server.asked or "")
+    node = Node(lambda: server.presence.stay(), lambda: server.last_client or "")
     server = WorkerServer(node, name, streams, **options)
     node.on_lost = lambda: on_lost(server)
     await connected(address, lambda: node)

@@ -14,9 +14,9 @@ from raftkv.access.caller import Caller
 from raftkv.access.guard import unknown_token
 from raftkv.api.admission import Admission
 from raftkv.rest.watch import Form
-from raftkv.service.feeds import BYTES_SENT_A_WORK, Range, Watcher
+from raftkv.service.feeds import BYTES_SENT_PER_WORK_UNIT, Range, Watcher
 from raftkv.service.watches import TURN_WORK
-from raftkv.workers.frames import PollWatches, Wanted, Watch, WatchEvents
+from raftkv.workers.frames import PollWatches, Watch, WatchEvents, WatchPoll
 
 
 class HeldFeed:
@@ -44,15 +44,15 @@ class HeldWatches:
     """`soon` is the same as for `Watches`."""
 
     def __init__(
-        self, ask: Callable[[PollWatches], None], soon: Callable[[Callable[[], None]], object]
+        self, send: Callable[[PollWatches], None], soon: Callable[[Callable[[], None]], object]
     ) -> None:
         self.count = 0
-        self.asked: dict[int, tuple[HeldFeed, int]] = {}  # pending requests, with the position of each
-        self._ask = ask
+        self.pending: dict[int, tuple[HeldFeed, int]] = {}  # pending requests, with the position of each
+        self._send = send
         self._soon = soon
         self._feeds: dict[tuple[tuple[Range, ...], Form], HeldFeed] = {}
-        self._questions = 0
-        self._wanted: list[Wanted] = []  # requests not yet sent
+        self._last_number = 0
+        self._unsent: list[WatchPoll] = []  # requests not yet sent
         self._due: deque[tuple[HeldFeed, int, WatchEvents, Watcher]] = deque()  # with the position it is for
         self._turning = False
 
@@ -75,9 +75,9 @@ class HeldWatches:
         position = watcher.position
         if position not in feed.waiting:
             feed.waiting[position] = {}
-            self._questions += 1
-            self.asked[self._questions] = feed, position
-            self._wanted.append((self._questions, feed.ranges, feed.form, position))
+            self._last_number += 1
+            self.pending[self._last_number] = feed, position
+            self._unsent.append((self._last_number, feed.ranges, feed.form, position))
             self._turn_soon()
         feed.waiting[position][watcher] = None
 
@@ -85,7 +85,7 @@ class HeldWatches:
         return watcher.position
 
     def responded(self, response: WatchEvents) -> None:
-        feed, position = self.asked.pop(response.number)
+        feed, position = self.pending.pop(response.number)
         self._due += [(feed, position, response, watcher) for watcher in feed.waiting.pop(position)]
         self._turn_soon()
 
@@ -99,7 +99,7 @@ class HeldWatches:
         work = 0
         while self._due and work < TURN_WORK:
             feed, position, response, watcher = self._due.popleft()
-            work += 1 + len(response.message) // BYTES_SENT_A_WORK
+            work += 1 + len(response.message) // BYTES_SENT_PER_WORK_UNIT
             if watcher.position != position:
                 continue  # it was paused and resumed, so it is queued twice
             feed.next = response
@@ -110,9 +110,9 @@ class HeldWatches:
             self._soon(self._turn)
             return
         self._turning = False
-        if self._wanted:
-            wanted, self._wanted = self._wanted, []
-            self._ask(PollWatches(wanted))
+        if self._unsent:
+            polls, self._unsent = self._unsent, []
+            self._send(PollWatches(polls))
 
 
 def recheck_token(admission: Admission, watch: Watch) -> Callable[[], None]:

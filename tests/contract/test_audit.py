@@ -175,7 +175,9 @@ async def test_keys_may_be_recorded_as_keyed_hashes(tmp_path: Path) -> None:
 async def test_what_can_not_be_recorded_is_refused(tmp_path: Path) -> None:
     """By each way to write. Reads, which are not recorded here, and the life of leases go on."""
     node = await start(tmp_path / "audit.log", recorded="writes", required=True)
-    node.api.admission.audit.file._tell = lambda failure: None  # its thread would clear the failure below
+    node.api.admission.audit.file._report_failure = lambda failure: (
+        None
+    )  # its thread would clear the failure below
     token = admin(node)
     assert (await node.http("POST", "/v1/leases", b'{"ttl": 60, "id": "beef"}', token.headers)).status == 201
     file, proposed = node.api.admission.audit.file, len(node.consensus.proposed)

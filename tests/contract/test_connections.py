@@ -377,7 +377,7 @@ async def test_a_request_may_come_in_any_pieces(node: Node, method: str, tasks: 
     for cut in range(1, len(data)):
         async with node.http.connect() as connection:
             connection.send(data[:cut])
-            while not any(each._held for each in node.api.connections):  # noqa: ASYNC110  # until that has come
+            while not any(each._unparsed for each in node.api.connections):  # noqa: ASYNC110  # until that has come
                 await asyncio.sleep(0)
             connection.send(data[cut:])
             assert (await connection.reply()).status == 200
@@ -707,7 +707,7 @@ async def test_what_follows_a_broken_body_is_no_request(node: Node, monkeypatch:
         (served,) = node.api.connections
         await until(lambda: served._body is not None and served._body.failed)
         connection.send(request("PUT", "/v1/kv/a", [], b"v"))
-        await until(lambda: served._held)
+        await until(lambda: served._unparsed)
         broken.set()
         assert (await connection.reply()).body == b"onetwo"
         assert await connection.closed()

@@ -275,8 +275,8 @@ async def test_a_long_head_shares_no_connection(follower: Node, known: bool) -> 
 
 
 async def test_few_batches_are_passed_on_at_once(follower: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    follower.api.pipeline.forwarder._connections._stream_places.most = 1
-    monkeypatch.setattr(connections, "PATIENCE_S", math.inf)  # or an idle batch gives way to the next
+    follower.api.pipeline.forwarder._connections._stream_slots.most = 1
+    monkeypatch.setattr(connections, "EVICTION_GRACE_S", math.inf)  # or an idle batch gives way to the next
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     line = b'{"key": "a", "value": "1"}\n'

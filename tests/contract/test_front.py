@@ -218,7 +218,7 @@ async def test_a_node_knows_who_asks_its_workers() -> None:
         node = await start_node(Limits(), fronted=fronted)
         for method in ("PUT", "GET"):
             assert (await node.http(method, "/v1/kv/a")).status in (200, 201)
-            assert node.api._last_asked() == "127.0.0.1"
+            assert node.api._take_last_client() == "127.0.0.1"
         await node.close()
 
 
@@ -413,13 +413,13 @@ async def test_a_front_that_hangs_is_replaced(
     answers: bool, node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Otherwise the kernel would go on giving it clients."""
-    monkeypatch.setattr(processes, "LOOK_S", 0)
+    monkeypatch.setattr(processes, "LIVENESS_CHECK_S", 0)
     process = await asyncio.create_subprocess_exec("sleep", "60")
     fronts = Workers(1, lambda address, sockets: b"")
     fronts._processes[process.pid] = process
     (link,) = [each for each in node.api.connections if isinstance(each, Link)]
     fronts._links.add(link, process.pid)
-    fronts._links.heard[link] = -math.inf
+    fronts._links.last_report[link] = -math.inf
     looks = 0
 
     async def gather() -> None:

@@ -299,7 +299,7 @@ async def served_by(node: Node) -> Http2Connection:
 async def test_what_begins_and_does_not_end_is_cut_off(node: Node, client: Client, begun: bytes) -> None:
     served = await served_by(node)
     client.writer.write(begun)
-    await until(lambda: bool(served._held or served._block_of))
+    await until(lambda: bool(served._unparsed or served._block_stream))
     served.check_timeouts(monotonic() + 5)
     assert not served._closed
     served.check_timeouts(monotonic() + LATE)

@@ -150,13 +150,15 @@ def test_any_frames_in_any_order_leave_a_connection_that_goes_on_or_ends(
                 step = frames.header_frames(newest, encoder.encode(head), ends=ends)
             if isinstance(step, bytes):
                 for at in range(0, len(step), size):
-                    if served._behind:  # it has paused reading, so a real transport would deliver nothing
+                    if (
+                        served._has_backlog
+                    ):  # it has paused reading, so a real transport would deliver nothing
                         await asyncio.sleep(0)
-                    if not world.wire.is_closing() and not served._behind:
+                    if not world.wire.is_closing() and not served._has_backlog:
                         served.data_received(step[at : at + size])
             else:
                 await happen(world, served, step)
-            assert len(served._held) <= HEAD_BYTES + frames.PAYLOAD_BYTES_MAX + size
+            assert len(served._unparsed) <= HEAD_BYTES + frames.PAYLOAD_BYTES_MAX + size
             assert len(served._streams) <= STREAMS_MAX
             unread = sum(sum(map(len, stream._incoming)) for stream in served._streams.values())
             assert unread <= CLIENT_ROOM_BYTES

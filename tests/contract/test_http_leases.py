@@ -268,7 +268,7 @@ async def test_writes_for_which_all_nodes_look_at_many_keys_take_turns(
     """A batch of 256 lines for the holder of a lock with 10,000 keys kept all nodes for seconds."""
     http = node.http
     monkeypatch.setattr(calls, "RANGE_KEYS_LONG", 2)
-    monkeypatch.setattr(calls, "SECONDS_A_KEY", 1)
+    monkeypatch.setattr(calls, "SECONDS_PER_KEY", 1)
     kept: list[float] = []
     monkeypatch.setattr(node.api.pipeline.turns, "keep", kept.append)
     monkeypatch.setattr(node.api.pipeline.turns, "spent", lambda caller, seconds: None)

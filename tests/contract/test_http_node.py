@@ -460,7 +460,7 @@ async def test_lines_that_arrive_together_share_one_timeout(node: Node) -> None:
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, exports_max=1)])
 async def test_exports_beyond_the_bound_are_refused(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "PATIENCE_S", math.inf)  # or a slow export gives way to the next
+    monkeypatch.setattr(connections, "EVICTION_GRACE_S", math.inf)  # or a slow export gives way to the next
     for number in range(6000):
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"x" * 5000))
     async with node.http.connect() as connection:
@@ -512,7 +512,7 @@ async def test_headers_that_drip_are_cut_off_by_the_deadline_of_their_first_byte
     async with node.http.connect() as connection:
         began = loop.time()
         connection.send(b"P")
-        await until(lambda: any(each._held for each in node.api.connections))
+        await until(lambda: any(each._unparsed for each in node.api.connections))
         reply = asyncio.create_task(connection.reply())
         for byte in b"UT /v1/kv/a HTTP/1.1\r\nHost: a-host-with-a-long-name":
             connection.send(bytes([byte]))

@@ -207,7 +207,7 @@ async def test_a_client_that_can_keep_its_place_leaves_a_node_that_is_cut_off(
     await acquiring(node, 1)
     second = await waiting(node, 4, ttl_ms=ttl_ms, repeats=True)
     monkeypatch.setattr(watches, "STALE_S", 0)
-    monkeypatch.setattr(locks, "PATIENCE_S", 0)
+    monkeypatch.setattr(locks, "UNAVAILABLE_GRACE_S", 0)
     node.consensus.read_error = node.consensus.propose_error = NoLeader("no leader is known")
     await until(second.done)
     assert (type(second.exception()), queue(node)) == (NoLeader, [b"jobs/1", b"jobs/4"])

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from dataclasses import dataclass
 
-from raftkv.access.secret import COST_OF_RANDOM, hashed, new_token, split
+from raftkv.access.secret import RANDOM_SECRET_COST, hashed, new_token, split
 from raftkv.kv.operations import CreateToken, RevokeToken
 from raftkv.kv.operations.tokens import TokenCreated, TokenRevoked
 from raftkv.kv.tokens import Grant, Token
@@ -36,8 +36,8 @@ def make(*grants: tuple[str, bytes], rate: int = 0, expires_ms: int = 0, name: s
         name,
         tuple(Grant(role, prefix) for role, prefix in grants),
         salt,
-        hashed(parts[1], salt, COST_OF_RANDOM),
-        COST_OF_RANDOM,
+        hashed(parts[1], salt, RANDOM_SECRET_COST),
+        RANDOM_SECRET_COST,
         int(time.time() * 1000),
         expires_ms,
         rate,

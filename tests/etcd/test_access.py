@@ -282,7 +282,7 @@ async def test_watches_take_up_places_as_connections_do() -> None:
             refused.append((await stream.read()).canceled)
         assert refused == [False] * 2 * WATCHES_PER_SLOT + [True]  # the stream's connection has one
         stream.cancel()
-        while node.api.places.taken > 1:  # noqa: ASYNC110  # it tells nobody
+        while node.api.slots.taken > 1:  # noqa: ASYNC110  # it tells nobody
             await asyncio.sleep(0.001)
     await caller.close()
     await node.api.close()

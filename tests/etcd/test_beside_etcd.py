@@ -88,7 +88,7 @@ async def test_users_and_permissions_behave_as_in_etcd(
     both: tuple[Caller, Caller], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Random callers manage users and roles, switch authentication on and off, and use keys."""
-    monkeypatch.setattr(secret, "COST", secret.COST_OF_RANDOM)
+    monkeypatch.setattr(secret, "COST", secret.RANDOM_SECRET_COST)
     monkeypatch.setattr(secret, "BCRYPT_COST", 4)
     random = Random(0)
     keys, access = Requests(random), AccessRequests(random)

@@ -39,7 +39,7 @@ ANONYMOUS = (Code.INVALID_ARGUMENT, errors.NO_USER)
 
 @pytest.fixture(autouse=True)
 def fast_passwords(monkeypatch):
-    monkeypatch.setattr(secret, "COST", secret.COST_OF_RANDOM)
+    monkeypatch.setattr(secret, "COST", secret.RANDOM_SECRET_COST)
     monkeypatch.setattr(secret, "BCRYPT_COST", 4)
 
 

@@ -13,12 +13,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from raftkv.access import guard as guards
-from raftkv.access.audit import DENIALS_A_SECOND, Audit
+from raftkv.access.audit import DENIALS_PER_SECOND, Audit
 from raftkv.access.bootstrap import make_first_token
 from raftkv.access.caller import ANYONE, Bucket, Caller
 from raftkv.access.guard import Guard, Hasher, Unverified
 from raftkv.access.redaction import REDACTED, Redacting, redacted
-from raftkv.access.secret import COST, COST_OF_RANDOM, hashed, is_secret_of, new_token, split
+from raftkv.access.secret import COST, RANDOM_SECRET_COST, hashed, is_secret_of, new_token, split
 from raftkv.errors import Forbidden, NoLeader, Overloaded, RateLimited, Unauthenticated
 from raftkv.kv.machine import Machine
 from raftkv.kv.operations import Command, CreateToken, DeleteRole, Get, RevokeToken, SetRole, Transaction
@@ -338,8 +338,8 @@ async def test_a_token_under_the_same_id_with_another_secret_is_another(world: W
                 "n",
                 made.record.grants,
                 salt,
-                hashed(b"y" * 40, salt, COST_OF_RANDOM),
-                COST_OF_RANDOM,
+                hashed(b"y" * 40, salt, RANDOM_SECRET_COST),
+                RANDOM_SECRET_COST,
                 0,
             )
         )
@@ -427,7 +427,7 @@ async def test_what_waits_and_what_is_remembered_is_bounded(
     assert len(world.guard._wrong) == 10
     assert world.guard.caller(bearer(made))
 
-    world.hasher._places.most = 5
+    world.hasher._slots.most = 5
     outcomes = await asyncio.gather(
         *(world.guard.identify(f"Bearer rkv_{made.record.id}_{n:041d}", timeout_s=60) for n in range(20)),
         return_exceptions=True,
@@ -507,11 +507,11 @@ async def test_the_first_token_is_made_once_whoever_leads(monkeypatch: pytest.Mo
 
     asked = 0
 
-    async def ask_to_lead() -> None:
+    async def request_leadership() -> None:
         nonlocal asked
         asked += 1
 
-    monkeypatch.setattr("raftkv.access.bootstrap.LOOK_S", 0.001)
+    monkeypatch.setattr("raftkv.access.bootstrap.POLL_S", 0.001)
     leads = iter([False] * 50 + [True])
 
     async def make_it(
@@ -525,7 +525,7 @@ async def test_the_first_token_is_made_once_whoever_leads(monkeypatch: pytest.Mo
                 machine=lambda: machine,
                 leads=leading,
                 propose=proposing,
-                ask_to_lead=ask_to_lead,
+                request_leadership=request_leadership,
                 audit=Audit(),
             )
         hasher.close()
@@ -555,14 +555,14 @@ def test_denials_are_written_at_a_bounded_rate_for_each_caller(caplog: pytest.Lo
 
     for _ in range(100):
         audit.denied("-", "GET /v1/kv/{key}", Forbidden("x"), "r")
-    assert len(caplog.records) == DENIALS_A_SECOND
+    assert len(caplog.records) == DENIALS_PER_SECOND
     audit.denied("id:n", "GET /v1/kv/{key}", Unauthenticated("x", presented=True), "r-1")
     assert last() == (
         'denied who=id:n what="GET /v1/kv/{key}" code=unauthenticated request_id=r-1 suppressed=0'
     )
     now = 6.0
     audit.denied("-", "GET /v1/kv/{key}", Forbidden("x"), "r-2")
-    assert last().endswith(f"request_id=r-2 suppressed={100 - DENIALS_A_SECOND}")
+    assert last().endswith(f"request_id=r-2 suppressed={100 - DENIALS_PER_SECOND}")
     assert audit.denials == {"forbidden": 101, "unauthenticated": 1}
 
 
@@ -623,7 +623,7 @@ def test_other_lines_are_left_as_they_are() -> None:
 
 async def test_an_attempt_after_a_wrong_secret_runs_even_if_the_timer_fires_early(monkeypatch) -> None:
     loop, hasher, record = asyncio.get_running_loop(), Hasher(), make().record
-    monkeypatch.setattr("raftkv.access.guard.REST", 1e12)
+    monkeypatch.setattr("raftkv.access.guard.PENALTY_FACTOR", 1e12)
     timers = []
 
     def call_later(seconds, callback):

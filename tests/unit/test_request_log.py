@@ -14,7 +14,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.telemetry.request_log import LINES_A_SECOND, Ended, RequestLog
+from raftkv.api.telemetry.request_log import LINES_PER_SECOND, Ended, RequestLog
 from raftkv.api.telemetry.trace import TraceContext, trace_context
 from raftkv.config.load import load
 from raftkv.config.settings import SETTING_BY_NAME
@@ -118,10 +118,10 @@ def test_a_storm_of_failures_is_counted_and_not_written(caplog: pytest.LogCaptur
     requests = RequestLog(clock=lambda: now)
     for _ in range(1000):
         requests.ended(ended(503))
-    assert len(caplog.messages) == LINES_A_SECOND
+    assert len(caplog.messages) == LINES_PER_SECOND
     now = 101.0
     requests.ended(ended(503))
-    assert caplog.messages[-1].endswith(f"left_out={1000 - LINES_A_SECOND}")
+    assert caplog.messages[-1].endswith(f"left_out={1000 - LINES_PER_SECOND}")
 
 
 def test_nothing_is_observed_where_nothing_is_asked_for() -> None:

@@ -58,10 +58,10 @@ WAITING = ("take_lock", "campaign", "lock")
 
 # The timeout and the retry interval for revoking a lease that a client has abandoned.
 END_LEASE_S = 5.0
-END_LEASE_AGAIN_S = 0.2
+END_LEASE_RETRY_S = 0.2
 
 
-class MadeKey:
+class GeneratedKey:
     """An idempotency key for a write that came without one. Call `done` when the write is over."""
 
     __slots__ = ("_number", "_numbers", "text")
@@ -75,7 +75,7 @@ class MadeKey:
         self._numbers.done(self._number)
 
 
-class KeyMaker:
+class KeyGenerator:
     """Generates keys of the form `<client>/<n>`. The store keeps one window of outcomes per client id. The
     ids are random for each process, and there are only as many as the writes in flight need."""
 
@@ -84,13 +84,13 @@ class KeyMaker:
         self._prefix = f"via-{safe}-{secrets.token_hex(8)}"
         self._clients: dict[str, KeyNumbers] = {}
 
-    def make(self) -> MadeKey:
+    def make(self) -> GeneratedKey:
         for client, numbers in self._clients.items():
             if numbers.free():
-                return MadeKey(client, numbers)
+                return GeneratedKey(client, numbers)
         client = f"{self._prefix}-{len(self._clients)}"
         numbers = self._clients[client] = KeyNumbers()
-        return MadeKey(client, numbers)
+        return GeneratedKey(client, numbers)
 
 
 class Forwarder:
@@ -106,7 +106,7 @@ class Forwarder:
         self._service = service
         self._limits = limits
         self._credentials = credentials
-        self._keys = KeyMaker(service.name)
+        self._keys = KeyGenerator(service.name)
         self._random = Random()
         self._connections = LeaderConnections(self._tls, lambda: service.leadership.leader_url)
         self.sent: Counter[str] = Counter()  # requests to leaders since the start, by method
@@ -125,7 +125,9 @@ class Forwarder:
         key = self._keys.make() if _takes_key(request) and "Idempotency-Key" not in request.headers else None
         if key is not None:
             request.head = request.head.under_key(key.text)
-        work = self._see_through(request, body, shared, asyncio.get_running_loop().time() + request.timeout_s)
+        work = self._retry_until_settled(
+            request, body, shared, asyncio.get_running_loop().time() + request.timeout_s
+        )
         began = monotonic()
         try:
             return await (self._while_awaited(request, work) if _waits(request) else work)
@@ -142,14 +144,14 @@ class Forwarder:
         client can't return to the request's lease, revokes it at the leader. The leader can't do that itself,
         because this node may retry after a lost connection."""
         loop = asyncio.get_running_loop()
-        response, left = loop.create_task(work), loop.create_task(request.body.abandonment())
+        response, abandoned = loop.create_task(work), loop.create_task(request.body.abandonment())
         try:
-            await asyncio.wait((response, left), return_when=asyncio.FIRST_COMPLETED)
+            await asyncio.wait((response, abandoned), return_when=asyncio.FIRST_COMPLETED)
             if response.done():
                 return response.result()
         finally:
             response.cancel()
-            left.cancel()
+            abandoned.cancel()
         if request.lease:
             await self._end_lease(request)
         raise ConnectionResetError("the client is gone")
@@ -164,12 +166,12 @@ class Forwarder:
             self.sent["DELETE"] += 1
             with suppress(NoResponse):
                 caller = current.connection.who
-                asked = self._connections.send(
+                pending = self._connections.send(
                     url, request, deadline, caller=caller, shared=False, fresh=False
                 )
-                if (await asked).status == 200:
+                if (await pending).status == 200:
                     return
-            await asyncio.sleep(END_LEASE_AGAIN_S)  # the leader may not have granted the lease yet
+            await asyncio.sleep(END_LEASE_RETRY_S)  # the leader may not have granted the lease yet
 
     def _body_bound(self, request: Request) -> tuple[int, TooLarge]:
         """Returns the same body limit as the route's handler uses."""
@@ -178,7 +180,7 @@ class Forwarder:
             return limits.value_bytes_max, partial(value_too_large, limits)
         return limits.body_bytes_max, partial(body_too_large, limits)
 
-    async def _see_through(
+    async def _retry_until_settled(
         self, request: Request, body: bytes, shared: bool, deadline: float
     ) -> Response | Streamed:
         """Retries the request until it gets a final response or the deadline passes."""
@@ -271,9 +273,9 @@ class Forwarder:
             f"Host: {urlsplit(url).netloc}",
             length,
         ]
-        shown = request.admission.credentials(request.head, request.connection.certificate)
-        if shown is not None:
-            lines.append(f"Authorization: {shown}")
+        credentials = request.admission.credentials(request.head, request.connection.certificate)
+        if credentials is not None:
+            lines.append(f"Authorization: {credentials}")
         lines += [f"{name}: {headers[name]}" for name in HEADERS_PASSED if name in headers]
         trace = trace or trace_context(headers)
         if trace is not None:

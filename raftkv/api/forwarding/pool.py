@@ -40,7 +40,7 @@ SINGLE_MAX = 96  # for other requests; any more wait for a slot
 WAITING_MAX = 96  # for lock waiters, so that they don't block other requests
 STREAMS_MAX = 64  # for batches; any more are rejected, since a batch may take hours
 SHARED_REQUESTS = 64  # in flight on one connection before another is opened; the leader's limit too
-LOOK_S = 0.05  # between checks of deadlines; a timer for each request would double its cost
+TIMEOUT_CHECK_S = 0.05  # between checks of deadlines; a timer for each request would double its cost
 CONNECT_S = 1.0  # the leader may be gone, so look it up again after this timeout
 SILENCE_S = 1.0  # how long the leader may be silent during a batch, beyond a line's timeout
 VANISHED_MS = 3000  # the connection is dropped if sent bytes stay unacknowledged for this long
@@ -85,8 +85,8 @@ def parse_head(head: bytes) -> tuple[int, dict[str, str]]:
     status = _STATUS.match(head)
     if status is None:
         raise ValueError(f"{head[:80]!r} is not the start of a response")
-    found = _FIELD.findall(head)
-    return int(status[1]), {_FIELDS[name.lower()]: value.decode("latin-1") for name, value in found}
+    pairs = _FIELD.findall(head)
+    return int(status[1]), {_FIELDS[name.lower()]: value.decode("latin-1") for name, value in pairs}
 
 
 def relayed(status: int, fields: dict[str, str], body: bytes = b"") -> Response:
@@ -150,14 +150,14 @@ class LeaderConnection(asyncio.Protocol):
     def data_received(self, data: bytes) -> None:
         self._received += data
         try:
-            while self._received and (response := self._take_answer()) is not None:
+            while self._received and (response := self._take_response()) is not None:
                 future, _ = self.unanswered.popleft()
                 if not future.done():  # the client may be gone
                     future.set_result(response)
         except ValueError as error:
             self.end(f"the leader's response can't be read: {error}")
 
-    def _take_answer(self) -> Response | None:
+    def _take_response(self) -> Response | None:
         """Returns the next response, or None if it is incomplete. Raises ValueError."""
         received = self._received
         end = received.find(HEAD_END)
@@ -179,14 +179,14 @@ class LeaderConnection(asyncio.Protocol):
     def connection_lost(self, error: Exception | None) -> None:
         self.end(f"the connection to the leader was lost: {error or 'the leader closed it'}")
 
-    def end(self, why: str) -> None:
+    def end(self, reason: str) -> None:
         self.usable = False
         self._unsent.clear()
         self._transport.abort()
         while self.unanswered:
             future, _ = self.unanswered.popleft()
             if not future.done():
-                future.set_exception(NoResponse(why, sent=True))
+                future.set_exception(NoResponse(reason, sent=True))
 
 
 class Slot:
@@ -218,7 +218,7 @@ class LeaderStream:
         reader: asyncio.StreamReader,
         writer: asyncio.StreamWriter,
         head: bytes,
-        pieces: AsyncIterator[bytes],
+        body: AsyncIterator[bytes],
         timeout_s: float,
         slot: Part,
     ) -> None:
@@ -228,10 +228,10 @@ class LeaderStream:
         self.usable = True
         self._silence_s_max = timeout_s + SILENCE_S
         self._sent_at = asyncio.get_running_loop().time()  # when the leader had all the input that it needs
-        self._asked_at = math.inf  # when the current wait for response data began
+        self._waiting_since = math.inf  # when the current wait for response data began
         self._reader = reader
         self._writer = writer
-        self._pieces = pieces
+        self._body = body
         self._passed_on = False  # some of the body was sent
         self._sending: asyncio.Task[None] | None = None
         writer.write(head)
@@ -239,11 +239,11 @@ class LeaderStream:
     async def _send(self) -> None:
         writer = self._writer
         try:
-            async for piece in self._pieces:
-                if piece:
+            async for chunk in self._body:
+                if chunk:
                     self._passed_on = True
                     try:
-                        writer.write(b"%x\r\n%b\r\n" % (len(piece), piece))
+                        writer.write(b"%x\r\n%b\r\n" % (len(chunk), chunk))
                         await writer.drain()
                     except (OSError, RuntimeError):  # uvloop raises RuntimeError on a lost connection
                         return  # the leader's side failed, which `response` reports
@@ -291,12 +291,12 @@ class LeaderStream:
         finally:
             self.end("the response is complete")
 
-    async def _next(self, wanted: Awaitable[bytes]) -> bytes:
-        self._asked_at = asyncio.get_running_loop().time()
+    async def _next(self, awaitable: Awaitable[bytes]) -> bytes:
+        self._waiting_since = asyncio.get_running_loop().time()
         try:
-            return await wanted
+            return await awaitable
         finally:
-            self._asked_at = math.inf
+            self._waiting_since = math.inf
 
     def _broken(self, error: Exception) -> BaseException:
         """Returns the error to raise. If the client's side failed first, that failure is used. But rejecting
@@ -317,10 +317,10 @@ class LeaderStream:
         batch forever, and no other may be elected."""
         if leader_url is not None and self.to[0] != leader_url:
             self.end("the leader changed")
-        elif now - max(self._asked_at, self._sent_at) > self._silence_s_max:
+        elif now - max(self._waiting_since, self._sent_at) > self._silence_s_max:
             self.end("the leader is not responding")
 
-    def end(self, why: str) -> None:
+    def end(self, reason: str) -> None:
         self.usable = False
         self._slot.release()
         if self._sending is not None:
@@ -333,11 +333,11 @@ def failure_of(task: asyncio.Task[Any]) -> BaseException | None:
     return None if task.cancelled() else task.exception()
 
 
-async def _in_time(wanted: Awaitable[T], deadline: float) -> T:
+async def _in_time(awaitable: Awaitable[T], deadline: float) -> T:
     """Raises NoResponse."""
     try:
         async with asyncio.timeout_at(deadline):
-            return await wanted
+            return await awaitable
     except OSError as error:  # includes TimeoutError
         raise NoResponse(str(error) or "no connection in time", sent=False) from error
 
@@ -357,9 +357,9 @@ class LeaderConnections:
         self._single: list[LeaderConnection] = []
         self._streams: list[LeaderStream] = []
         self._slots = Budget(SINGLE_MAX)
-        self._waiting_places = Budget(WAITING_MAX)
+        self._waiting_slots = Budget(WAITING_MAX)
         self._freed = asyncio.Event()  # a slot may be free
-        self._stream_places = Budget(STREAMS_MAX)
+        self._stream_slots = Budget(STREAMS_MAX)
         self._opening: asyncio.Task[None] | None = None  # opens a shared connection
         self._timer: asyncio.TimerHandle | None = None
 
@@ -383,8 +383,8 @@ class LeaderConnections:
         if shared:
             connection = await _in_time(self._share(to), deadline)
             return await connection.send(request, deadline)
-        slot = Slot(self._waiting_places if waits else self._slots, caller, repeats=not fresh)
-        await _in_time(self._take_place(slot), deadline)
+        slot = Slot(self._waiting_slots if waits else self._slots, caller, repeats=not fresh)
+        await _in_time(self._take_slot(slot), deadline)
         try:
             connection = slot.connection = await _in_time(self._take(to, fresh), deadline)
             try:
@@ -396,7 +396,7 @@ class LeaderConnections:
             slot.part.release()
             self._freed.set()
 
-    async def _take_place(self, slot: Slot) -> None:
+    async def _take_slot(self, slot: Slot) -> None:
         while not slot.part.resize(1):
             self._freed.clear()
             await self._freed.wait()
@@ -405,7 +405,7 @@ class LeaderConnections:
         self,
         url: str,
         head: bytes,
-        pieces: AsyncIterator[bytes],
+        body: AsyncIterator[bytes],
         timeout_s: float,
         *,
         caller: str,
@@ -417,7 +417,7 @@ class LeaderConnections:
         Raises NoResponse if the leader accepted none of the body, Overloaded, CommitTimeout, and errors from
         reading the body."""
         self._streams = [each for each in self._streams if each.usable]
-        slot = self._stream_places.take(caller, client)
+        slot = self._stream_slots.take(caller, client)
         if slot is None:
             raise Overloaded(
                 f"{STREAMS_MAX} batches are already being forwarded to the leader; try again, or send it to "
@@ -432,7 +432,7 @@ class LeaderConnections:
                 raise
             raise NoResponse(f"{url}: {error or 'no connection in time'}", sent=False) from error
         enable_keepalive(writer.transport)
-        stream = LeaderStream(to, reader, writer, head, pieces, timeout_s, slot)
+        stream = LeaderStream(to, reader, writer, head, body, timeout_s, slot)
         self._streams.append(stream)
         self._watch()
         return await stream.response()
@@ -513,9 +513,9 @@ class LeaderConnections:
 
     def _watch(self) -> None:
         if self._timer is None:
-            self._timer = asyncio.get_running_loop().call_later(LOOK_S, self._look)
+            self._timer = asyncio.get_running_loop().call_later(TIMEOUT_CHECK_S, self._check_timeouts)
 
-    def _look(self) -> None:
+    def _check_timeouts(self) -> None:
         self._timer = None
         now, leader_url = asyncio.get_running_loop().time(), self._leader_url()
         for each in self._all():

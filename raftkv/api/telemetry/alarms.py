@@ -56,7 +56,7 @@ class Alarm:
 
 
 def alarms(
-    known: NodeStatus,
+    status: NodeStatus,
     state_bytes: int,
     security: Security,
     refusing: Mapping[str, str] | None = None,
@@ -68,11 +68,11 @@ def alarms(
     which bounds a snapshot's size. `refusing` comes from `Capacity.refusing`. `audit_failure` says why the
     audit file can't be written."""
     return (
-        *_raised(known, state_bytes),
-        *_of_values(known),
-        *_of_room(state_bytes, refusing or {}, quota_bytes),
-        *_of_history(machine),
-        *_of_security(security),
+        *_raised(status, state_bytes),
+        *_value_alarms(status),
+        *_capacity_alarms(state_bytes, refusing or {}, quota_bytes),
+        *_history_alarms(machine),
+        *_security_alarms(security),
         *(
             [Alarm("audit_failing", f"the audit file can't be written: {audit_failure}")]
             if audit_failure
@@ -81,17 +81,17 @@ def alarms(
     )
 
 
-def _of_values(known: NodeStatus) -> Iterator[Alarm]:
-    if known.scrub is not None and known.scrub.lost:
-        count = f"{known.scrub.lost} objects are" if known.scrub.lost > 1 else "an object is"
-        yield Alarm("values_lost", f"{count} missing or damaged in the store: {known.scrub.damage}")
-    if known.scrub is not None and known.scrub.error:
-        yield Alarm("scrub_failing", known.scrub.error)
-    if known.mirror is not None and known.mirror.error:
-        yield Alarm("mirror_failing", known.mirror.error)
+def _value_alarms(status: NodeStatus) -> Iterator[Alarm]:
+    if status.scrub is not None and status.scrub.lost:
+        count = f"{status.scrub.lost} objects are" if status.scrub.lost > 1 else "an object is"
+        yield Alarm("values_lost", f"{count} missing or damaged in the store: {status.scrub.damage}")
+    if status.scrub is not None and status.scrub.error:
+        yield Alarm("scrub_failing", status.scrub.error)
+    if status.mirror is not None and status.mirror.error:
+        yield Alarm("mirror_failing", status.mirror.error)
 
 
-def _of_history(machine: Machine | None) -> Iterator[Alarm]:
+def _history_alarms(machine: Machine | None) -> Iterator[Alarm]:
     if machine is not None and machine.history.outran_compaction(machine.log_time_ms):
         yield Alarm(
             "history_cut",
@@ -100,7 +100,7 @@ def _of_history(machine: Machine | None) -> Iterator[Alarm]:
         )
 
 
-def _of_room(state_bytes: int, refusing: Mapping[str, str], quota_bytes: int) -> Iterator[Alarm]:
+def _capacity_alarms(state_bytes: int, refusing: Mapping[str, str], quota_bytes: int) -> Iterator[Alarm]:
     if refusing:
         yield Alarm("no_room", "; ".join(refusing.values()))
     if quota_bytes * QUOTA_SHARE_MAX < state_bytes < quota_bytes:  # large writes are rejected already
@@ -111,7 +111,7 @@ def _of_room(state_bytes: int, refusing: Mapping[str, str], quota_bytes: int) ->
         )
 
 
-def _of_security(security: Security) -> Iterator[Alarm]:
+def _security_alarms(security: Security) -> Iterator[Alarm]:
     ending = [each for port in security.ports for each in port.certificates if each.ends_soon()]
     first = min(ending, key=lambda each: each.not_after, default=None)
     if first is not None:
@@ -126,34 +126,34 @@ def _of_security(security: Security) -> Iterator[Alarm]:
         yield Alarm("issuer_failing", "; ".join(errors))
 
 
-def _raised(known: NodeStatus, state_bytes: int) -> Iterator[Alarm]:
-    if known.leader is None:
-        yield Alarm("no_leader", known.ready_reason or "no leader is known here")
-    if errors := [peer.client_url_error for peer in known.peers if peer.client_url_error]:
+def _raised(status: NodeStatus, state_bytes: int) -> Iterator[Alarm]:
+    if status.leader is None:
+        yield Alarm("no_leader", status.ready_reason or "no leader is known here")
+    if errors := [peer.client_url_error for peer in status.peers if peer.client_url_error]:
         yield Alarm("client_url_failing", "; ".join(errors))
-    divergence = known.agreement.divergence
+    divergence = status.agreement.divergence
     if divergence is not None:
         yield Alarm(
             "state_diverged",
             f"at index {divergence.index} the state here differed from that of {divergence.leader}",
         )
-    free, needed = known.journal.disk_free_bytes, DISK_RESERVE_BYTES + state_bytes
+    free, needed = status.journal.disk_free_bytes, DISK_RESERVE_BYTES + state_bytes
     if free is not None and free < needed:
         yield Alarm("disk_low", f"{free} bytes are free, the next snapshot and the journal may need {needed}")
-    if known.snapshot.failures_in_row:
+    if status.snapshot.failures_in_row:
         yield Alarm(
             "snapshot_failing",
-            f"{known.snapshot.failures_in_row} attempts in a row to make a local snapshot have failed",
+            f"{status.snapshot.failures_in_row} attempts in a row to make a local snapshot have failed",
         )
-    if known.archive is not None and known.archive.state == "failing":
-        yield Alarm("archive_failing", known.archive.error)
-    if known.log_archive is not None and known.log_archive.state == "failing":
-        yield Alarm("log_archive_failing", known.log_archive.error)
-    if known.log_archive is not None and known.log_archive.open_gap:
+    if status.archive is not None and status.archive.state == "failing":
+        yield Alarm("archive_failing", status.archive.error)
+    if status.log_archive is not None and status.log_archive.state == "failing":
+        yield Alarm("log_archive_failing", status.log_archive.error)
+    if status.log_archive is not None and status.log_archive.open_gap:
         yield Alarm(
             "log_archive_gap",
             "entries were dropped before the store had them, and it has no snapshot from behind them yet: "
             "with all disks lost now, a restore would end before the gap",
         )
-    if known.drill is not None and known.drill.error:
-        yield Alarm("drill_failing", known.drill.error)
+    if status.drill is not None and status.drill.error:
+        yield Alarm("drill_failing", status.drill.error)

@@ -6,7 +6,7 @@ replaces the smallest and inherits its count. So large counts are accurate to a 
 churn.
 
 Prometheus keeps a series for every cause that it has seen, and with a key prefix per user, thousands come and
-go. So a cause that replaced another is exported only once it has `SHOWN_FROM` requests of its own.
+go. So a cause that replaced another is exported only once it has `REPORTED_MIN` requests of its own.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from raftkv.metrics import Sample
 SAMPLED_EVERY = 64
 CAUSES_MAX = 50  # series that Prometheus gets from each node
 PREFIX_BYTES_MAX = 32
-SHOWN_FROM = 4 * SAMPLED_EVERY
+REPORTED_MIN = 4 * SAMPLED_EVERY
 
 
 class Causes:
@@ -51,15 +51,15 @@ class Causes:
 
     def take(self) -> list[tuple[str, str, int]]:
         """Drains the table for another process. Returns `(caller, prefix, own requests)` tuples."""
-        taken = [(*cause, count - self._continued.get(cause, 0)) for cause, count in self._requests.items()]
+        counts = [(*cause, count - self._continued.get(cause, 0)) for cause, count in self._requests.items()]
         self._requests.clear()
         self._continued.clear()
-        return taken
+        return counts
 
     def samples(self) -> Iterable[Sample]:
         for cause, count in self._requests.items():
             continued = self._continued.get(cause)
-            if continued is None or count - continued >= SHOWN_FROM:
+            if continued is None or count - continued >= REPORTED_MIN:
                 help = "Requests of the top 50 sources by token and key prefix, estimated by sampling."
                 labels = {"caller": cause[0], "prefix": cause[1]}
                 yield Sample("requests_by_cause", help, float(count), labels, counter=True)

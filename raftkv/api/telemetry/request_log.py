@@ -19,7 +19,7 @@ from raftkv.api.telemetry.trace import TraceContext, trace_context
 
 log = logging.getLogger("raftkv.requests")
 
-LINES_A_SECOND = 20
+LINES_PER_SECOND = 20
 
 AnySpan = Any  # the type depends on the tracing library
 
@@ -73,7 +73,7 @@ class RequestLog:
         self._clock = clock
         self._second = -math.inf
         self._lines = 0
-        self._left_out = 0
+        self._suppressed = 0
 
     def ended(self, request: Ended, span: AnySpan = None) -> None:
         if span is not None and self.spans is not None:
@@ -90,8 +90,8 @@ class RequestLog:
         if now - self._second >= 1.0:
             self._second, self._lines = now, 0
         self._lines += 1
-        if self._lines > LINES_A_SECOND:
-            self._left_out += 1
+        if self._lines > LINES_PER_SECOND:
+            self._suppressed += 1
             return False
         return True
 
@@ -105,9 +105,9 @@ class RequestLog:
             "-" if request.status < 400 else code_of(request.body),
             request.seconds * 1000,
             "-" if context is None else context.trace_id,
-            self._left_out,
+            self._suppressed,
         )
-        self._left_out = 0
+        self._suppressed = 0
         text = "request_id=%s method=%s route=%s status=%d code=%s ms=%.1f trace_id=%s left_out=%d"
         if _failed(request):
             log.warning("request_failed " + text, *words)

@@ -43,15 +43,15 @@ class HttpCounts(Protocol):
 
 def samples(service: KVService, version: str, security: Security, audit: Audit) -> Iterable[Sample]:
     """Yields the node's Prometheus metrics."""
-    known: NodeStatus = service.consensus.status()
+    status: NodeStatus = service.consensus.status()
     machine = service.machine
     numbers: list[tuple[str, str, float]] = [
-        ("term", "The current Raft term.", known.term),
-        ("is_leader", "1 if this node is the leader.", known.role == "leader"),
-        ("has_leader", "1 if this node knows a leader.", known.leader is not None),
-        ("ready", "1 if this node can serve linearizable reads.", known.ready),
-        ("commit_index", "Index of the last entry known to be committed.", known.commit_index),
-        ("applied_index", "Index of the last applied entry.", known.applied_index),
+        ("term", "The current Raft term.", status.term),
+        ("is_leader", "1 if this node is the leader.", status.role == "leader"),
+        ("has_leader", "1 if this node knows a leader.", status.leader is not None),
+        ("ready", "1 if this node can serve linearizable reads.", status.ready),
+        ("commit_index", "Index of the last entry known to be committed.", status.commit_index),
+        ("applied_index", "Index of the last applied entry.", status.applied_index),
         ("revision", "The latest applied revision.", machine.revision),
         ("keys", "Number of keys.", machine.keys),
         ("store_bytes", "Size of the keys and values in memory.", machine.bytes),
@@ -70,19 +70,19 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
         ("history_bytes", "Size of the history of changes.", machine.history.bytes_kept),
         ("leases", "Number of leases, including those of single keys.", machine.leases.count),
         ("watches", "Watches on this node.", service.watches.count),
-        ("journal_first_index", "Index of the journal's first entry.", known.journal.first_index),
-        ("journal_last_index", "Index of the journal's last entry.", known.journal.last_index),
-        ("journal_durable_index", "Index of the last synced entry.", known.journal.durable_index),
-        ("journal_bytes", "Size of the journal on disk.", known.journal.bytes),
-        ("journal_segments", "Number of journal segments.", known.journal.segments),
-        ("snapshot_index", "Index of the newest local snapshot.", known.snapshot.index),
-        ("snapshot_bytes", "Size of the newest local snapshot.", known.snapshot.bytes),
+        ("journal_first_index", "Index of the journal's first entry.", status.journal.first_index),
+        ("journal_last_index", "Index of the journal's last entry.", status.journal.last_index),
+        ("journal_durable_index", "Index of the last synced entry.", status.journal.durable_index),
+        ("journal_bytes", "Size of the journal on disk.", status.journal.bytes),
+        ("journal_segments", "Number of journal segments.", status.journal.segments),
+        ("snapshot_index", "Index of the newest local snapshot.", status.snapshot.index),
+        ("snapshot_bytes", "Size of the newest local snapshot.", status.snapshot.bytes),
         (
             "state_diverged",
             "1 if this node's state hash has differed from the leader's.",
-            known.agreement.divergence is not None,
+            status.agreement.divergence is not None,
         ),
-        ("state_hash_checked_index", "Index of the last comparison.", known.agreement.checked_index),
+        ("state_hash_checked_index", "Index of the last comparison.", status.agreement.checked_index),
         ("writes_in_flight", "Writes waiting to be committed.", service.writes.in_flight),
         ("write_bytes_in_flight", "Size of the writes in flight.", service.writes.bytes_in_flight),
         ("reads_in_flight", "Reads waiting for their read index.", service.reads.in_flight),
@@ -95,7 +95,7 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     ]
     for name, help, value in numbers:
         yield Sample(name, help, float(value), {})
-    missing = readiness_problem(known, lacks_token=service.lacks_token)
+    missing = readiness_problem(status, lacks_token=service.lacks_token)
     for reason in MISSING:
         help = (
             "1 for the reason why this node is not ready: stopping, other_members (the cluster has not "
@@ -103,35 +103,35 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
             "(requests can't be forwarded)."
         )
         yield Sample("not_ready", help, float(reason == missing), {"reason": reason})
-    if known.log_archive is not None:
-        yield from _log_archive_samples(known.log_archive)
-    if known.archive is not None:
-        yield from _archive_samples(known.archive)
-    if known.drill is not None:
-        yield from _drill_samples(known.drill)
-    if known.scrub is not None:
-        yield from _scrub_samples(known.scrub)
-    if known.mirror is not None and known.mirror.lag_s is not None:
-        yield Sample("mirror_lag_seconds", "How far the mirror is behind the store.", known.mirror.lag_s, {})
+    if status.log_archive is not None:
+        yield from _log_archive_samples(status.log_archive)
+    if status.archive is not None:
+        yield from _archive_samples(status.archive)
+    if status.drill is not None:
+        yield from _drill_samples(status.drill)
+    if status.scrub is not None:
+        yield from _scrub_samples(status.scrub)
+    if status.mirror is not None and status.mirror.lag_s is not None:
+        yield Sample("mirror_lag_seconds", "How far the mirror is behind the store.", status.mirror.lag_s, {})
     labels = {
-        "node": known.name,
-        "cluster_id": known.cluster_id,
+        "node": status.name,
+        "cluster_id": status.cluster_id,
         "version": version,
         "python": platform.python_version(),
     }
     yield Sample("info", "Always 1. The labels identify the node and its release.", 1.0, labels)
-    for what in ("tls", "peer_tls", "auth"):
+    for kind in ("tls", "peer_tls", "auth"):
         help = "1 if tls, peer_tls or auth is on."
-        yield Sample("security_on", help, float(what not in security.off), {"what": what})
+        yield Sample("security_on", help, float(kind not in security.off), {"what": kind})
     refusing = service.capacity.refusing(machine.bytes)
     yield from capacity_samples(service.capacity, refusing)
     quota_bytes = service.capacity.quota_bytes
-    found = alarms(known, machine.bytes, security, refusing, quota_bytes, audit.failure, machine)
-    raised = {alarm.name for alarm in found}
+    active = alarms(status, machine.bytes, security, refusing, quota_bytes, audit.failure, machine)
+    raised = {alarm.name for alarm in active}
     for name in ALARMS:
         help = "1 while this alarm is raised."
         yield Sample("alarm", help, float(name in raised), {"alarm": name})
-    checks = known.agreement
+    checks = status.agreement
     yield Sample(
         "state_hash_checks",
         "Comparisons of this node's state hash with the leader's.",
@@ -148,18 +148,18 @@ def samples(service: KVService, version: str, security: Security, audit: Audit) 
     )
 
 
-def readiness_problem(known: NodeStatus, *, lacks_token: bool) -> str | None:
+def readiness_problem(status: NodeStatus, *, lacks_token: bool) -> str | None:
     """Returns why the node is not ready, as one of `MISSING`, or None. /readyz gives the details."""
-    if known.draining:
+    if status.draining:
         return "stopping"
-    if not known.cluster_id:
+    if not status.cluster_id:
         return "other_members"
-    if known.leader is None:
+    if status.leader is None:
         return "leader"
-    if not known.ready:
-        if any(peer.client_url_error for peer in known.peers if peer.name == known.leader):
+    if not status.ready:
+        if any(peer.client_url_error for peer in status.peers if peer.name == status.leader):
             return "leader_url"
-        return "catching_up" if known.snapshot.state == "installing" else "disk"
+        return "catching_up" if status.snapshot.state == "installing" else "disk"
     return "first_token" if lacks_token else None
 
 
@@ -194,9 +194,11 @@ def http_samples(counts: HttpCounts) -> Iterable[Sample]:
 
 def tls_samples(security: Security) -> Iterable[Sample]:
     for port in security.ports:
-        for each in port.certificates:
+        for certificate in port.certificates:
             help = "Time until the certificate expires, negative once it has."
-            yield Sample("tls_certificate_expiry_seconds", help, each.seconds_left(), {"use": each.use})
+            yield Sample(
+                "tls_certificate_expiry_seconds", help, certificate.seconds_left(), {"use": certificate.use}
+            )
     for files in security.watched:
         help = "1 while the files on disk are invalid. The port 'secret' is --secret-file."
         yield Sample("tls_reload_failing", help, float(bool(files.problem)), {"port": files.use})
@@ -209,78 +211,80 @@ def tls_samples(security: Security) -> Iterable[Sample]:
         yield Sample("tls_handshakes_refused", "TLS handshakes that failed.", port.refused, at, counter=True)
 
 
-def _log_archive_samples(known: LogArchiveStatus) -> Iterable[Sample]:
+def _log_archive_samples(status: LogArchiveStatus) -> Iterable[Sample]:
     """`log_archive_lag_seconds` is how much would be lost if all disks failed."""
     gauges: list[tuple[str, str, float]] = [
-        ("log_archive_failing", "1 if sending the log failed last time.", known.state == "failing"),
+        ("log_archive_failing", "1 if sending the log failed last time.", status.state == "failing"),
         (
             "log_archive_lagging",
             "1 if the log in the store is behind or failing.",
-            known.state in ("failing", "lagging"),
+            status.state in ("failing", "lagging"),
         ),
-        ("log_archive_index", "Index of the last log entry in the store.", known.index),
-        ("log_archive_lag_entries", "Entries that are not in the store yet.", known.lag_entries),
-        ("log_archive_lag_seconds", "Age of the oldest entry that the store lacks.", known.lag_s),
+        ("log_archive_index", "Index of the last log entry in the store.", status.index),
+        ("log_archive_lag_entries", "Entries that are not in the store yet.", status.lag_entries),
+        ("log_archive_lag_seconds", "Age of the oldest entry that the store lacks.", status.lag_s),
     ]
     for name, help, value in gauges:
         yield Sample(name, help, float(value), {})
     counters: list[tuple[str, str, float]] = [
-        ("log_archive_ranges", "Log ranges sent to the store.", known.ranges),
-        ("log_archive_bytes", "Bytes of log sent to the store.", known.bytes),
-        ("log_archive_gaps", "Store outages that left revisions unrestorable.", known.gaps),
-        ("log_archive_failures", "Failed attempts to send the log.", known.failures),
+        ("log_archive_ranges", "Log ranges sent to the store.", status.ranges),
+        ("log_archive_bytes", "Bytes of log sent to the store.", status.bytes),
+        ("log_archive_gaps", "Store outages that left revisions unrestorable.", status.gaps),
+        ("log_archive_failures", "Failed attempts to send the log.", status.failures),
     ]
     for name, help, value in counters:
         yield Sample(name, help, float(value), {}, counter=True)
 
 
-def _archive_samples(known: ArchiveStatus) -> Iterable[Sample]:
+def _archive_samples(status: ArchiveStatus) -> Iterable[Sample]:
     """Yields the archive's metrics. Nodes that don't publish omit those that only a publisher knows."""
     numbers = [
         (
             "archive_publishing",
             "1 if this node publishes snapshots to the store.",
-            known.state != "standby",
+            status.state != "standby",
         ),
-        ("archive_failing", "1 if publishing a snapshot failed last time.", known.state == "failing"),
+        ("archive_failing", "1 if publishing a snapshot failed last time.", status.state == "failing"),
     ]
     for name, help, value in numbers:
         yield Sample(name, help, float(value), {})
-    if known.age_s is not None:
-        yield Sample("archive_age_seconds", "Age of the newest published snapshot.", known.age_s, {})
-    if known.restorable_since is not None:
+    if status.age_s is not None:
+        yield Sample("archive_age_seconds", "Age of the newest published snapshot.", status.age_s, {})
+    if status.restorable_since is not None:
         help = "Every moment since this Unix time can be restored."
-        yield Sample("archive_restorable_since_timestamp_seconds", help, known.restorable_since, {})
-    if known.seconds_last is not None:
+        yield Sample("archive_restorable_since_timestamp_seconds", help, status.restorable_since, {})
+    if status.seconds_last is not None:
         yield Sample(
-            "archive_upload_seconds", "Duration of the last snapshot upload.", known.seconds_last, {}
+            "archive_upload_seconds", "Duration of the last snapshot upload.", status.seconds_last, {}
         )
     counts = [
-        ("archive_uploads", "Snapshots published.", known.uploads),
-        ("archive_upload_bytes", "Bytes of snapshots published.", known.bytes),
-        ("archive_failures", "Failed attempts to publish a snapshot.", known.failures),
+        ("archive_uploads", "Snapshots published.", status.uploads),
+        ("archive_upload_bytes", "Bytes of snapshots published.", status.bytes),
+        ("archive_failures", "Failed attempts to publish a snapshot.", status.failures),
     ]
     for name, help, count in counts:
         yield Sample(name, help, float(count), {}, counter=True)
 
 
-def _drill_samples(known: DrillStatus) -> Iterable[Sample]:
+def _drill_samples(status: DrillStatus) -> Iterable[Sample]:
     """Only the member that runs the drills knows more than their interval."""
-    yield Sample("drill_interval_seconds", "Time between restore drills.", known.interval_s, {})
-    if known.succeeded_at:
+    yield Sample("drill_interval_seconds", "Time between restore drills.", status.interval_s, {})
+    if status.succeeded_at:
         help = "Unix time of the last successful restore drill."
-        yield Sample("drill_succeeded_timestamp_seconds", help, known.succeeded_at, {})
-    if known.seconds_last is not None:
-        yield Sample("drill_seconds", "Duration of the last restore drill.", known.seconds_last, {})
-    yield Sample("drills", "Successful restore drills.", known.successes, {}, counter=True)
-    yield Sample("drill_failures", "Failed restore drills.", known.failures, {}, counter=True)
+        yield Sample("drill_succeeded_timestamp_seconds", help, status.succeeded_at, {})
+    if status.seconds_last is not None:
+        yield Sample("drill_seconds", "Duration of the last restore drill.", status.seconds_last, {})
+    yield Sample("drills", "Successful restore drills.", status.successes, {}, counter=True)
+    yield Sample("drill_failures", "Failed restore drills.", status.failures, {}, counter=True)
 
 
-def _scrub_samples(known: ScrubStatus) -> Iterable[Sample]:
-    yield Sample("scrub_bytes", "Bytes of values that the scrub has verified.", known.bytes, {}, counter=True)
+def _scrub_samples(status: ScrubStatus) -> Iterable[Sample]:
+    yield Sample(
+        "scrub_bytes", "Bytes of values that the scrub has verified.", status.bytes, {}, counter=True
+    )
     help = "Objects that the scrub has repaired, in the store or in the mirror."
-    yield Sample("scrub_repaired_objects", help, known.repaired, {}, counter=True)
-    yield Sample("scrub_lost_objects", "Objects that are damaged beyond repair.", known.lost, {})
+    yield Sample("scrub_repaired_objects", help, status.repaired, {}, counter=True)
+    yield Sample("scrub_lost_objects", "Objects that are damaged beyond repair.", status.lost, {})
 
 
 def capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterable[Sample]:
@@ -295,8 +299,8 @@ def capacity_samples(capacity: Capacity, refusing: Mapping[str, str]) -> Iterabl
         help = "Memory left before the system's or the container's limit."
         yield Sample("memory_available_bytes", help, float(available), {})
     help = "1 while writes that add data are rejected for lack of quota, disk or memory."
-    for what in ("quota", "disk", "memory"):
-        yield Sample("room_refusing", help, float(what in refusing), {"what": what})
+    for kind in ("quota", "disk", "memory"):
+        yield Sample("room_refusing", help, float(kind in refusing), {"what": kind})
     help = "Writes rejected for lack of quota, disk or memory."
     yield Sample("room_refusals", help, float(capacity.refused), {}, counter=True)
 

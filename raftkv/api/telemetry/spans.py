@@ -41,8 +41,10 @@ class OtlpSpans:
         # The library warns of each invalid `tracestate`, so any client could fill the log. An application
         # that embeds the node still gets the warnings of its own threads.
         thread = threading.get_ident()
-        self._not_ours: Callable[[logging.LogRecord], bool] = lambda _: threading.get_ident() != thread
-        _SPAN_LOG.addFilter(self._not_ours)
+        self._from_other_thread: Callable[[logging.LogRecord], bool] = lambda _: (
+            threading.get_ident() != thread
+        )
+        _SPAN_LOG.addFilter(self._from_other_thread)
         self._node = node
         self._situation = situation
         resource = Resource.create(
@@ -56,12 +58,12 @@ class OtlpSpans:
     def begin(self, method: str, route: str, parent: TraceContext | None) -> tuple[Span, TraceContext]:
         """See `Spans.begin`."""
         span = self._tracer.start_span(f"{method} {route}", context=_context(parent), kind=SpanKind.SERVER)
-        known = span.get_span_context()
+        context = span.get_span_context()
         return span, TraceContext(
-            trace.format_trace_id(known.trace_id),
-            trace.format_span_id(known.span_id),
-            int(known.trace_flags),
-            known.trace_state.to_header(),
+            trace.format_trace_id(context.trace_id),
+            trace.format_span_id(context.span_id),
+            int(context.trace_flags),
+            context.trace_state.to_header(),
         )
 
     def end(self, span: Span, request: Ended) -> None:
@@ -100,7 +102,7 @@ class OtlpSpans:
 
     def close(self) -> None:
         """Sends the remaining spans, for at most `CLOSE_S`. Blocks."""
-        _SPAN_LOG.removeFilter(self._not_ours)
+        _SPAN_LOG.removeFilter(self._from_other_thread)
         closing = threading.Thread(target=self._provider.shutdown, name="raftkv-spans", daemon=True)
         closing.start()
         closing.join(CLOSE_S)

@@ -32,10 +32,10 @@ class TraceContext:
 def trace_context(headers: Mapping[str, str]) -> TraceContext | None:
     """Returns the request's trace context, or None if it is missing or invalid."""
     text = headers.get("Traceparent")
-    found = None if text is None else _TRACEPARENT.fullmatch(text)
-    if found is None:
+    match = None if text is None else _TRACEPARENT.fullmatch(text)
+    if match is None:
         return None
-    version, trace_id, span_id, flags, more = found.groups()
+    version, trace_id, span_id, flags, more = match.groups()
     if version == "ff" or (version == "00" and more) or not int(trace_id, 16) or not int(span_id, 16):
         return None
     return TraceContext(trace_id, span_id, int(flags, 16), headers.get("Tracestate", ""))

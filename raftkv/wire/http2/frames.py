@@ -70,7 +70,7 @@ def number(value: int) -> bytes:
 
 
 def settings(values: dict[int, int]) -> bytes:
-    return frame(SETTINGS, 0, 0, b"".join(struct.pack(">HI", *each) for each in values.items()))
+    return frame(SETTINGS, 0, 0, b"".join(struct.pack(">HI", *setting) for setting in values.items()))
 
 
 def goaway(last_stream: int, code: int, reason: str) -> bytes:
@@ -93,8 +93,8 @@ def header_frames(stream: int, block: bytes, *, ends: bool) -> bytes:
         return frame(HEADERS, flags | END_HEADERS, stream, first)
     frames = [frame(HEADERS, flags, stream, first)]
     while rest:
-        piece, rest = rest[:PAYLOAD_BYTES_MAX], rest[PAYLOAD_BYTES_MAX:]
-        frames.append(frame(CONTINUATION, 0 if rest else END_HEADERS, stream, piece))
+        fragment, rest = rest[:PAYLOAD_BYTES_MAX], rest[PAYLOAD_BYTES_MAX:]
+        frames.append(frame(CONTINUATION, 0 if rest else END_HEADERS, stream, fragment))
     return b"".join(frames)
 
 

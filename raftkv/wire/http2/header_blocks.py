@@ -28,8 +28,8 @@ TABLE_BYTES_MAX: Final = 4096  # the default size of a client's dynamic table
 FIELD_OVERHEAD: Final = 32
 INTEGER_BYTES_MAX: Final = 4  # after the first byte; no valid integer needs more
 
-KNOWN_MAX: Final = 32  # cached blocks per connection
-KNOWN_BYTES_MAX: Final = 2048  # the decoded size of a cached block
+CACHED_MAX: Final = 32  # cached blocks per connection
+CACHED_BYTES_MAX: Final = 2048  # the decoded size of a cached block
 
 
 STATIC: Final = tuple(
@@ -178,32 +178,32 @@ class HeaderBlocks:
 
     def __init__(self, list_bytes_max: int) -> None:
         self._table = Table(list_bytes_max)
-        self._known: dict[bytes, RequestHeaders] = {}
-        self._known_at = 0  # the table's `changes` when they were decoded
+        self._cache: dict[bytes, RequestHeaders] = {}
+        self._cached_at = 0  # the table's `changes` when they were decoded
 
     def request(self, block: bytes, stream: int) -> RequestHeaders:
         """Raises Broken."""
-        found = self._known.get(block)
+        found = self._cache.get(block)
         if found is not None:
             return found
         fields, size = self._table.decode(block)
-        small = size <= KNOWN_BYTES_MAX
+        small = size <= CACHED_BYTES_MAX
         try:
-            request = read_request(fields, _known_request if small else _read_request)
+            request = read_request(fields, _cached_request if small else _read_request)
         except Malformed as error:
             raise Broken(PROTOCOL_ERROR, str(error), stream) from error
-        if self._known_at != self._table.changes or len(self._known) >= KNOWN_MAX:
-            self._known.clear()
-            self._known_at = self._table.changes
+        if self._cached_at != self._table.changes or len(self._cache) >= CACHED_MAX:
+            self._cache.clear()
+            self._cached_at = self._table.changes
         elif small:
-            self._known[block] = request
+            self._cache[block] = request
         return request
 
     def trailers(self, block: bytes) -> list[Field]:
         """Decodes request trailers, which are ignored but can change the table. Raises Broken."""
         fields, _ = self._table.decode(block)
-        if self._known_at != self._table.changes:
-            self._known.clear()
+        if self._cached_at != self._table.changes:
+            self._cache.clear()
         return fields
 
 
@@ -220,7 +220,7 @@ _PSEUDO = frozenset({b":method", b":scheme", b":authority", b":path"})
 _NAME = re.compile(rb"[!#$%&'*+.^_`|~0-9a-z-]+")
 _FORBIDDEN_IN_VALUES = re.compile(rb"[\0\r\n]")
 # Connection-specific headers of HTTP/1.1 (RFC 9113 §8.2.2).
-_OF_CONNECTIONS = frozenset(
+_CONNECTION_HEADERS = frozenset(
     {b"connection", b"keep-alive", b"proxy-connection", b"transfer-encoding", b"upgrade"}
 )
 
@@ -248,7 +248,7 @@ def _read_request(fields: tuple[Field, ...]) -> RequestHeaders:
     )
 
 
-_known_request = lru_cache(maxsize=1024)(_read_request)
+_cached_request = lru_cache(maxsize=1024)(_read_request)
 
 
 def check_fields(fields: Iterable[Field]) -> None:
@@ -256,7 +256,7 @@ def check_fields(fields: Iterable[Field]) -> None:
     for name, value, _ in fields:
         if not _NAME.fullmatch(name) or _FORBIDDEN_IN_VALUES.search(value):
             raise Malformed("a header is malformed")
-        if name in _OF_CONNECTIONS or (name == b"te" and value.lower() != b"trailers"):
+        if name in _CONNECTION_HEADERS or (name == b"te" and value.lower() != b"trailers"):
             raise Malformed("a header is not allowed in HTTP/2")
 
 
@@ -278,4 +278,4 @@ def encoded(headers: Headers) -> bytes:
 
 def encoded_once(headers: Iterable[tuple[str, str]]) -> bytes:
     """Like `encoded`, for a set of headers that is unlikely to repeat."""
-    return b"".join(_field(*each) for each in headers)
+    return b"".join(_field(*header) for header in headers)

@@ -26,13 +26,13 @@ class Node(dict[int, tuple["Node", bytes]]):
         """Raises ValueError if there is no such code."""
         node, text = self, b""
         for shift in range(7, -1, -1):
-            found = node._next[byte >> shift & 1]
-            if found == END:
+            transition = node._next[byte >> shift & 1]
+            if transition == END:
                 raise ValueError
-            if isinstance(found, int):
-                node, text = START, text + bytes((found,))
+            if isinstance(transition, int):
+                node, text = START, text + bytes((transition,))
             else:
-                node = found
+                node = transition
         self[byte] = node, text
         return node, text
 
@@ -40,8 +40,8 @@ class Node(dict[int, tuple["Node", bytes]]):
     def after(cls, bits: str, codes: dict[str, int]) -> Node:
         """Builds the subtree that these bits lead to."""
         node = cls(may_end=len(bits) < 8 and "0" not in bits)
-        for each in (bits + "0", bits + "1"):
-            node._next.append(codes[each] if each in codes else cls.after(each, codes))
+        for prefix in (bits + "0", bits + "1"):
+            node._next.append(codes[prefix] if prefix in codes else cls.after(prefix, codes))
         return node
 
 

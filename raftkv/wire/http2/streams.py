@@ -25,7 +25,7 @@ from raftkv.access.certificates import Certificate
 from raftkv.budget import Budget, Part
 from raftkv.config.limits import Limits
 from raftkv.errors import RaftkvError
-from raftkv.wire.body import PATIENCE_S, BodyServer, no_room
+from raftkv.wire.body import EVICTION_GRACE_S, BodyServer, no_room
 from raftkv.wire.http2.frames import (
     CANCEL,
     DATA,
@@ -110,7 +110,7 @@ class Stream:
     """
 
     __slots__ = (
-        "_begun",
+        "_headers_sent",
         "_incoming",
         "_memory",
         "_reader",
@@ -129,9 +129,9 @@ class Stream:
         "on_lost",
         "on_sent",
         "owed",
-        "place",
         "received",
         "room",
+        "slot",
         "task",
         "who",
         "window",
@@ -153,10 +153,10 @@ class Stream:
         self.task: asyncio.Task[None] | None = None  # serves the request
         self.moved_at = 0.0  # when part of `_unsent` was last sent
         self.who = link.who  # the client that is charged: see `raftkv/budget.py`
-        self.place: Part | None = None  # the connection slot of its task
+        self.slot: Part | None = None  # the connection slot of its task
         self.holds = 0  # bytes held to produce the rest of the response
         self._memory: Part | None = None
-        self._begun = False
+        self._headers_sent = False
         self._incoming: list[bytes] = []
         self._unsent = b""  # pending from offset `_sent`, so that small windows cause no copying
         self._sent = 0
@@ -193,7 +193,7 @@ class Stream:
     def begin(self, status: int, headers: Iterable[tuple[str, str]]) -> None:
         """Sends the response's head, if the client is still there."""
         if not self.ended:
-            self._begun = True
+            self._headers_sent = True
             block = encoded(((":status", str(status)), *headers))
             self.link.send(header_frames(self.number, block, ends=False))
 
@@ -207,7 +207,7 @@ class Stream:
     def end(self, trailers: Iterable[tuple[str, str]] = ()) -> None:
         """Ends the response after all that was written. Sends gRPC's usual head if there is none yet."""
         if self._trailers is None:
-            if not self._begun:
+            if not self._headers_sent:
                 self.begin(200, GRPC_HEADERS[1:])
             self._trailers = tuple(trailers)
             if not self._unsent:
@@ -240,7 +240,7 @@ class Stream:
             first = PAYLOAD_BYTES_MAX - len(prefix)
             rest = data_frames(number, memoryview(data)[first:])
             link.send(head + frame(DATA, 0, number, prefix + data[:first]), *rest, tail)
-        self._over()
+        self._on_end()
 
     # --- sending -----------------------------------------------------------------------------------
 
@@ -291,7 +291,7 @@ class Stream:
                 self._memory.resize(0)
             _wake(self._writer)
             if self._trailers == () and moved:
-                self._over()
+                self._on_end()
             elif self._trailers is not None:
                 self._finish()
             elif self.on_sent is not None:
@@ -308,7 +308,7 @@ class Stream:
     @property
     def is_idle(self) -> bool:
         """Whether the client has stopped reading the response."""
-        return bool(self._unsent) and monotonic() - self.moved_at > PATIENCE_S
+        return bool(self._unsent) and monotonic() - self.moved_at > EVICTION_GRACE_S
 
     def evict(self) -> bool:
         """Evicts the stream in favor of another client."""
@@ -327,9 +327,9 @@ class Stream:
             self.link.send(header_frames(self.number, encoded_once(self._trailers), ends=True))
         else:
             self.link.send(frame(DATA, END_STREAM, self.number))
-        self._over()
+        self._on_end()
 
-    def _over(self) -> None:
+    def _on_end(self) -> None:
         self.ended = True
         if self._memory is not None:
             self._memory.release()
@@ -367,7 +367,7 @@ class Stream:
         self._unsent = b""
         self._sent = 0
         _wake(self._writer)
-        self._over()
+        self._on_end()
         if self.on_lost is not None:
             self.on_lost()
 
@@ -433,10 +433,10 @@ class UnaryStream(Stream):
         self._incoming.append(data)
         return True
 
-    def _over(self) -> None:
+    def _on_end(self) -> None:
         self._incoming.clear()  # these bytes were already returned to the window
         self._server.requests_in_flight -= 1
-        super()._over()
+        super()._on_end()
 
     def check_timeouts(self, now: float, limits: Limits) -> None:
         if not self.client_ended:
