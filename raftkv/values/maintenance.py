@@ -33,7 +33,7 @@ log = logging.getLogger("raftkv.values")
 
 T = TypeVar("T")
 
-ROUND_S: Final = 5.0  # between rounds, and so about the time by which the mirror lags
+PERIOD_S: Final = 5.0  # between rounds, and so about the time by which the mirror lags
 POLL_S: Final = 0.5  # while this node is not the leader
 HANGING_S: Final = 60.0  # without progress; longer than any store's own timeout
 SCANNED_AT_ONCE: Final = 1_000  # objects, before other tasks get the event loop
@@ -79,10 +79,10 @@ class Maintenance:
         self._mirrored_at: float | None = None  # when the last complete round began; monotonic
 
     def start(self) -> None:
-        period_s = min(ROUND_S, self._settings.scrub_interval_s or ROUND_S)
+        period_s = min(PERIOD_S, self._settings.scrub_interval_s or PERIOD_S)
         self._tasks = [asyncio.create_task(self._repeat(self._scrubbing, self._scrub, period_s))]
         if self._settings.mirror is not None:
-            self._tasks.append(asyncio.create_task(self._repeat(self._mirroring, self._mirror, ROUND_S)))
+            self._tasks.append(asyncio.create_task(self._repeat(self._mirroring, self._mirror, PERIOD_S)))
 
     async def stop(self) -> None:
         self._scrubbing.term = self._mirroring.term = None
