@@ -105,7 +105,7 @@ class _OfNodes:
         return reader, reader.manifest(self._resolved(name))
 
     def objects(self, cluster: str) -> Objects:
-        raise click.UsageError("this snapshot refers to values in the store: name that store with --from URL")
+        raise click.UsageError("the copy lacks the values in the store: run this again with --from URL")
 
     def prune(self, keep: int) -> tuple[Sequence[str], int]:
         gone = []
@@ -312,16 +312,15 @@ def download(name: str, directory: Path, snapshots: _Snapshots) -> None:
     target = directory.absolute().as_uri()
     with opened(target) as store:
         reader, manifest = snapshots.reader(name)
-        if (machine := state_with_values(reader, manifest)) is not None:
+        copy = PublishedSnapshots(store, manifest.cluster)
+        copy.copy(reader, manifest.id)
+        verify_everything(copy, manifest.id)
+        if (machine := state_with_values(copy, manifest)) is not None:
             objects = snapshots.objects(manifest.cluster)
-            store.identify(manifest.cluster, None)
             with ProgressBar(click.echo) as bar:
                 lost = copy_values(machine, objects, Objects(store.bucket, manifest.cluster), bar.show)
             if lost:
                 raise SnapshotDamaged(describe_lost(machine, objects, lost))
-        copy = PublishedSnapshots(store, manifest.cluster)
-        copy.copy(reader, manifest.id)
-        verify_everything(copy, manifest.id)
     click.echo(f"{manifest.id}: {manifest.bytes} bytes, now in {target}")
     click.echo(f"It has what was written up to {text_of(time_of(manifest.id))}")
 
