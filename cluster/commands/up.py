@@ -168,7 +168,7 @@ def up(
         ) as local:
             if shape.tls:
                 _renew_certificates(local.tls_dir)
-            sys.exit(_Supervisor(local).run())
+            sys.exit(_Supervisor(local, values_in_store=values_in_store).run())
 
 
 def _renew_certificates(directory: Path) -> None:
@@ -198,8 +198,9 @@ def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path |
 
 
 class _Supervisor:
-    def __init__(self, cluster: LocalCluster) -> None:
+    def __init__(self, cluster: LocalCluster, *, values_in_store: bool = False) -> None:
         self._cluster = cluster
+        self._values_in_store = values_in_store
         self._stop = threading.Event()
         self._interrupts = 0
         self._nodes = {name: _Watched() for name in cluster.names}
@@ -330,9 +331,11 @@ class _Supervisor:
         if code == 200:
             # A ready node already has its tokens. A restored cluster has those of the original.
             locked = self._cluster.auth and self._cluster.get(name, "/v1/status")[0] == 401
-            return (
-                f"this cluster has other tokens: put yours into {self._cluster.token_path}" if locked else ""
-            )
+            if locked:
+                return f"this cluster has other tokens: put yours into {self._cluster.token_path}"
+            if self._values_in_store and not (self._cluster.status(name) or {}).get("values"):
+                return "the store is not set up yet"
+            return ""
         if code == 0:
             return _SILENT
         with contextlib.suppress(ValueError):
