@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import argparse
 import collections
+import itertools
 import logging
 import multiprocessing
 import os
@@ -82,6 +83,9 @@ def _options() -> argparse.Namespace:
     parser.add_argument("--jobs", type=int, default=1, help="processes (1)")
     parser.add_argument("--stock", action="store_true", help="run PySyncObj as released instead of raftkv")
     parser.add_argument("--program", action="store_true", help="run the whole program, and its clients")
+    parser.add_argument(
+        "--values", action="store_true", help="with --program: only seeds with values in the store"
+    )
     parser.add_argument("--members", action="store_true", help="nodes are added, promoted, removed and wiped")
     parser.add_argument("--read-lease", action="store_true", help="leaders have leases for reads")
     parser.add_argument("--large-state", action="store_true", help="the state outgrows the log in memory")
@@ -163,7 +167,13 @@ def _seeds(options: argparse.Namespace, default: int, first: int = 0) -> range:
 
 
 def _simulate(options: argparse.Namespace) -> int:
-    seeds, nodes = _seeds(options, 100), options.nodes or 3
+    seeds: Sequence[int] = _seeds(options, 100)
+    nodes = options.nodes or 3
+    if options.values:
+        from tests.sim.program.shape import Shape
+
+        chosen = (seed for seed in itertools.count(seeds[0]) if Shape.of(seed).values)
+        seeds = list(itertools.islice(chosen, len(seeds)))
     started = time.monotonic()
     kinds: collections.Counter[str] = collections.Counter()
     counts: collections.Counter[str] = collections.Counter()

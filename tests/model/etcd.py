@@ -38,6 +38,12 @@ METHODS = {
     "Unlock": ("/v3lockpb.Lock/Unlock", "/v3/lock/unlock"),
     "Watch": ("/etcdserverpb.Watch/Watch", "/v3/watch"),
 }
+# etcd has no errors for values in the store. Words of a message -> (code, whether the outcome is unknown).
+STORE_ERRORS = {
+    "the write was committed": ("result_unavailable", True),
+    "mirror of the store": ("value_lost", False),
+    "the store": ("store_unavailable", False),
+}
 REJECTIONS = {
     "etcdserver: mvcc: required revision has been compacted": "compacted",
     "etcdserver: requested lease not found": "lease_not_found",
@@ -369,6 +375,9 @@ def _rejection(error: GrpcError) -> str:
     """Returns the result that an error stands for. Raises Failure if it has none."""
     if error.message in REJECTIONS:
         return REJECTIONS[error.message]
+    for words, (code, unknown) in STORE_ERRORS.items():
+        if words in error.message:
+            raise Failure(code, unknown=unknown)
     if error.message not in NOT_APPLIED | UNKNOWN:
         raise Violation("error", f"a correct request got {error!r}")
     raise Failure((NOT_APPLIED | UNKNOWN)[error.message], unknown=error.message in UNKNOWN)

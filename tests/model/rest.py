@@ -41,7 +41,8 @@ REJECTIONS = {"precondition_failed", "lock_lost", "lock_held", "lease_not_found"
 # With these errors a correct request may fail, as long as its `outcome` is true.
 NOT_APPLIED = {"overloaded", "no_leader", "not_leader", "not_ready", "draining", "lease_exists"}
 NOT_APPLIED |= {"unauthenticated", "forbidden"}  # Only the client knows whether these are right.
-UNKNOWN = {"commit_timeout", "leader_changed", "in_flight", "idempotency_expired"}
+NOT_APPLIED |= {"store_unavailable", "value_lost"}  # Only the simulation knows whether these are right.
+UNKNOWN = {"result_unavailable", "commit_timeout", "leader_changed", "in_flight", "idempotency_expired"}
 REDIRECTS_MAX = 3
 
 Json = dict[str, Any]

@@ -40,6 +40,8 @@ FOUND_SOON = {
     "absence-unnoticed": "write",
     "log-time-by-uptime": "log time",
     "batch-keys-by-part": "error|write|response|revision",
+    "garbage-ignores-backups": "dangling reference",
+    "move-overwrites-a-newer-value": "response|write|watch",
 }
 
 

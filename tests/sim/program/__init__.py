@@ -4,6 +4,7 @@ One process plays several hosts. One seed decides everything that happens: one t
 
     scripts/simulate.py --program --seeds 100             with three nodes; --nodes 5 with five
     scripts/simulate.py --program --seed 20 --trace       one of them: every event, and the nodes' logs
+    scripts/simulate.py --program --values --seeds 100    only seeds that keep values in the store
     scripts/simulate.py --program --mutant all            plants each bug of `mutants.py`
 
 Where to look:
@@ -16,6 +17,7 @@ Where to look:
     workers.py        child processes and sockets for `--workers`
     node.py           one member on its host, and what is watched of it
     store.py          the store that the cluster backs up to
+    values.py         the runs with `--values-in-store`, and their oracles
     clients.py        clients for particular faults and stories
     library.py        clients that use raftkv's own Python client
     administrator.py  members come and go, snapshots are taken, nodes are restarted one by one

@@ -45,6 +45,7 @@ KINDS: dict[str, int] = {
     "depose": 4,
     "store_away": 3,
 }
+VALUE_KINDS = {"slow_store": 4, "store_loses": 4}  # Only for runs with values in the store.
 
 
 def schedule(rng: random.Random, began_s: float, ends_s: float, shape: Shape) -> list[Fault]:
@@ -64,12 +65,14 @@ def schedule(rng: random.Random, began_s: float, ends_s: float, shape: Shape) ->
     if shape.story in WITHOUT_FAULTS:
         return []
     known = [kind for kind in KINDS if kind != "store_away" or shape.has_store]
+    if shape.values:
+        known += VALUE_KINDS
     if not shape.workers:
         known.remove("kill_worker")
     if shape.read_lease:  # It relies on clocks that run evenly.
         known.remove("clock_jump")
     kinds = rng.sample(known, rng.randint(1, len(known)))
-    weights = [KINDS[kind] for kind in kinds]
+    weights = [(KINDS | VALUE_KINDS)[kind] for kind in kinds]
     gap_s = pace * rng.choice((0.15, 0.3, 0.6))
     lasts_s = pace * rng.choice((0.1, 0.4, 1.0))
     faults = []
@@ -110,9 +113,9 @@ class Faults:
         for number in list(self._heals):
             self.mend(number)
         for host in self._network.hosts.values():
-            host.slowness = 1.0
+            host.slowness = host.store_slowness = 1.0
         self._network.speed_up()
-        self._world.store.hears = self._world.store.answers = True
+        self._world.store.heal()
         for node in self._world.nodes.values():
             self._resume(node)
 
@@ -260,6 +263,20 @@ class Faults:
         what = rng.choice(("hears", "answers"))
         setattr(self._world.store, what, False)
         self._scheduler.after(lasts_s, None, setattr, self._world.store, what, True)
+
+    def _slow_store(self, rng: random.Random, lasts_s: float) -> None:
+        slowness = rng.choice((10.0, 100.0))
+        for node in self._world.nodes.values():
+            node.host.store_slowness = slowness
+            self._scheduler.after(lasts_s, None, setattr, node.host, "store_slowness", 1.0)
+
+    def _store_loses(self, rng: random.Random, lasts_s: float) -> None:
+        """Some parts of values are missing or damaged, until they are copied back from a mirror."""
+        store = self._world.store
+        names = {name for name in store.intact.names("values.") if rng.random() < 0.5}
+        affected = rng.choice((store.lost, store.damaged))
+        affected |= names
+        self._scheduler.after(lasts_s, None, affected.difference_update, names)
 
     def _clock_jump(self, rng: random.Random, lasts_s: float) -> None:
         node = self._victim(rng)

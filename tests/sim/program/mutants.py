@@ -13,10 +13,11 @@ from raftkv.backup import log_shipper, restore_plan
 from raftkv.etcd import grpc, keys, ranges, watching
 from raftkv.http import http1_connection
 from raftkv.kv import history
-from raftkv.kv.operations import transaction
+from raftkv.kv.operations import transaction, values
 from raftkv.raft import first_commands, forwarding, guards, lease_deadlines, proposals, read_index
 from raftkv.rest import batch
 from raftkv.service import idempotency, locks, reads, watches
+from raftkv.values import garbage
 from raftkv.wire import pause_detector, problems
 from tests.sim import mutants
 from tests.sim.mutants import Edit, read_sources
@@ -258,6 +259,22 @@ MUTANTS: tuple[Mutant, ...] = (
         "the idempotency keys of a batch's lines are numbered within each part of it",
         (Edit(batch.Batch, "_write", "enumerate(lines, self._number + 1)", "enumerate(lines, 1)"),),
         shows_in=lambda shape: "PART_LINES_MAX" in shape.thresholds,
+    ),
+    # --- values in the store ---
+    Mutant(
+        "garbage-ignores-backups",
+        "an object is deleted while a moment that can be restored refers to it",
+        (Edit(garbage.Collector, "_condemn", "self._restorable()", "Restorable(1 << 62)"),),
+        shows_in=lambda shape: shape.values,
+    ),
+    Mutant(
+        "move-overwrites-a-newer-value",
+        "a move points a key at its pack although the key was written meanwhile",
+        (
+            Edit(values, "_movable", "not record.mod_revision(found) == revision <=", "not revision <="),
+            Edit(values, "_movable", "record.value_length(found) == length > 0", "length > 0"),
+        ),
+        shows_in=lambda shape: shape.values,
     ),
 )
 read_sources(MUTANTS)

@@ -82,6 +82,7 @@ class Host:
         self.address = address
         self.clock = Clock(network.scheduler, rng)
         self.up = True
+        self.store_slowness = 1.0
         self.slowness = 1.0  # of its disks
         self.busy = False  # Its processes take time for their work.
         self.disk_free = 1 << 36

@@ -36,6 +36,7 @@ from tests.sim.node import ObservedWal, fingerprint
 from tests.sim.program import system, thresholds
 from tests.sim.program.network import Host
 from tests.sim.program.process import Process
+from tests.sim.program.values import VALUE_BYTES_MAX
 
 if TYPE_CHECKING:
     from tests.sim.program.world import World
@@ -58,7 +59,11 @@ class Node:
         self.disk = ""  # the one that it has, by the identity there
         self.failure: BaseException | None = None  # why the last life ended, where it ended itself
         self.expects_disk_failure = False
-        self._value_bytes_max = (1 << 20) + len(world.nodes)  # each node has a setting of its own
+        values = world.shape.values
+        self._value_bytes_max = (VALUE_BYTES_MAX if values else 1 << 20) + len(
+            world.nodes
+        )  # It differs by node.
+        self._values_in_store = values is not None and len(world.nodes) < values.flagged
         self._world = world
 
     # --- lives ----------------------------------------------------------------------------------------------
@@ -109,6 +114,8 @@ class Node:
             archive_interval=shape.archive_interval_s,
             snapshot_interval_seconds=1,
             snapshot_spacing_seconds=1,
+            values_in_store=self._values_in_store,
+            backup_window=2.0 if shape.values else 86_400.0,
             limits=replace(shape.limits, value_bytes_max=self._value_bytes_max),
         )
 
@@ -265,6 +272,7 @@ def observed(world: World) -> Iterator[None]:
         mock.patch.object(logging.Logger, "exception", log_exception),
         mock.patch.object(Budget, "__init__", track),
         thresholds.shrunk(world.shape.thresholds),
+        world.shape.values.applied() if world.shape.values else contextlib.nullcontext(),
         mock.patch.object(ObservedNode, "world", world, create=True),
         mock.patch("raftkv.server.node.RaftNode", ObservedNode),
         mock.patch.object(wiring, "open_bucket", lambda *_: world.store),

@@ -39,6 +39,7 @@ JOB_MS = {
     "raftkv-snapshot": (0.5, 30.0),
     "raftkv-snapshot-read": (0.1, 5.0),
     **dict.fromkeys(("raftkv-snapshot-store", "raftkv-archive", "raftkv-log-archive"), (0.5, 30.0)),
+    "raftkv-values": (0.3, 10.0),
     "": (0.05, 1.0),
 }
 JOB_S_MAX = 3.0  # slower still, and what began before the end of the faults would outlast the settling
@@ -309,8 +310,10 @@ class Process(asyncio.BaseEventLoop):
             self._begin_job(lane)
 
     def _begin_job(self, lane: str) -> None:
-        least, most = JOB_MS.get(lane, JOB_MS[""])
-        seconds = min(self._rng.uniform(least, most) * self.host.slowness / 1000, JOB_S_MAX)
+        kind, slowness = lane, self.host.slowness
+        if lane.startswith("raftkv-values"):
+            kind, slowness = "raftkv-values", self.host.store_slowness
+        seconds = min(self._rng.uniform(*JOB_MS.get(kind, JOB_MS[""])) * slowness / 1000, JOB_S_MAX)
         self.scheduler.after(seconds, None, self._end_job, lane)
 
     def _end_job(self, lane: str) -> None:

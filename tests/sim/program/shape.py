@@ -7,10 +7,11 @@ seeds that can't show it, however the code has changed.
 from __future__ import annotations
 
 import random
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from raftkv.config.limits import Limits
 from tests.sim.program import thresholds
+from tests.sim.program.values import ValueShape
 
 OUTCOMES_FEW_BYTES = 4_000
 TOKEN = f"rkv_administrator_{'0' * 64}"
@@ -30,6 +31,8 @@ STORIES = {
     "partition": 0.5,  # A node is cut off from its peers for long, while clients watch there.
 }
 WITHOUT_FAULTS = ("calm", "distance", "handovers")
+# The share of the runs of each story that have `--values-in-store`.
+WITH_VALUES = {"faults": 0.2, "members": 0.2, "disaster": 0.5, "calm": 0.3}
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +52,7 @@ class Shape:
     workers: int
     busy: bool  # The nodes' event loops take time.
     thresholds: dict[str, float]
+    values: ValueShape | None
 
     @property
     def pace(self) -> float:
@@ -61,7 +65,7 @@ class Shape:
 
     @property
     def has_store(self) -> bool:
-        return self.story == "disaster"
+        return self.story == "disaster" or self.values is not None
 
     @property
     def keeps_few_outcomes(self) -> bool:
@@ -85,6 +89,11 @@ class Shape:
             history_changes_max=rng.choice((10, 50, 100_000)),
             delete_keys_max=rng.choice((5, 10_000)),
         )
+        dice = random.Random(f"{seed} values")
+        values = ValueShape.of(dice) if dice.random() < WITH_VALUES.get(story, 0) else None
+        if values is not None:  # Only values that have left the history can move.
+            changes = min(limits.history_changes_max, dice.choice((10, 50, 200)))
+            limits = replace(limits, history_changes_max=changes, value_cache_bytes_max=values.cache_bytes)
         return cls(
             story=story,
             archive_interval_s=rng.choice((0.1, 0.5)),
@@ -99,4 +108,5 @@ class Shape:
             workers=rng.choice((0, 0, 0, 2)),
             busy=rng.random() < 0.5,
             thresholds=thresholds.draw(rng) | {"RANGE_KEYS_MAX": limits.delete_keys_max},
+            values=values,
         )

@@ -218,6 +218,10 @@ class Executor(concurrent.futures.Executor):
         self._process.start_job(self._name, work)
         return future
 
+    def map(self, job: Callable[..., Any], *arguments: Any, **_: Any) -> Any:
+        """The caller blocks on the results, so the jobs run at once."""
+        return map(job, *arguments)
+
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         if wait and not cancel_futures:
             self._process.finish_jobs(self._name)

@@ -55,6 +55,7 @@ from tests.sim.program.node import API_PORT, STORE_URL, Node, observed
 from tests.sim.program.process import Process
 from tests.sim.program.shape import Shape
 from tests.sim.program.store import Store
+from tests.sim.program.values import Switcher, Uploader
 from tests.sim.scheduler import Scheduler
 from tests.sim.world import Result
 
@@ -87,6 +88,7 @@ class World:
         # A relayed request may need six round trips: a connection, the relay, read barriers and the write.
         self.timeout_s_min = 12 * DISTANCE_S if self.shape.story == "distance" else 0.0
         self.store = Store(STORE_URL)
+        self.uploads: dict[bytes, bytes] = {}  # The large values that clients have sent, by digest.
         self.workload = Workload(self)
         self._begin_history()
         self.nodes: dict[str, Node] = {}
@@ -108,7 +110,7 @@ class World:
 
     def _begin_history(self) -> None:
         self.history = History(lambda: self.scheduler.now, self.shape.limits.history_changes_max)
-        self.committed_log = CommittedLog(self.history)
+        self.committed_log = CommittedLog(self, self.history)
 
     def rng_of(self, purpose: str) -> random.Random:
         """A stream of its own for each purpose, so that one more draw here shifts nothing there."""
@@ -136,6 +138,9 @@ class World:
         self._heal()
         self.start_client("auditor", Auditor)
         self._await(self._settled)
+        if self.shape.values:
+            self._await(self.committed_log.values.is_collected)
+            self.committed_log.values.check_end()
         self._check_conservation()
         check(self.history)
 
@@ -144,6 +149,7 @@ class World:
         story, now, rng = self.shape.story, self.scheduler.now, self.rng_of("clients")
         # These stories bring their own clients, and fewer random ones keep them cheap.
         lean = story in ("partition", "handovers", "distance", "queue")
+        values = self.shape.values
         roles: dict[str, tuple[Any, int]] = {
             "admin": (Administrator, story in ("members", "disaster", "handovers")),
             "c": (KeyClient, 1 if lean else rng.randint(2, 3)),
@@ -154,6 +160,8 @@ class World:
             "fleet": (Fleet, story == "distance"),
             "waiter": (Waiter, 4 * (story == "queue")),
             "tenant": (Tenant, story == "handovers"),
+            "uploader": (Uploader, bool(values and values.large)),
+            "switcher": (Switcher, bool(values and values.switches)),
             "holder": (Holder, story == "disaster"),
         }
         for kind, (role, count) in roles.items():
@@ -434,9 +442,12 @@ class World:
             raise Violation(
                 "restore", f"entry {index} came back, {before.last_committed} was the last committed"
             )
+        self.committed_log.is_replaying = True
         for at, entry in enumerate(before.committed[:index], 1):
             self.invariants.committed.append(entry)
             self.invariants.fingerprints.append(self.committed_log.apply(at, entry.payload))
+        self.committed_log.is_replaying = False
+        self.committed_log.values.applied()
         restored = self.committed_log.machine.revision
         self._check_loss(lost, restored)
         newest = max(restored, lost.log[-1].number if lost.log else 0)
