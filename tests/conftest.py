@@ -47,7 +47,7 @@ settings.load_profile("default")
 
 # Each takes a second of CPU or more. `scripts/check` leaves them out, as everything that is marked slow.
 SLOW = {
-    "test_a_difference_and_the_way_back_agree_with_the_model",
+    "test_diff_and_rollback_agree_with_the_model",
     "test_a_kill_at_any_call_to_the_disk_leaves_all_members_or_none",
     "test_a_page_outside_the_navigation_is_found",
     "test_a_planted_dead_link_is_found",
@@ -59,10 +59,10 @@ SLOW = {
     "test_five_thousand_operations_on_a_key_take_few_steps_each",
     "test_growing_string_agrees_with_plain_search",
     "test_it_builds_and_fetches_nothing",
-    "test_nothing_grows_by_more_than_is_said",
+    "test_estimated_growth_is_an_upper_bound",
     "test_register_agrees_with_plain_search",
-    "test_the_last_change_is_that_of_the_model",
-    "test_whatever_clients_store_a_torn_tail_is_cut_and_a_flipped_bit_is_refused",
+    "test_last_change_matches_the_model",
+    "test_torn_tail_is_cut_and_bit_flip_is_rejected_for_any_payload",
 }
 
 

@@ -35,7 +35,7 @@ def test_followers_compare_and_agree() -> None:
             assert node.engine.machine.state_hash == leader.engine.machine.state_hash
 
 
-def test_a_divergence_that_was_planted_is_told_once_and_stays(caplog: pytest.LogCaptureFixture) -> None:
+def test_planted_divergence_is_reported_once_and_persists(caplog: pytest.LogCaptureFixture) -> None:
     trio = Trio()
     leader = trio.elect()
     write(trio, leader)
@@ -55,7 +55,7 @@ def test_a_divergence_that_was_planted_is_told_once_and_stays(caplog: pytest.Log
             assert node.engine.agreement.divergence is None
 
 
-def test_at_most_one_comparison_a_second() -> None:
+def test_at_most_one_comparison_per_second() -> None:
     trio = Trio()
     leader = trio.elect()
     trio.seen.clear()
@@ -66,7 +66,7 @@ def test_at_most_one_comparison_a_second() -> None:
     assert len(told) <= 2  # one to each follower
 
 
-def test_a_stranger_to_the_term_is_not_believed() -> None:
+def test_hash_from_a_non_leader_or_old_term_is_ignored() -> None:
     trio = Trio()
     leader = trio.elect()
     write(trio, leader)
@@ -81,7 +81,7 @@ def test_a_stranger_to_the_term_is_not_believed() -> None:
     assert follower.engine.agreement.mismatches == 1
 
 
-def test_a_snapshot_of_the_leader_ends_the_alarm_and_agrees() -> None:
+def test_leader_snapshot_clears_the_divergence_alarm() -> None:
     trio, leader, behind = grown_past_a_follower()
     agreement = behind.engine.agreement
     agreement.divergence = Divergence(2, "00", "11", leader.name)

@@ -456,7 +456,7 @@ RECORDINGS = {
 
 @needs_promtool
 @pytest.mark.parametrize("name", RECORDINGS)
-def test_what_real_nodes_told_raises_the_right_alerts_in_time_and_no_other(name: str, tmp_path: Path) -> None:
+def test_recorded_metrics_raise_only_the_expected_alerts_in_time(name: str, tmp_path: Path) -> None:
     recorded = RECORDINGS[name]
     firing = 'ALERTS{alertstate="firing"}'
 
@@ -488,7 +488,7 @@ def test_what_real_nodes_told_raises_the_right_alerts_in_time_and_no_other(name:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_every_alert_has_its_cases() -> None:
+def test_every_alert_has_test_cases() -> None:
     assert list(dict.fromkeys(case.alert for case in CASES)) == [rule["alert"] for rule in RULES]
 
 
@@ -501,7 +501,7 @@ def test_promtool_accepts_the_files(check: tuple[str, str]) -> None:
 
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["alert"])
-def test_an_alert_says_what_it_is_and_where_to_read_on(rule: dict[str, Any]) -> None:
+def test_every_alert_has_a_description_and_runbook_link(rule: dict[str, Any]) -> None:
     said = rule["annotations"]
     assert set(said) == {"summary", "description", "runbook"}
     assert all(said.values())
@@ -513,12 +513,12 @@ def test_an_alert_says_what_it_is_and_where_to_read_on(rule: dict[str, Any]) -> 
     )
 
 
-def test_every_page_of_what_to_do_is_for_an_alert() -> None:
+def test_every_runbook_belongs_to_an_alert() -> None:
     described = re.findall(r"^### Alert: (\w+)$", OPERATIONS, re.MULTILINE)
     assert described == [rule["alert"] for rule in RULES]
 
 
-def test_the_dashboard_is_what_its_script_makes() -> None:
+def test_dashboard_matches_its_generator() -> None:
     made = subprocess.run([ROOT / "scripts" / "dashboard.py", "--check"], capture_output=True)
     assert made.returncode == 0, made.stderr.decode()
 

@@ -196,14 +196,14 @@ def circles(sources: Mapping[str, str]) -> set[str]:
         wants = inner
 
 
-def test_no_modules_import_each_other() -> None:
+def test_no_import_cycles() -> None:
     """The table of a package's own modules is not counted: it is there wherever one of them is."""
     sources = {name: path.read_text() for name, path in modules() if path.name != "__init__.py"}
     found = circles(sources)
     assert not found, f"a circle of imports: {sorted(found)}"
 
 
-def test_a_circle_is_found_where_only_types_need_it() -> None:
+def test_type_only_import_cycle_is_detected() -> None:
     types = "if TYPE_CHECKING:\n    from raftkv.raft.engine import Engine"
     sources = {
         "raftkv.raft.engine": "from raftkv.raft import agreement",
@@ -214,7 +214,7 @@ def test_a_circle_is_found_where_only_types_need_it() -> None:
     assert circles(sources) == {"raftkv.raft.engine", "raftkv.raft.agreement"}
 
 
-def test_every_part_of_the_house_has_its_row() -> None:
+def test_every_part_has_an_import_rule() -> None:
     """A new folder or file of raftkv/ is a decision: it gets a row above, or the test above can't see it."""
     parts = {name.split(".")[1] for name, _ in modules() if name.startswith("raftkv.")}
     assert parts <= PARTS.keys() | COMPOSITION_ROOTS
@@ -226,7 +226,7 @@ def test_no_import_is_allowed_to_run_upward() -> None:
     graphlib.TopologicalSorter(graph).prepare()
 
 
-def test_few_modules_lie_at_the_top() -> None:
+def test_few_top_level_modules() -> None:
     assert len(list(ROOT.glob("raftkv/*.py"))) <= 9
 
 
@@ -291,7 +291,7 @@ def test_a_planted_violation_is_found(module: str, source: str) -> None:
         ("raftkv.config", "from raftkv.config import limits\nfrom raftkv.config.limits import Limits"),
     ],
 )
-def test_what_is_allowed_passes(module: str, source: str) -> None:
+def test_allowed_imports_pass(module: str, source: str) -> None:
     assert violations(module, source) == []
 
 

@@ -87,7 +87,7 @@ def a_head(first: int, term: int = 0, **more: object) -> Head:
     first=st.integers(2, 1 << 40),
     term=st.integers(0, 1 << 40),
 )
-def test_a_range_comes_back_as_it_went(payloads: list[bytes], first: int, term: int) -> None:
+def test_range_round_trips(payloads: list[bytes], first: int, term: int) -> None:
     given_entries = [(term, payload) for payload in payloads]
     written, data = encode_range(a_head(first, term, clocks=(Clock(first, 7, 9),)), given_entries)
     found = decode_range(data)
@@ -97,14 +97,14 @@ def test_a_range_comes_back_as_it_went(payloads: list[bytes], first: int, term: 
     assert set(found.times()) == {(7, 9)}
 
 
-def test_times_are_log_time_and_what_the_clock_of_the_entry_adds() -> None:
+def test_times_are_log_time_plus_the_entry_clock_offset() -> None:
     clocks = (Clock(10, 1_000, 1_000), Clock(12, 500, 1_000), Clock(13, 500, 500))
     found, _ = encode_range(a_head(10, log_time_ms=95, clocks=clocks), [(1, b"\1"), *entries(11, 14)])
     assert list(found.times()) == [(1_095, 1_095), (1_110, 1_110), (620, 1_120), (630, 630), (640, 640)]
     assert found.head.bounds_ms == (620, 1_120)
 
 
-def test_any_flip_and_any_cut_is_refused() -> None:
+def test_any_bit_flip_or_truncation_is_rejected() -> None:
     _, data = encode_range(a_head(7, clocks=(Clock(7, 1, 1),)), entries(7, 9))
     rng = random.Random(4)
     for _ in range(500):
@@ -121,7 +121,7 @@ def test_any_flip_and_any_cut_is_refused() -> None:
 
 
 @pytest.mark.parametrize("last", [1, 2, 4, 5, 9, 40])
-def test_the_end_is_found_again_and_every_place_before_it(log: Log, last: int) -> None:
+def test_log_is_readable_from_every_index(log: Log, last: int) -> None:
     newest = log.fill(last)
     log.archived.enter_sections()
     found = log.archived.newest()
@@ -132,13 +132,13 @@ def test_the_end_is_found_again_and_every_place_before_it(log: Log, last: int) -
     assert log.fill(last + 3, found).last == last + 3
 
 
-def test_few_objects_whatever_the_interval(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_object_count_is_small_for_any_interval(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(stored_log, "SEAL_BYTES", 2_000)
     log.fill(200)
     assert len(log.sealed()) <= 3
 
 
-def test_two_leaders_at_once_make_one_history(log: Log) -> None:
+def test_concurrent_leaders_write_one_history(log: Log) -> None:
     newest = log.fill(3)
     one = log.add(newest, 9)
     with pytest.raises(StoreFenced):
@@ -153,7 +153,7 @@ def test_two_leaders_at_once_make_one_history(log: Log) -> None:
 
 @pytest.mark.parametrize("more", [0, 2, -2])
 @pytest.mark.parametrize("by_the_next_leader", [False, True])
-def test_a_range_that_was_sealed_by_one_who_died_is_gone_on_from(
+def test_log_continues_from_a_range_sealed_by_a_crashed_leader(
     log: Log, more: int, by_the_next_leader: bool
 ) -> None:
     """It died before the register went on. The next one has as many entries, more, or fewer."""
@@ -183,7 +183,7 @@ def test_a_log_of_another_history_is_refused(log: Log) -> None:
         log.add(newest, 9)
 
 
-def test_after_a_gap_both_sides_stay(log: Log) -> None:
+def test_both_sides_of_a_gap_are_kept(log: Log) -> None:
     newest = log.fill(7)
     newest = log.fill(130, log.begin(100, newest))
     assert [(each.first, each.last) for each in log.stretches()] == [(2, 7), (101, 0)]
@@ -194,7 +194,7 @@ def test_after_a_gap_both_sides_stay(log: Log) -> None:
     assert [(each.first, each.last) for each in log.stretches()] == [(2, 7), (101, 130), (201, 0)]
 
 
-def test_a_stretch_that_was_begun_twice_is_one(log: Log) -> None:
+def test_stretch_started_twice_is_listed_once(log: Log) -> None:
     """Whoever began it died before anything was written."""
     newest = log.fill(7)
     log.begin(100, newest)
@@ -204,7 +204,7 @@ def test_a_stretch_that_was_begun_twice_is_one(log: Log) -> None:
     assert [(each.first, each.last) for each in log.stretches()] == [(2, 7), (121, 0)]
 
 
-def test_a_lost_register_costs_no_sealed_range(log: Log) -> None:
+def test_losing_the_register_loses_no_sealed_range(log: Log) -> None:
     log.fill(23)
     del log.bucket.objects[f"{CLUSTER}.log"]
     found = log.archived.newest()
@@ -218,7 +218,7 @@ def test_a_lost_register_costs_no_sealed_range(log: Log) -> None:
 # --- order -----------------------------------------------------------------------------------------------
 
 
-def test_sections_know_the_bounds_of_what_is_in_them(log: Log) -> None:
+def test_sections_record_the_bounds_of_their_contents(log: Log) -> None:
     log.fill(80)
     log.archived.enter_sections()
     (stretch,) = log.stretches()
@@ -231,7 +231,7 @@ def test_sections_know_the_bounds_of_what_is_in_them(log: Log) -> None:
     assert log.stretches() == (stretch,)
 
 
-def test_only_what_is_wholly_behind_the_oldest_snapshot_goes(log: Log) -> None:
+def test_prune_deletes_only_ranges_entirely_before_the_oldest_snapshot(log: Log) -> None:
     log.fill(7)
     log.fill(160, log.begin(20, log.archived.newest()))
     log.archived.enter_sections()
@@ -246,7 +246,7 @@ def test_only_what_is_wholly_behind_the_oldest_snapshot_goes(log: Log) -> None:
     assert log.walked(160) == entries(161, 170)
 
 
-def test_a_prune_that_was_cut_short_goes_on(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_interrupted_prune_resumes(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     log.fill(100)
     log.archived.enter_sections()
     remove = log.bucket.remove
@@ -270,7 +270,7 @@ def test_a_prune_that_was_cut_short_goes_on(log: Log, monkeypatch: pytest.Monkey
     assert min(log.sealed()) == stretch.first
 
 
-def test_the_catalogue_is_made_again_from_the_objects(log: Log, tmp_path: Path) -> None:
+def test_catalogue_is_rebuilt_from_the_objects(log: Log, tmp_path: Path) -> None:
     log.fill(7)
     log.fill(130, log.begin(100, log.archived.newest()))
     log.archived.enter_sections()

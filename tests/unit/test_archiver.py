@@ -129,7 +129,7 @@ def test_only_the_leader_publishes(node: Node) -> None:
     assert (node.archiver.uploads, node.published) == (1, made.id)
 
 
-def test_a_new_leader_looks_first_and_does_not_publish_again(tmp_path: Path) -> None:
+def test_new_leader_lists_the_store_and_does_not_republish(tmp_path: Path) -> None:
     first = Node(tmp_path, "n1")
     second = Node(tmp_path, "n2", bucket=first.bucket)
     made = first.snapshot(9)
@@ -145,7 +145,7 @@ def test_a_new_leader_looks_first_and_does_not_publish_again(tmp_path: Path) -> 
     assert second.published == newer.id
 
 
-def test_a_leader_without_a_snapshot_of_its_own_knows_what_is_there(tmp_path: Path) -> None:
+def test_leader_without_a_local_snapshot_knows_the_published_ones(tmp_path: Path) -> None:
     first = Node(tmp_path, "n1")
     second = Node(tmp_path, "n2", bucket=first.bucket)
     made = first.snapshot(9)
@@ -155,7 +155,7 @@ def test_a_leader_without_a_snapshot_of_its_own_knows_what_is_there(tmp_path: Pa
     assert second.published == made.id
 
 
-def test_snapshots_of_compaction_are_published_at_their_spacing(node: Node) -> None:
+def test_compaction_snapshots_are_published_at_the_minimum_spacing(node: Node) -> None:
     node.snapshot(5)
     node.step()
     for keys in range(6, 12):
@@ -166,7 +166,7 @@ def test_snapshots_of_compaction_are_published_at_their_spacing(node: Node) -> N
     assert len(node.listed) == 2
 
 
-def test_a_snapshot_is_asked_for_at_the_interval_if_something_was_written(node: Node) -> None:
+def test_snapshot_is_requested_at_the_interval_after_writes(node: Node) -> None:
     node.snapshot(5)
     node.step()
     assert not node.advance(599)
@@ -182,7 +182,7 @@ def test_a_snapshot_is_asked_for_at_the_interval_if_something_was_written(node: 
     assert not node.advance(599)
 
 
-def test_a_first_snapshot_is_asked_for_too(node: Node) -> None:
+def test_first_snapshot_is_requested(node: Node) -> None:
     node.revision = 1
     node.step()
     assert not node.advance(10)
@@ -190,7 +190,7 @@ def test_a_first_snapshot_is_asked_for_too(node: Node) -> None:
     assert node.advance()
 
 
-def test_an_interval_shorter_than_the_spacing_counts(tmp_path: Path) -> None:
+def test_interval_shorter_than_the_spacing_is_honored(tmp_path: Path) -> None:
     node = Node(tmp_path, policy=ArchivePolicy(interval_s=5, spacing_s=60))
     node.snapshot(5)
     node.step()
@@ -200,7 +200,7 @@ def test_an_interval_shorter_than_the_spacing_counts(tmp_path: Path) -> None:
     assert node.step() == 1
 
 
-def test_a_large_snapshot_waits_while_the_log_tells_what_has_changed(
+def test_large_snapshot_is_deferred_while_the_log_covers_the_changes(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue, "SMALL_BYTES", 0)
@@ -231,7 +231,7 @@ def test_a_large_snapshot_waits_while_the_log_tells_what_has_changed(
     assert node.published == node.newest.id, "one a day"  # type: ignore[union-attr]
 
 
-def test_a_large_snapshot_is_published_for_who_asks(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_snapshot_is_published_on_request(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(catalogue, "SMALL_BYTES", 0)
     node.snapshot(5)
     node.step()
@@ -242,7 +242,7 @@ def test_a_large_snapshot_is_published_for_who_asks(node: Node, monkeypatch: pyt
     assert node.published == made.id
 
 
-def test_retention_is_kept_and_unfinished_attempts_go_without_anything_new(node: Node) -> None:
+def test_retention_and_cleanup_run_without_new_snapshots(node: Node) -> None:
     for keys in range(5, 12):
         node.snapshot(keys)
         node.step(100)
@@ -250,7 +250,7 @@ def test_retention_is_kept_and_unfinished_attempts_go_without_anything_new(node:
     assert node.step(HOUSEKEEPING_S) == 1
 
 
-def test_failures_are_tried_again_ever_later_and_it_catches_up(
+def test_failures_are_retried_with_backoff_until_caught_up(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     made = node.snapshot(5)
@@ -271,7 +271,7 @@ def test_failures_are_tried_again_ever_later_and_it_catches_up(
     assert node.archiver.failures == len(tried)
 
 
-def test_a_failing_store_asks_compaction_for_nothing(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_no_snapshot_is_requested_while_the_store_fails(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.snapshot(5)
     away(node, monkeypatch)
     node.revision += 1
@@ -280,7 +280,7 @@ def test_a_failing_store_asks_compaction_for_nothing(node: Node, monkeypatch: py
         node.work()
 
 
-def test_a_request_is_published_at_once_and_answered(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_requested_snapshot_is_published_immediately(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.snapshot(5)
     node.step()
     made = node.snapshot(6)
@@ -302,7 +302,7 @@ def test_a_request_is_published_at_once_and_answered(node: Node, monkeypatch: py
     assert isinstance(answers[-1], StoreFenced)
 
 
-def test_a_request_during_a_job_is_done_after_it(node: Node) -> None:
+def test_request_during_a_job_runs_after_it(node: Node) -> None:
     node.snapshot(5)
     node.advance()
     answers: list[object] = []
@@ -315,7 +315,7 @@ def test_a_request_during_a_job_is_done_after_it(node: Node) -> None:
     assert answers == [made]
 
 
-def test_who_is_deposed_on_the_way_publishes_nothing_and_counts_no_failure(tmp_path: Path) -> None:
+def test_deposed_leader_publishes_nothing_and_counts_no_failure(tmp_path: Path) -> None:
     old = Node(tmp_path, "n1")
     new = Node(tmp_path, "n2", bucket=old.bucket)
     old.snapshot(5)
@@ -336,7 +336,7 @@ def test_who_is_deposed_on_the_way_publishes_nothing_and_counts_no_failure(tmp_p
     assert isinstance(old.archiver.error, StoreFenced)
 
 
-def test_retention_here_waits_for_a_snapshot_on_its_way(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_local_retention_waits_for_an_upload_in_progress(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     made = node.snapshot(5)
     write = node.bucket.write
 
@@ -353,7 +353,7 @@ def test_retention_here_waits_for_a_snapshot_on_its_way(node: Node, monkeypatch:
     assert [each.index for each in node.local.list()] == [node.newest.index]  # type: ignore[union-attr]
 
 
-def test_a_snapshot_that_retention_took_first_is_no_failure(node: Node) -> None:
+def test_snapshot_removed_by_retention_is_not_a_failure(node: Node) -> None:
     old = node.snapshot(5)
     node.advance()
     newer = node.snapshot(6)
@@ -364,7 +364,7 @@ def test_a_snapshot_that_retention_took_first_is_no_failure(node: Node) -> None:
     assert node.listed == [newer]
 
 
-def test_damage_in_the_store_keeps_no_new_snapshot_from_coming_and_is_listed(node: Node) -> None:
+def test_corruption_in_the_store_is_listed_and_does_not_block_new_snapshots(node: Node) -> None:
     made = node.snapshot(5)
     node.step()
     (upload,) = node.remote.catalogue().snapshots
@@ -378,7 +378,7 @@ def test_damage_in_the_store_keeps_no_new_snapshot_from_coming_and_is_listed(nod
     assert "it is gone" in first.damage
 
 
-def test_behind_a_gap_of_the_log_a_snapshot_follows_at_once(node: Node) -> None:
+def test_log_gap_triggers_an_immediate_snapshot(node: Node) -> None:
     node.snapshot(5)
     node.step()
     assert not node.archiver.open_gap
@@ -392,7 +392,7 @@ def test_behind_a_gap_of_the_log_a_snapshot_follows_at_once(node: Node) -> None:
     assert not node.advance(1)
 
 
-def test_it_says_since_when_every_moment_can_be_restored(node: Node) -> None:
+def test_start_of_the_restorable_window_is_reported(node: Node) -> None:
     first = node.snapshot(5)
     node.step()
     assert node.archiver.status().restorable_since is None  # there is no log yet
@@ -410,9 +410,7 @@ def test_it_says_since_when_every_moment_can_be_restored(node: Node) -> None:
     assert node.archiver.status().restorable_since is None  # only the leader knows
 
 
-def test_a_store_that_hangs_is_said_and_a_slow_one_is_not(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_hung_store_is_reported_but_slow_store_is_not(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.snapshot(5)
     node.advance()
     for _ in range(5):
@@ -424,7 +422,7 @@ def test_a_store_that_hangs_is_said_and_a_slow_one_is_not(
     assert (status.state, "has not responded for 61 s" in status.error) == ("failing", True)
 
 
-def test_a_prune_that_failed_is_tried_again_and_does_not_fail_who_asked(
+def test_failed_prune_is_retried_and_does_not_fail_the_request(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def fail(*_: object, **__: object) -> None:
@@ -442,7 +440,7 @@ def test_a_prune_that_failed_is_tried_again_and_does_not_fail_who_asked(
     assert (node.archiver.failures_in_row, node.archiver.failures) == (0, 1)
 
 
-def test_a_stop_breaks_off_and_answers(node: Node) -> None:
+def test_stop_aborts_the_job_and_completes_pending_requests(node: Node) -> None:
     answers: list[object] = []
     made = node.snapshot(5)
     node.archiver.request(made, answers.append)

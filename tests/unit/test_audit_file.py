@@ -39,7 +39,7 @@ def full_disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Audit
     file.stop()
 
 
-def test_lines_wait_until_the_disk_takes_them(full_disk: AuditFile) -> None:
+def test_lines_are_buffered_until_the_disk_accepts_them(full_disk: AuditFile) -> None:
     full_disk.emit(event("one"))
     wait_for(lambda: full_disk.failure != "")
     full_disk.emit(event("two"))
@@ -50,9 +50,7 @@ def test_lines_wait_until_the_disk_takes_them(full_disk: AuditFile) -> None:
     assert full_disk.path.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_file_that_could_not_be_opened_is_tried_again_without_another_event(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_failed_open_is_retried_without_a_new_event(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """There may be none: a node that must record its requests refuses them until then."""
     monkeypatch.setattr(audit_file, "RETRY_S", 0.01)
     folder = tmp_path / "log"
@@ -67,7 +65,7 @@ def test_a_file_that_could_not_be_opened_is_tried_again_without_another_event(
     assert file.path.read_text() == "one\n"
 
 
-def test_what_must_be_recorded_is_refused_while_it_can_not_be(full_disk: AuditFile) -> None:
+def test_audited_actions_are_rejected_while_the_file_is_unwritable(full_disk: AuditFile) -> None:
     required = Audit(file=full_disk, recorded="writes", required=True)
     required.check()
     full_disk.emit(event("one"))
@@ -81,9 +79,7 @@ def test_what_must_be_recorded_is_refused_while_it_can_not_be(full_disk: AuditFi
     required.check_touched(WRITE)
 
 
-def test_a_disk_that_is_too_slow_is_a_failure_too(
-    full_disk: AuditFile, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_slow_disk_counts_as_a_failure(full_disk: AuditFile, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_file, "WAITING_MAX", 3)
     full_disk.emit(event("0"))
     wait_for(lambda: full_disk.failure != "")
@@ -93,7 +89,7 @@ def test_a_disk_that_is_too_slow_is_a_failure_too(
     assert full_disk.is_full
 
 
-def test_a_new_file_follows_one_that_was_moved_away(tmp_path: Path) -> None:
+def test_file_is_reopened_after_rotation(tmp_path: Path) -> None:
     path = tmp_path / "audit.log"
     file = AuditFile(path, logging.Formatter("%(message)s"), str)
     file.emit(event("before"))
@@ -107,7 +103,7 @@ def test_a_new_file_follows_one_that_was_moved_away(tmp_path: Path) -> None:
     assert (tmp_path / "audit.log.1").read_text() == "before\n"
 
 
-def test_a_line_that_was_cut_is_written_again_whole() -> None:
+def test_partially_written_line_is_rewritten_in_full() -> None:
     text = b"first\nsecond\nthird\n"
     for written in range(len(text) + 1):
         lines = (text[:written] + unwritten(text, written)).decode().splitlines()

@@ -86,7 +86,7 @@ def member(tmp_path: Path, mount: Path) -> Member:
     return Member(mount, tmp_path / "local")
 
 
-def test_nothing_is_sent_before_the_cluster_remembers_the_store(member: Member) -> None:
+def test_nothing_is_uploaded_before_the_store_is_registered(member: Member) -> None:
     member.write(b"a")
     remembered: list[StoreIdentity | None] = []
     for _ in range(10):
@@ -102,7 +102,7 @@ def test_nothing_is_sent_before_the_cluster_remembers_the_store(member: Member) 
     assert (log.state, log.lag_entries, log.lag_s) == ("lagging", 3, 10.0), "and this is said"
 
 
-def test_a_store_that_is_not_mounted_gets_nothing_and_loses_nothing(member: Member, mount: Path) -> None:
+def test_unmounted_store_is_not_written_and_loses_nothing(member: Member, mount: Path) -> None:
     member.write(b"a", b"b")
     member.pass_time(3)
     assert member.restored() == [b"a", b"b"]
@@ -125,7 +125,7 @@ def test_a_store_that_is_not_mounted_gets_nothing_and_loses_nothing(member: Memb
     assert (status.state, status.gaps) == ("current", 0)
 
 
-def test_another_store_in_its_place_is_not_written_to(member: Member, mount: Path, tmp_path: Path) -> None:
+def test_substituted_store_is_not_written(member: Member, mount: Path, tmp_path: Path) -> None:
     member.write(b"a")
     member.pass_time(3)
     shutil.rmtree(mount / "raftkv")
@@ -137,7 +137,7 @@ def test_another_store_in_its_place_is_not_written_to(member: Member, mount: Pat
     assert other.bucket.names("") == before
 
 
-def test_a_store_that_is_lost_for_good_is_begun_anew_by_hand(member: Member, mount: Path) -> None:
+def test_lost_store_can_be_reinitialized_manually(member: Member, mount: Path) -> None:
     """The journal no longer has the first entries, so a snapshot is asked for at once."""
     member.write(b"a", b"b")
     member.pass_time(3)
@@ -155,7 +155,7 @@ def test_a_store_that_is_lost_for_good_is_begun_anew_by_hand(member: Member, mou
     assert member.backup.advance(position, None, member.remembered)
 
 
-def test_disks_that_were_set_back_send_nothing(member: Member, mount: Path, tmp_path: Path) -> None:
+def test_rolled_back_disks_upload_nothing(member: Member, mount: Path, tmp_path: Path) -> None:
     """Else a restore would put the old log behind a snapshot of the new history."""
     member.write(b"a", b"b", b"c", b"d", b"e")
     member.pass_time(3)
@@ -170,7 +170,7 @@ def test_disks_that_were_set_back_send_nothing(member: Member, mount: Path, tmp_
     assert member.restored() == [b"a", b"b", b"c", b"d", b"e"]
 
 
-def test_another_url_is_another_store(member: Member, tmp_path: Path) -> None:
+def test_different_url_is_a_different_store(member: Member, tmp_path: Path) -> None:
     member.remembered = StoreIdentity("file:///elsewhere", "0" * 32)
     member.write(b"a")
     member.pass_time(3)

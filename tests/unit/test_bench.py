@@ -69,12 +69,12 @@ def test_every_dialect_puts_the_same_keys_and_values(dialect: Dialect, size: int
 
 
 @pytest.mark.parametrize("dialect", ["raftkv", "etcd", "plain"])
-def test_one_in_ten_of_the_mix_is_a_put(dialect: Dialect) -> None:
+def test_mixed_load_is_ten_percent_puts(dialect: Dialect) -> None:
     puts = [stored(dialect, each) for each in requests(dialect, Case("mix", 128, 1), "tag")]
     assert sum(each is not None for each in puts) == len(puts) / 10
 
 
-def test_a_stale_read_says_so_and_a_linearizable_one_does_not() -> None:
+def test_only_stale_reads_request_stale_consistency() -> None:
     for dialect, word in (("raftkv", b"consistency=stale"), ("etcd", b'"serializable": true')):
         assert all(word in each for each in requests(dialect, Case("stale", 128, 1), ""))  # type: ignore[arg-type]
         assert not any(word in each for each in requests(dialect, GET, ""))  # type: ignore[arg-type]
@@ -98,7 +98,7 @@ def test_values_have_their_size_and_differ_by_key_and_tag() -> None:
 
 @pytest.mark.parametrize("operation", ["put", "mix"])
 @pytest.mark.parametrize("done", [0, 1, 11, 5000])
-def test_only_keys_that_were_surely_written_are_looked_at(operation: Operation, done: int) -> None:
+def test_only_keys_known_to_be_written_are_verified(operation: Operation, done: int) -> None:
     case = Case(operation, 128, 1)
     asked = requests("raftkv", case, "tag")[:done]
     puts = {found for each in asked if (found := stored("raftkv", each)) is not None}
@@ -107,7 +107,7 @@ def test_only_keys_that_were_surely_written_are_looked_at(operation: Operation, 
     assert writes_expected(case, done) <= done * len(puts) / max(1, len(asked)) + 1
 
 
-def test_packed_requests_can_be_told_apart() -> None:
+def test_packed_requests_can_be_separated() -> None:
     items = [b"GET / HTTP/1.1\r\n\r\n", b"12\n34\n", b""]
     packed, found = pack(items), []
     while packed:
@@ -124,7 +124,7 @@ def sample(system: str, number: int, rate: float, case: Case = PUT, problem: str
     return Sample(system, number, case, 1000, rate, 1.0, 2.0, 3.0, 0.5, 0.1, 0, 0.02, problem)
 
 
-def test_medians_and_ratios_leave_out_what_failed() -> None:
+def test_medians_and_ratios_exclude_failed_runs() -> None:
     samples = [
         *(sample("raftkv", number, rate) for number, rate in enumerate((900.0, 3000.0, 1100.0))),
         sample("raftkv", 3, 9e9, problem="7 requests failed"),
@@ -142,7 +142,7 @@ def test_medians_and_ratios_leave_out_what_failed() -> None:
     assert "7 requests failed" in results.problems(samples)[0]
 
 
-def test_a_side_that_was_never_measured_well_gives_no_ratio() -> None:
+def test_side_without_valid_samples_has_no_ratio() -> None:
     samples = [sample("raftkv", 1, 5.0), sample("etcd-json", 1, 0.0, problem="it did not start")]
     (verdict,) = verdicts(samples, [Bar("", ("raftkv", PUT), ("etcd-json", PUT), 3)])
     assert verdict.ratio is None
@@ -150,19 +150,19 @@ def test_a_side_that_was_never_measured_well_gives_no_ratio() -> None:
     assert "not measured" in bars_table(samples)
 
 
-def test_a_missed_bar_is_said() -> None:
+def test_missed_target_is_reported() -> None:
     samples = [sample("raftkv", 1, 100.0), sample("etcd-json", 1, 100.0)]
     assert "| NO" in bars_table(samples).splitlines()[2]
     assert "1.00" in bars_table(samples).splitlines()[2]
 
 
-def test_samples_survive_the_file() -> None:
+def test_samples_round_trip_through_a_file() -> None:
     before = sample("raftkv", 1, 5.0)
     assert from_document(json.loads(json.dumps(before.document()))) == before
     assert "PUT, 128 B, 64 connections" in table([before])
 
 
-def test_runs_are_joined_as_the_rounds_of_one() -> None:
+def test_runs_are_merged_as_rounds() -> None:
     def document(*rates: float) -> dict[str, Any]:
         samples = [sample("raftkv", number, rate).document() for number, rate in enumerate(rates, 1)]
         syncs = [{"round": number, "median": 1.0} for number in range(1, len(rates) + 1)]
@@ -174,7 +174,7 @@ def test_runs_are_joined_as_the_rounds_of_one() -> None:
     assert results.joined([document(1.0)])[1]["command"] == "bench"
 
 
-def test_every_bar_names_a_case_that_its_systems_run() -> None:
+def test_every_target_names_a_case_that_its_systems_run() -> None:
     for system, case in {side for bar in BARS for side in (bar.over, bar.under)}:
         assert case.operation in SYSTEMS[system].operations
 
@@ -207,7 +207,7 @@ def seen(situation: str, *rates: float) -> list[Seen]:
     return [Seen(situation, number, rate, 1.0, 2.0, 10.0, 0, 0.0) for number, rate in enumerate(rates, 1)]
 
 
-def test_the_knee_is_where_twice_the_load_brings_little_more() -> None:
+def test_knee_is_where_doubling_the_load_gains_little() -> None:
     rates = dict(zip(LOADS, (100, 190, 350, 600, 650, 660, 600, 500), strict=True))
     found = [each for load, rate in rates.items() for each in seen(under_way(load), rate)]
     assert knee_of(found) == 128
@@ -215,7 +215,7 @@ def test_the_knee_is_where_twice_the_load_brings_little_more() -> None:
     assert knee_of(rising) == LOADS[-2]
 
 
-def test_a_bound_compares_medians_and_says_what_does_not_hold() -> None:
+def test_bound_compares_medians_and_reports_violations() -> None:
     found = [*seen("base", 10.0, 100.0, 1000.0), *seen("other", 85.0, 85.0, 1.0)]
     good = Bound("other", "other", "base", "rate", at_least=0.8)
     assert holds(found, good) == (0.85, True)
@@ -228,7 +228,7 @@ def test_a_bound_compares_medians_and_says_what_does_not_hold() -> None:
 # --- watches -----------------------------------------------------------------------------------------------
 
 
-def test_a_watch_is_better_where_more_is_told_and_less_is_spent() -> None:
+def test_watch_table_favors_higher_rates_and_lower_costs() -> None:
     def seen(measure: watching.Measure, ours: float, theirs: float) -> list[watching.Seen]:
         pair = {"raftkv": ours, "etcd": theirs}
         return [watching.Seen(system, 1, measure.name, value) for system, value in pair.items()]
@@ -271,11 +271,11 @@ def wrong() -> Iterator[tuple[str, Case, Load, Pretender]]:
 
 
 @pytest.mark.parametrize(("words", "case", "load", "system"), list(wrong()))
-def test_an_answer_that_is_not_right_is_found(words: str, case: Case, load: Load, system: Pretender) -> None:
+def test_wrong_response_is_detected(words: str, case: Case, load: Load, system: Pretender) -> None:
     assert words in campaign.check(system, case, "tag", load, writes_before=10)
 
 
-def test_right_answers_pass() -> None:
+def test_correct_responses_pass() -> None:
     system = Pretender(11, value(0, "tag", 128))
     assert campaign.check(system, PUT, "tag", a_load(), writes_before=10) == ""
     assert campaign.check(system, GET, "tag", a_load(), writes_before=10) == ""

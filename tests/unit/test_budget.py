@@ -30,7 +30,7 @@ def taken(budget: Budget, caller: str, *holders: Holding) -> list[Part]:
     return [part for part in parts if part is not None]
 
 
-def test_one_caller_may_have_everything_that_nobody_else_needs() -> None:
+def test_one_caller_may_use_all_spare_capacity() -> None:
     budget = Budget(3)
     first, *_ = taken(budget, "a", *(Holding() for _ in range(3)))
     assert budget.take("a", Holding()) is None
@@ -40,7 +40,7 @@ def test_one_caller_may_have_everything_that_nobody_else_needs() -> None:
     assert budget.take("a", Holding()) is not None
 
 
-def test_who_has_most_gives_way_and_idle_parts_go_first() -> None:
+def test_largest_holder_is_evicted_idle_parts_first() -> None:
     budget = Budget(4)
     busy, idle, oldest = Holding(), Holding(is_idle=True), Holding()
     taken(budget, "a", oldest, busy, idle)
@@ -54,7 +54,7 @@ def test_who_has_most_gives_way_and_idle_parts_go_first() -> None:
     assert budget.take("e", Holding()) is None or other.ended
 
 
-def test_it_is_filled_by_who_has_most_of_it() -> None:
+def test_full_budget_is_attributed_to_the_largest_holder() -> None:
     budget = Budget(8)
     taken(budget, "a", *(Holding() for _ in range(6)))
     assert not budget.is_filled_by("a"), "a quarter is free"
@@ -63,14 +63,14 @@ def test_it_is_filled_by_who_has_most_of_it() -> None:
     assert not budget.is_filled_by("b")
 
 
-def test_a_callers_own_idle_parts_make_room_for_its_next() -> None:
+def test_callers_idle_parts_are_evicted_for_its_new_ones() -> None:
     budget = Budget(2)
     idle = Holding(is_idle=True)
     taken(budget, "a", Holding(), idle, Holding())
     assert idle.ended
 
 
-def test_what_can_not_end_stays_and_too_much_ends_nothing() -> None:
+def test_unevictable_parts_stay_and_oversized_requests_evict_nothing() -> None:
     budget = Budget(10)
     fixed, other = Holding(gives_way=False), Holding(is_idle=True)
     assert budget.take("a", fixed, 8) is not None
@@ -89,7 +89,7 @@ def test_an_idle_part_is_found_behind_many_busy_ones() -> None:
     assert idle.ended
 
 
-def test_a_part_grows_and_moves_with_all_that_it_holds() -> None:
+def test_part_keeps_its_amount_when_it_grows_and_moves() -> None:
     budget = Budget(10)
     part = budget.take("address", Holding(), 4)
     assert part is not None
@@ -105,7 +105,7 @@ Steps = st.lists(st.tuples(st.sampled_from("abc"), st.integers(0, 6), st.boolean
 
 
 @given(Steps)
-def test_the_sum_is_right_and_never_above_the_limit(steps: list[tuple[str, int, bool, bool]]) -> None:
+def test_total_is_accurate_and_never_exceeds_the_limit(steps: list[tuple[str, int, bool, bool]]) -> None:
     budget, parts = Budget(10), list[Part]()
     for caller, size, is_idle, ends in steps:
         part = budget.take(caller, Holding(is_idle), size)

@@ -50,7 +50,7 @@ MHcCAQEEIIrYSSNQFaA2Hwf1duRSxKtLYX5CB04fSeQ6tF1aY/PuoAoGCCqGSM49
         ("AQBSdFhcGgMkDhAAbQyA0yYyQmX1nGmXTnp3bw9Y0Z1Q==", "AQBSdFhcGgMkDhAAbQyA0yYyQmX1nGmXTnp3bw9Y0Z1Q"),
     ],
 )
-def test_what_looks_like_a_secret_or_a_key_is_struck(line: str, gone: str) -> None:
+def test_secrets_and_keys_are_redacted(line: str, gone: str) -> None:
     shown = struck(line)
     assert gone not in shown
     assert STRUCK in shown
@@ -69,11 +69,11 @@ def test_what_looks_like_a_secret_or_a_key_is_struck(line: str, gone: str) -> No
         '  File "/usr/lib/python3/dist-packages/raftkv/raft/engine.py", line 300, in _settle',
     ],
 )
-def test_what_helps_stays(line: str) -> None:
+def test_diagnostic_text_is_kept(line: str) -> None:
     assert struck(line) == line
 
 
-def test_of_configuration_only_known_settings_go_in() -> None:
+def test_only_known_settings_are_included_from_the_config_file() -> None:
     told = settings_told(
         {
             "name": "n1",
@@ -93,14 +93,14 @@ def test_of_configuration_only_known_settings_go_in() -> None:
     assert told["something"] == STRUCK
 
 
-def test_of_the_environment_only_known_settings_go_in() -> None:
+def test_only_known_settings_are_included_from_the_environment() -> None:
     told = environment_told(
         {"RAFTKV_NAME": "n1", "RAFTKV_SECRET": SECRET, "RAFTKV_TOKEN": "t", "HOME": "/root"}
     )
     assert told == {"name": "n1", "secret": STRUCK, "token": STRUCK}
 
 
-def test_a_long_log_gives_its_end_in_whole_lines(tmp_path: Path) -> None:
+def test_long_log_is_cut_to_its_last_complete_lines(tmp_path: Path) -> None:
     log = tmp_path / "node.log"
     line = "x" * 99 + "\n"
     log.write_text("first\n" + line * (LOG_BYTES_MAX // 100 + 10) + "last\n")
@@ -110,7 +110,7 @@ def test_a_long_log_gives_its_end_in_whole_lines(tmp_path: Path) -> None:
     assert text.endswith("last\n")
 
 
-def test_what_is_packed_comes_out_for_its_owner_alone() -> None:
+def test_bundle_extracts_with_owner_only_permissions() -> None:
     files = {"a/b.json": b"{}", "c": b"\x00\xff"}
     with tarfile.open(fileobj=io.BytesIO(packed(files, "root", 0.0))) as archive:
         out = {each.name: archive.extractfile(each).read() for each in archive}  # type: ignore[union-attr]

@@ -50,7 +50,7 @@ def numbers_of(command: Command) -> int:
 
 @settings(max_examples=400)
 @given(st.lists(Commands, max_size=20), Commands)
-def test_nothing_grows_by_more_than_is_said(before: list[Command], command: Command) -> None:
+def test_estimated_growth_is_an_upper_bound(before: list[Command], command: Command) -> None:
     """But for the digits of a number that is there already, one a command at most."""
     machine = Machine()
     for index, each in enumerate(before, 1):
@@ -87,7 +87,7 @@ def test_growth(command: Command, by: int) -> None:
     assert growth(command, holding(a=10, b=10)) == by
 
 
-def test_a_transaction_within_another_grows_from_where_that_one_is() -> None:
+def test_nested_transaction_growth_starts_from_the_outer_state() -> None:
     """Else a key that was deleted before would make room twice."""
     again = RangeTransaction((), (Put(b"a", b"v" * 10),), ())
     assert growth(Transaction((), (Delete(b"a"), again, Put(b"c", b"v" * 10)), ()), holding(a=10)) == 11
@@ -98,7 +98,7 @@ def fits(room: Capacity, machine: Machine, *commands: Command, in_flight: int = 
     return room.fits(commands, machine, in_flight, size)
 
 
-def test_a_quota_is_kept_to_the_byte() -> None:
+def test_quota_is_enforced_to_the_byte() -> None:
     machine = holding(a=10)
     room = Capacity(quota_bytes=20)
     assert fits(room, machine, Put(b"b", b"v" * 8)) == 1
@@ -112,7 +112,7 @@ def test_a_quota_is_kept_to_the_byte() -> None:
 
 @settings(max_examples=200)
 @given(st.lists(Commands, max_size=60), st.integers(1, 60))
-def test_what_is_let_in_stays_within_the_quota(commands: list[Command], quota: int) -> None:
+def test_admitted_writes_stay_within_the_quota(commands: list[Command], quota: int) -> None:
     """One at a time, so with nothing in flight. Numbers that get longer are the one exception."""
     machine, room = Machine(), Capacity(quota_bytes=quota)
     longer = 0
@@ -126,7 +126,7 @@ def test_what_is_let_in_stays_within_the_quota(commands: list[Command], quota: i
             assert growth(command, machine) > 0
 
 
-def test_whoever_is_over_the_quota_gets_below_it_again() -> None:
+def test_usage_can_be_reduced_when_over_quota() -> None:
     machine = holding(a=30, b=30)
     room = Capacity(quota_bytes=40)
     assert room.refusing(machine.bytes).keys() == {"quota"}
@@ -145,7 +145,7 @@ def test_whoever_is_over_the_quota_gets_below_it_again() -> None:
         (Reading(disk_free=MIB, memory_available=49), MemoryLow, "--memory-available-bytes-min"),
     ],
 )
-def test_a_floor_refuses_what_grows_and_clears_itself(
+def test_floor_rejects_growth_and_its_alarm_clears_itself(
     low: Reading, kind: type[Exception], flag: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     machine = holding(a=10)
@@ -196,7 +196,7 @@ def test_memory_is_tight_well_before_writes_are_rejected() -> None:
     assert not room.bounded
 
 
-def test_what_can_not_be_read_refuses_nothing() -> None:
+def test_unreadable_measurements_reject_nothing() -> None:
     room = Capacity(disk_free_bytes_min=100, memory_available_bytes_min=50)
     room.read(Reading())
     assert not room.bounded
@@ -213,13 +213,13 @@ def write(root: Path, path: str, text: str) -> None:
 MEMINFO = "MemTotal: 8000 kB\nMemFree: 100 kB\nMemAvailable:    4000 kB\n"
 
 
-def test_memory_of_the_system(tmp_path: Path) -> None:
+def test_available_memory_of_the_system(tmp_path: Path) -> None:
     write(tmp_path, "proc/meminfo", MEMINFO)
     assert resources.memory_available(tmp_path) == 4000 * 1024
     assert resources.memory_available(tmp_path / "nothing") is None
 
 
-def test_memory_below_the_tightest_group_of_version_2(tmp_path: Path) -> None:
+def test_available_memory_under_the_tightest_cgroup_v2(tmp_path: Path) -> None:
     write(tmp_path, "proc/meminfo", MEMINFO)
     write(tmp_path, "proc/self/cgroup", "0::/a/b\n")
     write(tmp_path, "sys/fs/cgroup/a/memory.max", "1000000\n")
@@ -230,14 +230,14 @@ def test_memory_below_the_tightest_group_of_version_2(tmp_path: Path) -> None:
     assert resources.memory_available(tmp_path) == 150_000
 
 
-def test_memory_in_a_container_that_sees_its_own_group_as_the_root(tmp_path: Path) -> None:
+def test_available_memory_in_a_cgroup_namespace(tmp_path: Path) -> None:
     write(tmp_path, "proc/self/cgroup", "0::/\n")
     write(tmp_path, "sys/fs/cgroup/memory.max", "1000000\n")
     write(tmp_path, "sys/fs/cgroup/memory.current", "1000\n")
     assert resources.memory_available(tmp_path) == 999_000
 
 
-def test_memory_of_a_group_of_version_1(tmp_path: Path) -> None:
+def test_available_memory_under_cgroup_v1(tmp_path: Path) -> None:
     write(tmp_path, "proc/self/cgroup", "9:cpu,cpuacct:/x\n4:memory:/x\n0::/\n")
     write(tmp_path, "sys/fs/cgroup/memory/memory.limit_in_bytes", "9223372036854771712\n")
     write(tmp_path, "sys/fs/cgroup/memory/memory.usage_in_bytes", "5\n")
@@ -247,7 +247,7 @@ def test_memory_of_a_group_of_version_1(tmp_path: Path) -> None:
     assert resources.memory_available(tmp_path) == 600
 
 
-def test_the_limit_is_that_of_the_tightest_group(tmp_path: Path) -> None:
+def test_tightest_cgroup_sets_the_limit(tmp_path: Path) -> None:
     """Such as MemoryMax of a systemd unit, which is not at the root."""
     machine = resources.memory_limit(tmp_path)
     assert machine > 100_000_000
@@ -258,7 +258,7 @@ def test_the_limit_is_that_of_the_tightest_group(tmp_path: Path) -> None:
     assert resources.memory_limit(tmp_path) == 90_000_000
 
 
-def test_memory_below_what_this_process_may_use(tmp_path: Path) -> None:
+def test_available_memory_under_the_process_limit(tmp_path: Path) -> None:
     write(tmp_path, "proc/meminfo", "MemAvailable: 1000000 kB\n")
     write(tmp_path, "proc/self/statm", "9999 100 0 0 0 0 0\n")
     used = 100 * os.sysconf("SC_PAGE_SIZE")
@@ -266,7 +266,7 @@ def test_memory_below_what_this_process_may_use(tmp_path: Path) -> None:
         assert resources.read(tmp_path, tmp_path, memory_bytes_max=most).memory_available == left
 
 
-def test_this_machine(tmp_path: Path) -> None:
+def test_measurements_work_on_this_machine(tmp_path: Path) -> None:
     found = resources.read(tmp_path)
     assert found.disk_free
     assert found.memory_available

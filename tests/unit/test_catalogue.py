@@ -49,7 +49,7 @@ def gone(catalogue: Catalogue, window_minutes: int, now: int) -> list[int]:
     return sorted(each.upload.revision for each in found)
 
 
-def test_every_moment_of_a_week_is_near_a_snapshot_and_there_are_few() -> None:
+def test_few_snapshots_cover_every_moment_of_a_week() -> None:
     week = 7 * 24 * 60
     catalogue = a_catalogue()
     for now in range(0, 3 * week, 10):
@@ -66,13 +66,13 @@ def test_every_moment_of_a_week_is_near_a_snapshot_and_there_are_few() -> None:
             assert after - before <= max(10, (now - before) * SPACING_SHARE)
 
 
-def test_the_state_at_the_windows_beginning_stays() -> None:
+def test_state_at_the_start_of_the_window_is_retained() -> None:
     assert gone(a_catalogue(0, 10, 20, 30), 15, 30) == [0]
     assert gone(a_catalogue(0, 10, 20, 30), 15, 1000) == [0, 10, 20]
     assert gone(a_catalogue(0, 10, 20, 30), 500, 30) == []
 
 
-def test_beside_a_gap_in_the_log_no_snapshot_is_thinned_out() -> None:
+def test_snapshots_next_to_a_log_gap_are_retained() -> None:
     """From 900 on, everything up to 1000 is close enough together."""
     minutes = (0, 400, 500, 600, 1000)
     assert gone(a_catalogue(*minutes), 100_000, 20_000) == [400, 500, 600]
@@ -81,7 +81,7 @@ def test_beside_a_gap_in_the_log_no_snapshot_is_thinned_out() -> None:
     assert gone(a_catalogue(*minutes, log=log), 100_000, 20_000) == [400, 600]
 
 
-def test_what_is_damaged_counts_for_nothing() -> None:
+def test_corrupt_snapshots_do_not_count() -> None:
     catalogue = a_catalogue(0, 10, 20, 30)
     broken = replace(catalogue.snapshots[3], damage="rot")
     found, log_index = doomed(catalogue.with_uploads(broken), Newest(1), 0)
@@ -89,7 +89,7 @@ def test_what_is_damaged_counts_for_nothing() -> None:
     assert log_index == 201
 
 
-def test_a_large_snapshot_is_sent_unless_the_log_has_the_same_for_less() -> None:
+def test_large_snapshot_is_uploaded_unless_the_log_is_cheaper() -> None:
     """The last one was made at minute 10, at log entry 101."""
     large = 100 << 20
     log = Stretch(2, (Section(2, 101, 0, 0, 0, large), Section(102, 150, 0, 0, 0, large // 2 - 1)))

@@ -13,7 +13,7 @@ from raftkv.workers.frames import Counted
 from raftkv.workers.links import Links, counted
 
 
-def test_the_estimate_is_near_what_was_asked() -> None:
+def test_estimate_is_close_to_the_actual_load() -> None:
     random = Random(1)
     causes, asked = Causes(Random(2)), {"shop": 0, "mail": 0}
     for _ in range(200_000):
@@ -27,7 +27,7 @@ def test_the_estimate_is_near_what_was_asked() -> None:
         assert abs(estimated[who] - count) < 0.1 * count
 
 
-def test_a_large_cause_stays_however_many_small_ones_come_and_go() -> None:
+def test_large_cause_survives_churn_of_small_ones() -> None:
     causes = Causes(Random(1))
     for number in range(20_000):
         if causes.due(100):
@@ -57,7 +57,7 @@ class Front:
         return counted(0, {}, [], self.causes)
 
 
-def test_causes_of_all_processes_are_few_series_that_never_go_back() -> None:
+def test_merged_causes_are_few_monotonic_series() -> None:
     causes, links = Causes(Random(1)), Links()
     fronts = [Front(Random(number)) for number in (2, 3)]
     for process, front in enumerate(fronts):
@@ -76,7 +76,7 @@ def test_causes_of_all_processes_are_few_series_that_never_go_back() -> None:
     assert len(seen) < CAUSES_MAX
 
 
-def test_a_whole_key_is_never_told() -> None:
+def test_full_key_is_never_reported() -> None:
     assert prefix_of(b"orders/17") == "orders/"
     assert prefix_of(b"secret-of-somebody") == ""
     assert prefix_of(b"a" * 100 + b"/b") == ""

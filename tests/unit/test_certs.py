@@ -19,7 +19,7 @@ def dev(directory: Path, *arguments: str) -> Result:
     return CliRunner().invoke(cli, ["certs", "dev", "--out", str(directory), *arguments])
 
 
-def test_each_member_and_a_client_get_a_pair_that_only_this_user_reads(tmp_path: Path) -> None:
+def test_each_member_and_a_client_get_a_private_key_pair(tmp_path: Path) -> None:
     out = tmp_path / "certs"
     made = dev(out, "--member", "n1", "--member", "n2,10.0.0.2,n2.example.org")
     names = {"ca.pem", "ca.key", "n1.pem", "n1.key", "n2.pem", "n2.key", "client.pem", "client.key"}
@@ -32,7 +32,7 @@ def test_each_member_and_a_client_get_a_pair_that_only_this_user_reads(tmp_path:
     assert [str(name.value) for name in shown] == ["n2.raftkv", "n2", "10.0.0.2", "n2.example.org"]
 
 
-def test_what_it_makes_is_good_for_both_ports_and_for_clients(tmp_path: Path) -> None:
+def test_generated_certificates_work_for_both_ports_and_clients(tmp_path: Path) -> None:
     assert dev(tmp_path, "--member", "n1").exit_code == 0
     ca, cert, key = (tmp_path / name for name in ("ca.pem", "n1.pem", "n1.key"))
     Credentials("api", ApiFiles(cert, key, client_ca=ca, ca=ca))
@@ -40,7 +40,7 @@ def test_what_it_makes_is_good_for_both_ports_and_for_clients(tmp_path: Path) ->
     client_context(ca, tmp_path / "client.pem", tmp_path / "client.key")
 
 
-def test_no_file_is_overwritten_and_the_ca_is_used_again(tmp_path: Path) -> None:
+def test_no_file_is_overwritten_and_the_ca_is_reused(tmp_path: Path) -> None:
     assert dev(tmp_path, "--member", "n1").exit_code == 0
     before = {path: path.read_bytes() for path in tmp_path.iterdir()}
     refused = dev(tmp_path, "--member", "n2", "--member", "n1")
@@ -55,7 +55,7 @@ def test_no_file_is_overwritten_and_the_ca_is_used_again(tmp_path: Path) -> None
     )
 
 
-def test_certificates_are_renewed_before_they_end(tmp_path: Path) -> None:
+def test_certificates_are_renewed_before_they_expire(tmp_path: Path) -> None:
     """By `raftkv up --tls`, whose cluster may be older than they last."""
     assert renew(tmp_path) == []
     make_all(tmp_path, [("n1", ())], days=29)
@@ -69,7 +69,7 @@ def test_certificates_are_renewed_before_they_end(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("member", ["", "ca", "client", "n1,", "../n1", "n1,höst"])
-def test_a_member_that_is_none_is_refused(member: str, tmp_path: Path) -> None:
+def test_invalid_member_is_rejected(member: str, tmp_path: Path) -> None:
     refused = dev(tmp_path / "certs", "--member", member)
     assert (refused.exit_code, bool(re.search("Invalid value", refused.output))) == (2, True)
     assert not (tmp_path / "certs").exists()

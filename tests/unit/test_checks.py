@@ -67,7 +67,7 @@ def readings(**changed: float) -> Readings:
     return Readings(metrics.text().decode(), 1.0)
 
 
-def test_a_sound_node_is_ok_in_all() -> None:
+def test_healthy_node_passes_all_checks() -> None:
     found = list(readings_checks(readings(), LIMITS))
     names = {"fsync", "cpu", "round trip", "memory", "open files", "certificates"}
     assert {check.name for check in found} == names
@@ -87,13 +87,13 @@ def test_a_sound_node_is_ok_in_all() -> None:
         ({"certificate": -1.0}, "certificates", "fail"),
     ],
 )
-def test_each_is_told_where_it_is_short(changed: dict[str, float], name: str, state: str) -> None:
+def test_each_bad_reading_fails_its_own_check(changed: dict[str, float], name: str, state: str) -> None:
     wrong = [check for check in readings_checks(readings(**changed), LIMITS) if check.state != "ok"]
     assert [(check.name, check.state) for check in wrong] == [(name, state)]
     assert len(wrong[0].detail) > 20
 
 
-def test_a_disk_that_has_just_become_slow_is_told() -> None:
+def test_recently_slow_disk_is_reported() -> None:
     """However many quick syncs there were before."""
     earlier, now = readings(count=1_000_000), readings(count=1_000_000, slow=10)
     assert [check for check in readings_checks(now, LIMITS) if check.state != "ok"] == []
@@ -105,7 +105,7 @@ def test_a_disk_that_has_just_become_slow_is_told() -> None:
 @pytest.mark.parametrize(
     ("alarm", "state"), [("no_room", "fail"), ("disk_low", "warn"), ("quota_near", "warn")]
 )
-def test_room_is_what_the_node_says(alarm: str, state: str) -> None:
+def test_space_check_follows_the_nodes_alarms(alarm: str, state: str) -> None:
     room = {"disk_free_bytes": 5 << 30, "quota_bytes": 2000}
     assert room_of(node(1, room=room)) == Check("room", "ok", "5.0 GiB of disk free, 10 of 2000 bytes used")
     short = node(1, room=room, alarms=[{"name": alarm, "detail": "delete keys"}])
@@ -118,7 +118,7 @@ def timed(number: int, offset_s: float, answered_s: float = 0.01) -> Node:
     return made
 
 
-def test_the_replacement_of_the_secret_is_told_in_its_steps() -> None:
+def test_secret_rotation_steps_are_reported() -> None:
     def found(secrets: tuple[int, int], old: str = "", away: str = "") -> str:
         nodes = [node(number, cluster_secrets=count) for number, count in enumerate(secrets, 1)]
         for each in nodes:
@@ -136,7 +136,7 @@ def test_the_replacement_of_the_secret_is_told_in_its_steps() -> None:
     assert "remove the old one from the secret file of n1, n2" in found((2, 2))
 
 
-def test_different_keys_of_data_directories_are_told() -> None:
+def test_differing_data_directory_keys_are_reported() -> None:
     assert disk_key_check([node(1), node(2)]).state == "ok"
     nodes = [node(number, disk_key="ab") for number in (1, 2, 3)]
     assert disk_key_check(nodes).state == "ok"
@@ -146,14 +146,14 @@ def test_different_keys_of_data_directories_are_told() -> None:
     assert (found.state, "n1 ab, n2 with none" in found.detail) == ("warn", True)
 
 
-def test_a_backup_that_only_some_members_would_send_is_told() -> None:
+def test_backup_configured_on_only_some_members_is_reported() -> None:
     store = {"store": "file:///b"}
     assert backup_check([node(1), node(2)]) == Check("backup", "ok", "off")
     assert backup_check([node(1, archive=store), node(2, archive=store)]).detail == "file:///b"
     assert backup_check([node(1), node(2, archive=store)]).state == "warn"
 
 
-def test_clocks_that_differ_are_told_but_not_what_the_way_may_explain() -> None:
+def test_clock_skew_beyond_network_latency_is_reported() -> None:
     assert clocks_check([timed(1, 0.0), timed(2, 0.2)]).state == "ok"
     found = clocks_check([timed(1, 0.0), timed(2, -7.0), timed(3, 0.1)])
     assert found.state == "warn"
@@ -161,13 +161,13 @@ def test_clocks_that_differ_are_told_but_not_what_the_way_may_explain() -> None:
     assert clocks_check([timed(1, 0.0), timed(2, 1.5, answered_s=2.0)]).state == "ok"
 
 
-def test_an_even_number_and_a_lone_one_are_told() -> None:
+def test_even_and_single_member_clusters_are_reported() -> None:
     assert members_check([node(1), node(2), node(3)]).state == "ok"
     assert "odd" in members_check([node(1, quorum=quorum(4, 4))]).detail
     assert members_check([node(1, quorum=quorum(1, 1))]).state == "warn"
 
 
-def test_nodes_that_are_away_not_ready_or_in_alarm_are_told() -> None:
+def test_unreachable_unready_and_alarmed_nodes_are_reported() -> None:
     nodes = [
         node(1, leads=True, version="1", peers=peers(True, False, True)),
         node(2, ready=False, ready_reason="no leader is known here", version="2"),
@@ -186,7 +186,7 @@ def test_nodes_that_are_away_not_ready_or_in_alarm_are_told() -> None:
 # --- the machine -------------------------------------------------------------------------------------------
 
 
-def test_the_disk_is_timed_and_left_as_it_was(tmp_path: Path) -> None:
+def test_disk_is_timed_and_left_unchanged(tmp_path: Path) -> None:
     found = sync_check(tmp_path)
     assert "p99" in found.detail
     assert list(tmp_path.iterdir()) == []
@@ -197,7 +197,7 @@ def test_the_disk_is_timed_and_left_as_it_was(tmp_path: Path) -> None:
 @pytest.mark.parametrize(
     ("kind", "state"), [("ext4", "ok"), ("xfs", "ok"), ("tmpfs", "fail"), ("nfs4", "warn"), ("overlay", "ok")]
 )
-def test_what_the_file_system_is(tmp_path: Path, kind: str, state: str) -> None:
+def test_file_system_type_is_detected(tmp_path: Path, kind: str, state: str) -> None:
     mounts = tmp_path / "mounts"
     mounts.write_text(f"/dev/a / ext4 rw 0 0\nb {tmp_path} {kind} rw 0 0\nc {tmp_path}-other nfs rw 0 0\n")
     found = file_system_check(tmp_path, mounts)
@@ -205,7 +205,7 @@ def test_what_the_file_system_is(tmp_path: Path, kind: str, state: str) -> None:
     assert kind in found.detail
 
 
-def test_few_open_files_are_told() -> None:
+def test_low_open_file_limit_is_reported() -> None:
     assert files_check(1024).state == "warn"
     assert files_check(65_536).state == "ok"
     assert files_check(resource.RLIM_INFINITY).state == "ok"

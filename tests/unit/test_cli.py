@@ -95,7 +95,7 @@ def test_get_prints_the_bytes_and_nothing_else() -> None:
         (Reply(200, b"<html>"), 1),
     ],
 )
-def test_exit_codes_tell_what_became_of_a_write(reply: Word, code: int) -> None:
+def test_exit_code_reflects_the_write_outcome(reply: Word, code: int) -> None:
     with node(reply) as fake:
         shown = on(fake, "kv", "put", "k", "v")
     assert shown.exit_code == code
@@ -105,20 +105,20 @@ def test_exit_codes_tell_what_became_of_a_write(reply: Word, code: int) -> None:
 
 
 @pytest.mark.parametrize("words", [("kv", "put", "k", "v"), ("watch", "k")], ids=" ".join)
-def test_a_node_that_is_not_there_is_unavailable(words: tuple[str, ...]) -> None:
+def test_unreachable_node_is_unavailable(words: tuple[str, ...]) -> None:
     with node(written()) as fake:
         url = fake.url
     shown = run(*words, "--endpoints", url, "--timeout", "0.2")
     assert shown.exit_code == 5
 
 
-def test_a_watch_gives_up_on_a_node_that_never_answers() -> None:
+def test_watch_times_out_on_an_unresponsive_node() -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         url = f"http://127.0.0.1:{silent.getsockname()[1]}"
         assert run("watch", "k", "--endpoints", url, "--timeout", "0.2").exit_code == 5
 
 
-def test_a_wrong_port_is_told_while_it_is_retried() -> None:
+def test_wrong_port_is_reported_during_retries() -> None:
     with node(written()) as fake:
         url = fake.url
     shown = run("kv", "put", "k", "v", "--endpoints", url, "--timeout", "3")
@@ -128,7 +128,7 @@ def test_a_wrong_port_is_told_while_it_is_retried() -> None:
 
 
 @pytest.mark.parametrize("code", [each.code for each, row in TABLE.items() if row.status == 404])
-def test_what_does_not_exist_is_3(code: str) -> None:
+def test_not_found_exits_3(code: str) -> None:
     if code in ("no_such_route", "no_such_operation"):  # no command asks for these
         return
     with node(problem(404, code)) as fake:
@@ -150,13 +150,13 @@ def test_each_reason_has_its_own_advice(reason: str, advice: str, capsys: pytest
     assert advice in capsys.readouterr().err
 
 
-def test_a_missing_token_is_told_with_what_to_set() -> None:
+def test_missing_token_error_says_what_to_set() -> None:
     with node(problem(401, "unauthenticated")) as fake:
         shown = run("kv", "get", "k", "--endpoints", fake.url)
     assert "--token-file or RAFTKV_TOKEN_FILE" in shown.stderr
 
 
-def test_only_retries_that_last_are_told(
+def test_only_prolonged_retries_are_reported(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """An election is not. Within a second of the first failure, a wrong address is."""
@@ -176,7 +176,7 @@ def test_only_retries_that_last_are_told(
 @pytest.mark.parametrize(
     "endpoints", ["localhost:http", "http://h:99999", "http://a..b:1", "http://[::1", ","]
 )
-def test_malformed_endpoints_of_the_environment_are_named(
+def test_malformed_endpoints_in_the_environment_are_named(
     endpoints: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFTKV_ENDPOINTS", endpoints)
@@ -203,7 +203,7 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
         ("lease", "end", "6d2f"),
     ],
 )
-def test_what_destroys_asks_on_a_terminal(command: tuple[str, ...]) -> None:
+def test_destructive_commands_prompt_on_a_terminal(command: tuple[str, ...]) -> None:
     done = {"revision": 3, "deleted": 5, "more": False, "dry_run": False}
     standing = {"voters": ["n1"], "learners": [], "quorum": 1, "reachable": 1, "tolerance": 0}
     with node(Reply(200, json.dumps({**done, "before": standing, "after": standing}).encode())) as fake:
@@ -215,7 +215,7 @@ def test_what_destroys_asks_on_a_terminal(command: tuple[str, ...]) -> None:
 
 
 @pytest.mark.usefixtures("terminal")
-def test_a_list_that_lacks_members_asks_before_they_are_removed() -> None:
+def test_member_list_prompts_before_removing_omitted_members() -> None:
     listed = ("--member", "n1=10.0.0.1:8401,http://10.0.0.1:8400")
     with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
         shown = on(fake, "member", "reconcile", *listed, stdin=b"n\n")
@@ -240,14 +240,14 @@ MEMBERS = [
     ],
     ids=lambda words: " ".join(words) if isinstance(words, tuple) else "",
 )
-def test_no_member_is_removed_for_one_that_can_not_be_added(words: tuple[str, ...], said: str) -> None:
+def test_no_member_is_removed_if_its_replacement_cannot_be_added(words: tuple[str, ...], said: str) -> None:
     with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
         shown = on(fake, "member", "replace", "n2", *words)
     assert (shown.exit_code, said in shown.stderr) == (2, True), shown.stderr
     assert {each.method for each in fake.requests} <= {"GET"}
 
 
-def test_a_replacement_that_was_not_finished_says_how_to_go_on() -> None:
+def test_unfinished_replacement_explains_how_to_resume() -> None:
     removed = {"before": {}, "after": {}, "dry_run": False}
     with node(
         Reply(200, json.dumps({"members": MEMBERS}).encode()),
@@ -260,13 +260,13 @@ def test_a_replacement_that_was_not_finished_says_how_to_go_on() -> None:
     assert to_do in shown.stderr
 
 
-def test_a_script_is_not_asked() -> None:
+def test_scripts_are_not_prompted() -> None:
     with node(Reply(200, b'{"revision": 3, "deleted": 5, "more": false}')) as fake:
         assert on(fake, "kv", "del", "--all").exit_code == 0
 
 
 @pytest.mark.usefixtures("terminal")
-def test_a_snapshots_id_is_never_broken_over_lines(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_id_is_never_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "40")
     name = "0000000000000008-00000003-r7-20261123T171834.724Z-1f0c2a77"
     with node(Reply(200, json.dumps({"snapshots": [{"id": name, "keys": 3}]}).encode())) as fake:
@@ -295,7 +295,7 @@ def test_values_come_from_the_argument_a_file_or_stdin(tmp_path: Path) -> None:
     assert "No such file" in missing.stderr
 
 
-def test_put_says_what_was_done_as_text_and_as_json() -> None:
+def test_put_reports_its_result_as_text_and_json() -> None:
     with node(written(57)) as fake:
         assert on(fake, "kv", "put", "k", "v").stdout == "revision 57  created true\n"
         shown = on(fake, "kv", "put", "k", "v", "-o", "json")
@@ -319,7 +319,7 @@ def test_put_says_what_was_done_as_text_and_as_json() -> None:
         ("nothing",),
     ],
 )
-def test_wrong_usage_is_2_and_sends_nothing(arguments: tuple[str, ...]) -> None:
+def test_usage_error_exits_2_and_sends_nothing(arguments: tuple[str, ...]) -> None:
     with node(written()) as fake:
         endpoints = () if "--endpoints" in arguments else ("--endpoints", fake.url)
         shown = run("kv", *arguments, *endpoints)
@@ -342,7 +342,7 @@ def test_wrong_usage_is_2_and_sends_nothing(arguments: tuple[str, ...]) -> None:
     ],
     ids=" ".join,
 )
-def test_a_write_can_be_for_the_holder_of_a_lock_alone(
+def test_write_can_be_conditional_on_holding_a_lock(
     words: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv("RAFTKV_LOCK_TOKEN", "57")
@@ -355,7 +355,7 @@ def test_a_write_can_be_for_the_holder_of_a_lock_alone(
     assert (shown.exit_code, "lock_lost" in shown.stderr) == (4, True)
 
 
-def test_a_key_can_be_written_for_a_while() -> None:
+def test_key_can_be_written_with_a_ttl() -> None:
     with node(written()) as fake:
         for words in (("put", "k", "v"), ("touch", "k")):
             assert on(fake, "kv", *words, "--ttl", "30").exit_code == 0
@@ -364,13 +364,13 @@ def test_a_key_can_be_written_for_a_while() -> None:
     assert asked == ["ttl=30.000s", "lease=6d2f", "op=touch&ttl=30.000s", "op=touch&lease=6d2f"]
 
 
-def test_an_election_without_a_leader_is_not_a_cluster_that_is_down() -> None:
+def test_leaderless_election_is_not_reported_as_a_cluster_outage() -> None:
     with node(Reply(200, b'{"value": null}')) as fake:
         shown = on(fake, "elect", "db", "--show")
     assert (shown.exit_code, shown.stderr) == (3, "raftkv: db has no leader\n")
 
 
-def test_a_token_never_lasts_for_ever_by_mistake() -> None:
+def test_token_is_never_permanent_by_accident() -> None:
     with node(written()) as fake:
         shown = on(fake, "token", "create", "ci", "--read", "", "--expires-in", "0d")
     assert (shown.exit_code, fake.requests) == (2, [])
@@ -388,7 +388,7 @@ def test_a_token_never_lasts_for_ever_by_mistake() -> None:
         ("lock backup ./run", {"name": "backup", "command": ("./run",)}),
     ],
 )
-def test_what_stands_after_two_dashes_is_the_command(words: str, parameters: dict[str, object]) -> None:
+def test_arguments_after_two_dashes_are_the_command(words: str, parameters: dict[str, object]) -> None:
     name, *rest = words.split()
     command = cli.get_command(click.Context(cli), name)
     assert command is not None
@@ -396,7 +396,7 @@ def test_what_stands_after_two_dashes_is_the_command(words: str, parameters: dic
         assert parameters.items() <= context.params.items()
 
 
-def test_a_full_disk_is_told_in_a_line() -> None:
+def test_full_disk_is_reported_in_one_line() -> None:
     with open("/dev/full", "wb") as full:
         done = subprocess.run(
             [sys.executable, "-m", "raftkv", "token", "generate"],
@@ -426,7 +426,7 @@ def test_endpoints_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) ->
         assert run("kv", "put", "k", "v").exit_code == 0
 
 
-def test_cas_compares_the_value_and_fails_with_4() -> None:
+def test_cas_compares_the_value_and_exits_4_on_mismatch() -> None:
     no = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
     yes = Reply(200, b'{"succeeded": true, "revision": 8, "responses": [{}]}')
     with node(no, yes, written(9, 200)) as fake:
@@ -441,7 +441,7 @@ def test_cas_compares_the_value_and_fails_with_4() -> None:
         assert fake.requests[2].target == "/v1/kv/k?if_revision=0"
 
 
-def test_del_of_a_prefix_goes_on_until_nothing_is_left() -> None:
+def test_prefix_delete_repeats_until_nothing_is_left() -> None:
     more = Reply(200, b'{"revision": 3, "deleted": 10000, "more": true}')
     last = Reply(200, b'{"revision": 4, "deleted": 5, "more": false}')
     with node(more, last) as fake:
@@ -460,7 +460,7 @@ def test_incr_prints_the_sum() -> None:
     assert fake.requests[0].target == "/v1/kv/k?op=incr&by=-3"
 
 
-def test_list_is_plain_where_there_is_no_terminal_and_json_on_demand() -> None:
+def test_list_is_plain_without_a_terminal_and_json_on_request() -> None:
     items = [
         {
             "key": "a",
@@ -498,7 +498,7 @@ def test_preview_is_one_short_line() -> None:
     assert preview(None) == ""
 
 
-def test_txn_takes_a_document_and_fails_with_4_where_nothing_ran() -> None:
+def test_txn_takes_a_document_and_exits_4_if_nothing_ran() -> None:
     no = Reply(200, b'{"succeeded": false, "revision": 7, "responses": []}')
     with node(no) as fake:
         document = b'{"compare": [{"key": "k", "target": "version", "op": "<", "value": 3}]}'
@@ -511,14 +511,14 @@ def test_txn_takes_a_document_and_fails_with_4_where_nothing_ran() -> None:
         assert "sucess" in shown.stderr
 
 
-def test_import_says_which_line_is_broken() -> None:
+def test_import_reports_the_malformed_line() -> None:
     with node(written()) as fake:
         shown = on(fake, "kv", "import", "-", stdin=b'\n{"key": 3}\n')
     assert shown.exit_code == 2
     assert "failed after 0 lines were written: line 2" in shown.stderr
 
 
-def test_a_failed_import_ends_although_its_source_is_silent() -> None:
+def test_failed_import_exits_while_its_source_is_idle() -> None:
     """The other end of the pipe stays open and says nothing more."""
     with node(problem(401, "unauthenticated")) as fake:
         importing = subprocess.Popen(
@@ -537,7 +537,7 @@ def test_a_failed_import_ends_although_its_source_is_silent() -> None:
             importing.communicate()
 
 
-def test_import_of_nothing_is_fine() -> None:
+def test_empty_import_succeeds() -> None:
     with node(written()) as fake:
         shown = on(fake, "kv", "import", "-", stdin=b'{"_end":true,"count":0}\n')
     assert shown.exit_code == 0
@@ -550,7 +550,7 @@ def exported() -> tuple[bytes, bytes]:
     return lines, json.dumps(end, separators=(",", ":")).encode() + b"\n"
 
 
-def test_export_writes_the_items_and_the_end_on_demand(tmp_path: Path) -> None:
+def test_export_writes_the_items_and_an_optional_trailer(tmp_path: Path) -> None:
     lines, end = exported()
     with node(Reply(200, lines + end)) as fake:
         assert on(fake, "kv", "export").stdout_bytes == lines
@@ -580,7 +580,7 @@ def test_an_export_leaves_nothing_on_a_full_disk(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-def test_an_export_that_was_cut_leaves_the_file_as_it_was(tmp_path: Path) -> None:
+def test_truncated_export_leaves_the_file_unchanged(tmp_path: Path) -> None:
     lines, _ = exported()
     (tmp_path / "out").write_bytes(b"the last good one")
     with node(Reply(200, lines)) as fake:
@@ -591,7 +591,7 @@ def test_an_export_that_was_cut_leaves_the_file_as_it_was(tmp_path: Path) -> Non
     assert [path.name for path in tmp_path.iterdir()] == ["out"]
 
 
-def test_status_shows_every_node_and_is_5_without_one() -> None:
+def test_status_shows_every_node_and_exits_5_if_none_responds() -> None:
     itself = {"name": "n1", "role": "leader", "reachable": True, "lag": 0, "client_url": "http://n1"}
     led = {"name": "n1", "role": "leader", "leader": "n1", "term": 3, "commit_index": 9, "applied_index": 9}
     led |= {"revision": 5, "keys": 2, "bytes": 10, "ready": True, "peers": [itself]}
@@ -621,7 +621,7 @@ def test_settings_can_be_checked_without_a_node(monkeypatch: pytest.MonkeyPatch)
     assert "--tls-cert /nowhere.pem: cannot be read" in refused.stderr
 
 
-def test_serve_refuses_a_wrong_configuration_in_words(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_serve_explains_an_invalid_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RAFTKV_SECRET", raising=False)
     shown = run("serve", "--name", "n1", "--data-dir", "/d", "--member", "n1=h:1,http://h:2")
     assert shown.exit_code == 2

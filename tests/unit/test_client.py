@@ -67,7 +67,7 @@ async def test_a_put_carries_key_value_type_and_an_idempotency_key() -> None:
         assert request.idempotency_key == f"{client.client_id}/1"
 
 
-async def test_an_empty_value_is_sent_as_one() -> None:
+async def test_empty_value_is_sent() -> None:
     async with FakeNode(written()) as node, Client(node.url) as client:
         await client.put("k", b"")
         assert node.requests[0].headers["content-length"] == "0"
@@ -92,7 +92,7 @@ async def test_every_key_reaches_the_node_unchanged(key: str, target: str) -> No
 
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
-async def test_no_redirect_gets_the_request_and_its_token(status: int) -> None:
+async def test_redirects_are_not_followed(status: int) -> None:
     """Neither another host nor plain HTTP: whoever answers must not choose who gets the token."""
     async with FakeNode(written()) as elsewhere, FakeNode(redirect(elsewhere.url, status)) as node:
         async with Client(node.url, token="t0ken") as client:
@@ -109,7 +109,7 @@ async def test_no_redirect_gets_the_request_and_its_token(status: int) -> None:
         assert {request.headers["raftkv-route"] for request in node.requests} == {"forward"}
 
 
-async def test_a_leader_that_is_no_endpoint_gets_no_request() -> None:
+async def test_leader_outside_the_endpoints_gets_no_request() -> None:
     """Also where only the scheme differs. The nodes forward writes to it."""
     async with FakeNode(written(2)) as leader:
         for url in (leader.url, "https://n1.invalid:8400"):
@@ -122,7 +122,7 @@ async def test_a_leader_that_is_no_endpoint_gets_no_request() -> None:
         assert leader.requests == []
 
 
-async def test_the_leader_is_learnt_from_any_answer() -> None:
+async def test_leader_is_learned_from_any_response() -> None:
     async with FakeNode(written(2)) as leader:
         reply = Reply(200, b"v", {"ETag": '"1"', "Raftkv-Leader": leader.url})
         async with FakeNode(reply) as follower, Client([follower.url, leader.url]) as client:
@@ -134,7 +134,7 @@ async def test_the_leader_is_learnt_from_any_answer() -> None:
             assert [request.method for request in leader.requests] == ["PUT"]
 
 
-async def test_a_dead_node_is_passed_over() -> None:
+async def test_dead_node_is_skipped() -> None:
     async with FakeNode(written()) as node, Client([refused_port(), node.url]) as client:
         await client.put("k", b"v")
         assert len(node.requests) == 1
@@ -150,7 +150,7 @@ async def test_a_dead_leader_is_forgotten() -> None:
         assert client.leader is None
 
 
-async def test_no_leader_is_waited_out_even_without_a_key() -> None:
+async def test_no_leader_is_retried_without_an_idempotency_key() -> None:
     async with (
         FakeNode(NO_LEADER, NO_LEADER, written(9)) as node,
         Client(node.url, idempotent=False) as client,
@@ -159,7 +159,7 @@ async def test_no_leader_is_waited_out_even_without_a_key() -> None:
         assert [request.idempotency_key for request in node.requests] == [None] * 3
 
 
-async def test_a_lost_answer_is_asked_for_again_under_the_same_key() -> None:
+async def test_lost_response_is_retried_with_the_same_idempotency_key() -> None:
     replay = written(5, 201, **{"Raftkv-Replayed": "true"})
     async with FakeNode(Drop(), replay) as node, Client(node.url) as client:
         done = await client.put("k", b"v")
@@ -180,7 +180,7 @@ WRITES: dict[str, Writing] = {
 
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES.keys())
-async def test_no_write_without_a_key_is_ever_sent_twice(write: Writing) -> None:
+async def test_write_without_an_idempotency_key_is_never_sent_twice(write: Writing) -> None:
     """Also not on a kept-alive connection that drops, where aiohttp itself would repeat PUT and DELETE."""
     fine = Reply(200, b'{"revision": 1, "deleted": 1, "length": 1, "value": 1, "responses": []}')
     async with FakeNode(fine, Drop(), fine) as node, Client(node.url, idempotent=False) as client:
@@ -193,7 +193,7 @@ async def test_no_write_without_a_key_is_ever_sent_twice(write: Writing) -> None
 
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
-async def test_the_sessions_own_retry_is_off(method: str) -> None:
+async def test_session_level_retry_is_disabled(method: str) -> None:
     """The shared session, kept-alive connections and all: a drop is an error there, not a second request."""
     async with FakeNode(Reply(), Drop(), Reply()) as node, Client(node.url) as client:
         session = client._requests.connections.session()
@@ -208,7 +208,7 @@ async def test_the_sessions_own_retry_is_off(method: str) -> None:
         assert node.requests[1].connection == 1, "the second went out on the connection of the first"
 
 
-async def test_a_node_that_never_answers_is_left_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unresponsive_node_causes_failover(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.client.requests.ATTEMPT_SECONDS_FIRST", 0.1)
     async with (
         FakeNode(Silence()) as paused,
@@ -219,7 +219,7 @@ async def test_a_node_that_never_answers_is_left_for_another(monkeypatch: pytest
         assert paused.requests[0].idempotency_key == node.requests[0].idempotency_key
 
 
-async def test_silence_until_the_deadline_leaves_a_write_unknown_and_a_read_unavailable() -> None:
+async def test_timeout_leaves_a_write_unknown_and_a_read_unavailable() -> None:
     async with FakeNode(Silence()) as node, Client(node.url, timeout_s=0.3) as client:
         async with asyncio.timeout(60):
             with pytest.raises(OutcomeUnknown):
@@ -228,7 +228,7 @@ async def test_silence_until_the_deadline_leaves_a_write_unknown_and_a_read_unav
                 await client.get("k")
 
 
-async def test_no_node_at_all_is_unavailable_and_not_applied() -> None:
+async def test_unreachable_cluster_is_unavailable_and_not_applied() -> None:
     url = refused_port()
     async with Client(url, timeout_s=0.2) as client:
         with pytest.raises(Unavailable, match=f"PUT {url}: connection refused") as refused:
@@ -236,7 +236,7 @@ async def test_no_node_at_all_is_unavailable_and_not_applied() -> None:
         assert refused.value.outcome == "not_applied"
 
 
-async def test_a_connection_that_is_not_made_in_time_is_not_applied() -> None:
+async def test_connect_timeout_means_not_applied() -> None:
     """A listener whose queue is full neither takes nor refuses: the deadline comes before the sending."""
     with socket.socket() as listener, socket.socket() as filler, socket.socket() as more:
         listener.bind(("127.0.0.1", 0))
@@ -250,7 +250,7 @@ async def test_a_connection_that_is_not_made_in_time_is_not_applied() -> None:
             assert refused.value.outcome == "not_applied"
 
 
-async def test_refusals_carry_the_problem() -> None:
+async def test_errors_carry_the_problem_details() -> None:
     async with (
         FakeNode(
             problem(404, "key_not_found"),
@@ -280,7 +280,7 @@ async def test_conditions_on_existence_are_headers() -> None:
         assert node.requests[1].headers["if-match"] == "*"
 
 
-async def test_something_else_on_the_port_is_said_so() -> None:
+async def test_foreign_server_on_the_port_is_reported() -> None:
     async with FakeNode(Reply(200, b"<html>")) as node, Client(node.url) as client:
         with pytest.raises(NotARaftkv):
             await client.put("k", b"v")
@@ -325,7 +325,9 @@ async def test_all_leases_are_listed_however_many_pages_they_fill() -> None:
         assert [each["id"] for each in await client.leases()] == ["a", "b"]
 
 
-async def test_keys_rise_and_at_most_256_writes_are_under_way(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_idempotency_keys_increase_and_at_most_256_writes_are_in_flight(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     """The 257th waits until one of the first is answered."""
     monkeypatch.setattr("raftkv.client.requests.ATTEMPT_SECONDS_FIRST", HANG_S)  # none is sent twice
     gate = asyncio.Event()
@@ -358,7 +360,7 @@ async def test_keys_rise_and_at_most_256_writes_are_under_way(monkeypatch: pytes
     assert most == 256
 
 
-async def test_no_two_connections_begin_in_the_same_turn_of_the_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_at_most_one_connection_opens_per_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
     """On a slow machine, 256 writes at once got no connection at all: each waited for the work of all others,
     for longer than a connection may take. So all failed, and began again together."""
     create, begun, turns = aiohttp.TCPConnector._create_connection, [], itertools.count(1)
@@ -382,7 +384,7 @@ async def test_no_two_connections_begin_in_the_same_turn_of_the_loop(monkeypatch
     assert len(set(begun)) == len(begun)
 
 
-async def test_a_snapshot_is_waited_for_on_the_node_that_makes_it() -> None:
+async def test_snapshot_is_awaited_on_the_node_that_takes_it() -> None:
     def operation(**more: object) -> bytes:
         return json.dumps({"id": "snapshot-1", "kind": "snapshot", **more}).encode()
 
@@ -403,7 +405,7 @@ async def test_a_snapshot_is_waited_for_on_the_node_that_makes_it() -> None:
         assert node.requests[1].target == "/v1/operations/snapshot-1"
 
 
-async def test_a_given_idempotency_key_is_used_as_it_is() -> None:
+async def test_explicit_idempotency_key_is_used_unchanged() -> None:
     async with FakeNode(written()) as node, Client(node.url, idempotent=False) as client:
         await client.put("k", b"v", idempotency_key="mine")
         assert node.requests[0].idempotency_key == "mine"
@@ -429,7 +431,7 @@ def test_closing_does_not_wait_for_a_node_to_end_tls_and_leaves_no_socket_open(t
     assert [str(each.message) for each in warned] == []
 
 
-async def test_a_connection_closed_after_it_was_lost_does_not_keep_the_client_from_closing(
+async def test_closing_a_lost_connection_does_not_block_client_close(
     tmp_path: Path,
 ) -> None:
     """So aiohttp may do with one whose answer is still read when the node ends it."""
@@ -490,13 +492,13 @@ def test_endpoints_are_urls_or_host_and_port() -> None:
             parse_endpoints(wrong)
 
 
-def test_a_deadline_beyond_the_promise_of_idempotency_is_refused() -> None:
+def test_deadline_beyond_the_idempotency_window_is_rejected() -> None:
     for wrong in (0, -1, 101):
         with pytest.raises(ValueError, match="timeout_s"):
             Client(timeout_s=wrong)
 
 
-def test_the_synchronous_client_does_the_same() -> None:
+def test_synchronous_client_behaves_the_same() -> None:
     async def script() -> tuple[FakeNode, str]:
         node = FakeNode(written(4), problem(404, "key_not_found"))
         await node.__aenter__()
@@ -514,7 +516,7 @@ def test_the_synchronous_client_does_the_same() -> None:
 
 
 @pytest.mark.parametrize("ttl_s", [5.0, 1000.0])
-async def test_a_lock_of_any_time_is_taken_and_released(ttl_s: float) -> None:
+async def test_lock_with_any_ttl_is_acquired_and_released(ttl_s: float) -> None:
     """If a request for it waited for the whole time, nothing of it would be left when the answer comes."""
     node = FakeNode(Reply(200, b'{"token": 5}'), Reply(200, b'{"deleted": 1}'))
     async with node, Client(node.url) as client, client.lock("jobs", ttl_s=ttl_s):
@@ -524,7 +526,7 @@ async def test_a_lock_of_any_time_is_taken_and_released(ttl_s: float) -> None:
     assert released.method == "DELETE"
 
 
-async def test_a_lock_is_lost_when_its_time_is_over_though_the_loop_was_busy() -> None:
+async def test_lock_is_lost_at_expiry_even_if_the_loop_was_busy() -> None:
     until = time.monotonic() + 10
 
     async def work(client: Client) -> None:
@@ -538,7 +540,7 @@ async def test_a_lock_is_lost_when_its_time_is_over_though_the_loop_was_busy() -
     assert time.monotonic() < until
 
 
-async def test_who_waits_for_locks_keeps_no_write_from_its_turn() -> None:
+async def test_lock_waiters_do_not_block_writes() -> None:
     """At most 256 writes of one client are under way."""
 
     def answer(request: Request) -> Reply | Silence:
@@ -585,7 +587,7 @@ async def test_a_lock_is_released_wherever_its_task_is_cancelled() -> None:
     assert steps > 10
 
 
-async def test_a_holder_learns_that_a_closed_client_keeps_no_lock() -> None:
+async def test_closing_the_client_notifies_lock_holders() -> None:
     async def work(client: Client) -> None:
         async with client.lock("jobs", ttl_s=0.2):
             await client.close()
@@ -596,7 +598,7 @@ async def test_a_holder_learns_that_a_closed_client_keeps_no_lock() -> None:
             await work(client)
 
 
-async def test_a_lock_of_few_seconds_outlives_a_paused_leader() -> None:
+async def test_lock_with_a_short_ttl_survives_a_paused_leader() -> None:
     """Waiting for its answer took all the time that was left."""
 
     def answer(request: Request) -> Reply | Silence:
@@ -613,7 +615,7 @@ async def test_a_lock_of_few_seconds_outlives_a_paused_leader() -> None:
         assert lock.held
 
 
-async def test_a_lock_with_a_wrong_time_says_so_and_no_more(caplog: pytest.LogCaptureFixture) -> None:
+async def test_lock_with_an_invalid_ttl_reports_only_that_error(caplog: pytest.LogCaptureFixture) -> None:
     async with FakeNode(problem(400, "bad_request")) as node, Client(node.url) as client:
         for ttl_s in (0, -1, math.nan):
             with pytest.raises(BadRequest):
@@ -623,7 +625,7 @@ async def test_a_lock_with_a_wrong_time_says_so_and_no_more(caplog: pytest.LogCa
     assert caplog.records == []
 
 
-async def test_two_tasks_can_not_share_a_lock_object() -> None:
+async def test_two_tasks_cannot_share_a_lock_object() -> None:
     """The second one took over the first one's lease and token, and both believed that they held the lock."""
     node = FakeNode(Reply(200, b'{"token": 5}'))
     async with node, Client(node.url) as client:
@@ -636,7 +638,7 @@ async def test_two_tasks_can_not_share_a_lock_object() -> None:
                 assert lock.held
 
 
-async def test_a_cancelled_holder_ends_though_its_lock_is_lost_meanwhile() -> None:
+async def test_cancelled_holder_exits_even_if_its_lock_is_lost() -> None:
     """Whoever catches LockLost to ask for the lock again would never end."""
     inside = asyncio.Event()
 
@@ -657,7 +659,7 @@ async def test_a_cancelled_holder_ends_though_its_lock_is_lost_meanwhile() -> No
         assert task.cancelled()
 
 
-async def test_a_lock_is_lost_while_the_machine_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_lock_is_lost_during_system_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
     node = FakeNode(Reply(200, b'{"token": 5}'))
     async with node, Client(node.url) as client, client.lock("jobs") as lock:
         assert lock.held
@@ -667,7 +669,7 @@ async def test_a_lock_is_lost_while_the_machine_sleeps(monkeypatch: pytest.Monke
         assert not held
 
 
-def test_closing_ends_the_calls_of_other_threads() -> None:
+def test_close_aborts_the_calls_of_other_threads() -> None:
     client = SyncClient(refused_port())
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(client.put, "k", "v")
@@ -680,7 +682,7 @@ def test_closing_ends_the_calls_of_other_threads() -> None:
         client.get("k")
 
 
-def test_a_client_that_nobody_has_any_more_ends_its_thread() -> None:
+def test_unreferenced_client_stops_its_thread() -> None:
     client = SyncClient(refused_port(), timeout_s=0.1)
     with pytest.raises(Unavailable):
         client.get("k")
@@ -693,7 +695,7 @@ def test_a_client_that_nobody_has_any_more_ends_its_thread() -> None:
     assert not thread.is_alive()
 
 
-def test_a_call_that_would_wait_for_itself_is_refused() -> None:
+def test_call_that_would_deadlock_is_rejected() -> None:
     with SyncClient(refused_port()) as client:
         operations = ({"op": "put", "key": key, "value": client.client_id} for key in client.list())
         with pytest.raises(RuntimeError, match="own thread"):
@@ -794,12 +796,12 @@ def run_connected(script: str) -> str:
     return done.stdout
 
 
-def test_the_end_of_a_forked_process_leaves_the_connections_of_its_parent_alone() -> None:
+def test_exit_of_a_forked_child_leaves_parent_connections_open() -> None:
     """The parent heard no more answers on them, and asked again on others after some seconds."""
     assert run_connected(FORKED) == "1\n"
 
 
-def test_the_handler_of_a_signal_can_use_and_close_the_client_that_it_interrupts() -> None:
+def test_signal_handler_can_use_and_close_the_interrupted_client() -> None:
     """Both waited for each other for ever."""
     assert "closed" in run_connected(INTERRUPTED)
 

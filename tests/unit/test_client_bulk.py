@@ -154,7 +154,7 @@ async def test_every_line_gets_its_result_in_order() -> None:
 
 
 @pytest.mark.parametrize("extra", [0, 7, 200])
-async def test_a_stream_that_breaks_is_taken_up_again_without_doubling(extra: int) -> None:
+async def test_broken_stream_resumes_without_duplicates(extra: int) -> None:
     """`extra` lines were done and their answers lost."""
     store = Store()
     script = [Stream(cut_after=50, extra=extra), Stream(cut_after=1, extra=3), Stream()]
@@ -167,7 +167,7 @@ async def test_a_stream_that_breaks_is_taken_up_again_without_doubling(extra: in
 
 
 @pytest.mark.parametrize(("answer", "done"), [(NO_LEADER, False), (TIMED_OUT, False), (TIMED_OUT, True)])
-async def test_a_line_that_may_be_tried_again_is(answer: dict[str, object], done: bool) -> None:
+async def test_retryable_line_is_retried(answer: dict[str, object], done: bool) -> None:
     store = Store()
     async with BatchNode(store, Stream(at=10, answer=answer, done=done), Stream()) as node:
         results = await run(node.url, operations(1000))
@@ -176,14 +176,14 @@ async def test_a_line_that_may_be_tried_again_is(answer: dict[str, object], done
     assert len(results) == 1000
 
 
-async def test_a_batch_ends_though_the_end_of_its_stream_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batch_completes_if_the_end_of_its_stream_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
     """A firewall forgot the connection after the last answer: nobody will ever say so."""
     monkeypatch.setattr("raftkv.client.batch.SILENCE_SECONDS_MAX", 0.05)
     async with BatchNode(Store(), Stream(ends=False)) as node:
         assert len(await run(node.url, operations(10))) == 10
 
 
-async def test_a_batch_goes_on_though_a_stream_fails_as_it_closes(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_batch_continues_if_a_stream_fails_while_closing(monkeypatch: pytest.MonkeyPatch) -> None:
     """The node ended its answer and the connection while the end of the body was on its way."""
     wait_for_close = aiohttp.ClientResponse.wait_for_close
 
@@ -196,7 +196,7 @@ async def test_a_batch_goes_on_though_a_stream_fails_as_it_closes(monkeypatch: p
         assert len(await run(node.url, operations(10))) == 10
 
 
-async def test_writes_of_one_key_keep_their_order_when_one_is_tried_again() -> None:
+async def test_writes_to_one_key_keep_their_order_across_retries() -> None:
     """Line 10 is refused while the lines behind it are done: those of its key must not be among them."""
     store = Store()
     async with BatchNode(store, Stream(at=10, answer=NO_LEADER), Stream()) as node:
@@ -207,7 +207,7 @@ async def test_writes_of_one_key_keep_their_order_when_one_is_tried_again() -> N
     assert len(store.done) == 400
 
 
-async def test_a_refused_line_is_told_and_the_rest_goes_on() -> None:
+async def test_rejected_line_is_reported_and_the_rest_continue() -> None:
     store = Store()
     async with BatchNode(store, Stream(at=10, answer=TOO_LARGE)) as node:
         results = await run(node.url, operations(100))
@@ -217,7 +217,7 @@ async def test_a_refused_line_is_told_and_the_rest_goes_on() -> None:
     assert len(store.done) == 99
 
 
-async def test_a_refused_line_whose_first_answer_was_lost_holds_up_no_other() -> None:
+async def test_rejected_line_with_a_lost_response_blocks_no_other() -> None:
     """Its outcome is unknown, and would be after a hundred seconds as well."""
     store = Store()
     async with BatchNode(store, Stream(cut_after=9), Stream(at=1, answer=TOO_LARGE)) as node:
@@ -239,7 +239,7 @@ async def test_the_stream_goes_to_the_leader() -> None:
     assert len(store.done) == 10
 
 
-async def test_a_cluster_that_is_away_ends_in_a_result_a_line(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_unreachable_cluster_yields_one_result_per_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.client.batch.LINE_SECONDS_MAX", 0.3)
     away = problem(503, "no_leader", retryable=True)
     async with FakeNode(away) as node:
@@ -250,14 +250,14 @@ async def test_a_cluster_that_is_away_ends_in_a_result_a_line(monkeypatch: pytes
     assert [type(result.error) for result in results] == [OutcomeUnknown] * 3
 
 
-async def test_a_batch_for_a_wrong_address_ends_with_the_clients_patience() -> None:
+async def test_batch_to_a_wrong_address_ends_at_the_client_timeout() -> None:
     results: list[LineResult] = []
     async with asyncio.timeout(HANG_S), Client(refused_port(), timeout_s=0.2) as client:
         await client.batch(operations(3), results.append)
     assert [type(result.error) for result in results] == [Unavailable] * 3
 
 
-async def test_what_on_result_raises_ends_the_batch() -> None:
+async def test_exception_in_on_result_aborts_the_batch() -> None:
     class Enough(Exception):
         pass
 
@@ -269,7 +269,7 @@ async def test_what_on_result_raises_ends_the_batch() -> None:
             await client.batch(operations(10), refuse)
 
 
-async def test_what_the_source_raises_comes_after_the_lines_before_it() -> None:
+async def test_source_exception_is_raised_after_the_preceding_lines() -> None:
     async def source() -> AsyncIterator[dict[str, str]]:
         for operation in operations(5):
             yield operation
@@ -295,7 +295,7 @@ def exported(count: int, /, **wrong: object) -> bytes:
     return lines + json.dumps(end, separators=(",", ":")).encode() + b"\n"
 
 
-async def test_a_whole_export_is_given_line_by_line_and_item_by_item() -> None:
+async def test_complete_export_yields_lines_and_items() -> None:
     async with FakeNode(Reply(200, exported(3000))) as node, Client(node.url) as client:
         lines = [line async for line in client.export_lines("k")]
         assert b"".join(lines) == exported(3000)
@@ -316,14 +316,14 @@ async def test_a_whole_export_is_given_line_by_line_and_item_by_item() -> None:
         b'{"_end":true}\n',
     ],
 )
-async def test_an_export_that_is_not_whole_is_said_to_be_cut(body: bytes) -> None:
+async def test_incomplete_export_is_reported_as_truncated(body: bytes) -> None:
     async with FakeNode(Reply(200, body)) as node, Client(node.url) as client:
         with pytest.raises(StreamCut):
             async for _ in client.export_lines():
                 pass
 
 
-async def test_an_export_does_not_wait_for_a_machine_that_is_gone(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_export_does_not_wait_for_a_dead_host(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.client.bulk.SILENCE_S", 0.05)
     begun = b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n" + exported(10)[:500]
     async with FakeNode(Raw(begun, silent=True)) as node, Client(node.url) as client:

@@ -67,7 +67,7 @@ def value(revision: int = 7, data: bytes = b"v") -> Reply:
 # --- asking a node -----------------------------------------------------------------------------------------
 
 
-async def test_a_known_value_is_confirmed_and_its_bytes_do_not_travel_again() -> None:
+async def test_cached_value_is_revalidated_without_transferring_it() -> None:
     async with (
         FakeNode(value(7), Reply(304, b"", {"ETag": '"7"'}), value(8, b"w")) as node,
         Client(node.url, cache_bytes_max=MEGABYTE) as client,
@@ -92,9 +92,7 @@ async def test_without_a_bound_a_read_is_linearizable_whatever_is_cached(node: N
             await client.get("k", max_staleness_ms=60_000)
 
 
-async def test_a_young_enough_value_is_answered_unasked_and_says_how_old_it_is(
-    node: Node, clock: Clock
-) -> None:
+async def test_fresh_value_is_served_from_the_cache_with_its_age(node: Node, clock: Clock) -> None:
     async with client_of(node) as client, client_of(node) as other:
         await other.put("k", b"1")
         first = await client.get("k", max_staleness_ms=500)
@@ -115,7 +113,7 @@ async def test_a_young_enough_value_is_answered_unasked_and_says_how_old_it_is(
         assert (confirmed.value, confirmed.age_ms) == (b"2", 0)
 
 
-async def test_an_age_counts_from_the_request_and_not_from_the_answer(clock: Clock) -> None:
+async def test_age_counts_from_the_request_not_the_response(clock: Clock) -> None:
     def late(_: Request) -> Reply:
         clock.now += 3.0
         return value()
@@ -126,7 +124,7 @@ async def test_an_age_counts_from_the_request_and_not_from_the_answer(clock: Clo
         assert len(node.requests) == 2
 
 
-async def test_a_stale_answer_is_not_kept_and_what_is_kept_is_no_stale_answer(node: Node) -> None:
+async def test_stale_reads_neither_fill_nor_use_the_cache(node: Node) -> None:
     async with client_of(node) as client, client_of(node) as other:
         await other.put("k", b"1")
         await client.get("k", stale=True)
@@ -137,7 +135,7 @@ async def test_a_stale_answer_is_not_kept_and_what_is_kept_is_no_stale_answer(no
         assert answered(node) == before + 2
 
 
-async def test_a_revision_that_is_asked_for_is_not_answered_with_an_older_one(node: Node) -> None:
+async def test_requested_revision_is_not_served_from_an_older_one(node: Node) -> None:
     async with client_of(node) as client, client_of(node) as other:
         first = await other.put("k", b"1")
         await client.get("k")
@@ -148,7 +146,7 @@ async def test_a_revision_that_is_asked_for_is_not_answered_with_an_older_one(no
         assert read.value == b"2"
 
 
-async def test_a_304_that_nobody_asked_for_is_no_value() -> None:
+async def test_unsolicited_304_is_not_a_value() -> None:
     async with FakeNode(Reply(304, b"")) as node, Client(node.url, cache_bytes_max=MEGABYTE) as client:
         with pytest.raises(NotARaftkv):
             await client.get("k")
@@ -202,7 +200,7 @@ async def test_own_deletes_are_seen_at_once(node: Node, delete: Writing) -> None
             await client.get("k", max_staleness_ms=60_000)
 
 
-async def test_a_write_whose_outcome_is_unknown_leaves_nothing_behind() -> None:
+async def test_write_with_unknown_outcome_invalidates_the_entry() -> None:
     async with (
         FakeNode(value(7), Drop(), value(8, b"w")) as node,
         Client(node.url, cache_bytes_max=MEGABYTE, idempotent=False) as client,
@@ -213,7 +211,7 @@ async def test_a_write_whose_outcome_is_unknown_leaves_nothing_behind() -> None:
         assert (await client.get("k", max_staleness_ms=60_000)).value == b"w"
 
 
-async def test_a_read_that_a_write_overtook_is_not_kept(node: Node) -> None:
+async def test_read_overtaken_by_a_write_is_not_cached(node: Node) -> None:
     """It may have been answered before the write, and the write before it came back."""
     async with client_of(node) as client:
         await client.put("k", b"1")
@@ -225,7 +223,7 @@ async def test_a_read_that_a_write_overtook_is_not_kept(node: Node) -> None:
         assert (await client.get("k", max_staleness_ms=60_000)).value == b"2"
 
 
-async def test_a_write_of_one_key_leaves_the_others(node: Node) -> None:
+async def test_write_invalidates_only_its_own_key(node: Node) -> None:
     async with client_of(node) as client:
         for key in ("a", "b"):
             await client.put(key, b"1")
@@ -280,7 +278,7 @@ def young(cache: Cache, key: str) -> bytes | None:
     return None if found is None else found.value
 
 
-def test_memory_is_bounded_and_the_least_used_goes_first() -> None:
+def test_memory_is_bounded_by_lru_eviction() -> None:
     cache = Cache(3 * (ENTRY_BYTES + 4 + 1000), Clock())
     for number, key in enumerate("abc"):
         read_through(cache, key, Value(b"x" * 1000, "", number))
@@ -292,7 +290,7 @@ def test_memory_is_bounded_and_the_least_used_goes_first() -> None:
     assert kept == ["a", "c", "d"], "a value that is larger than the cache is not kept, and evicts nothing"
 
 
-def test_an_answer_that_comes_late_does_not_replace_a_younger_one() -> None:
+def test_late_response_does_not_replace_a_newer_one() -> None:
     clock = Clock()
     cache = Cache(MEGABYTE, clock)
     with cache.reading("k") as early:
@@ -315,7 +313,7 @@ STEPS = st.lists(
 
 
 @given(STEPS)
-def test_what_is_answered_unasked_was_current_within_its_age_and_after_all_own_writes(
+def test_cache_hits_respect_max_age_and_read_your_writes(
     steps: list[tuple[str, int]],
 ) -> None:
     """Against the history of one key: reads that take a value anywhere between request and answer, own writes
@@ -368,6 +366,6 @@ def test_what_is_answered_unasked_was_current_within_its_age_and_after_all_own_w
                     assert clock.now - gone_at[0] <= found.age_ms / 1000 + 1e-9
 
 
-def test_the_synchronous_client_has_it_too() -> None:
+def test_synchronous_client_caches_too() -> None:
     with SyncClient("http://127.0.0.1:1", cache_bytes_max=MEGABYTE) as client:
         assert client._client._requests.cache is not None

@@ -24,7 +24,7 @@ def environment(monkeypatch: pytest.MonkeyPatch) -> pytest.MonkeyPatch:
     return monkeypatch
 
 
-async def test_a_client_without_arguments_asks_the_cluster_of_the_environment(
+async def test_client_without_arguments_uses_the_environment(
     environment: pytest.MonkeyPatch,
 ) -> None:
     async with FakeNode(written()) as node:
@@ -35,26 +35,24 @@ async def test_a_client_without_arguments_asks_the_cluster_of_the_environment(
         assert node.requests[0].headers["authorization"] == "Bearer secret"
 
 
-async def test_the_token_of_the_environment_goes_to_no_other_cluster(environment: pytest.MonkeyPatch) -> None:
+async def test_environment_token_is_not_sent_to_another_cluster(environment: pytest.MonkeyPatch) -> None:
     environment.setenv("RAFTKV_TOKEN", "secret")
     async with FakeNode(written()) as node, Client(node.url) as client:
         await client.put("k", b"v")
         assert "authorization" not in node.requests[0].headers
 
 
-def test_with_a_ca_the_endpoints_of_the_environment_are_https(
-    environment: pytest.MonkeyPatch, tmp_path: Path
-) -> None:
+def test_environment_endpoints_use_https_with_a_ca(environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
     environment.setenv("RAFTKV_CA_FILE", str(Certificates(tmp_path).ca))
     environment.setenv("RAFTKV_ENDPOINTS", "n1:8400,http://n2:8400")
     assert Client().endpoints == ("https://n1:8400", "http://n2:8400")
 
 
-def test_without_an_environment_the_endpoints_are_those_of_a_local_cluster() -> None:
+def test_endpoints_default_to_a_local_cluster() -> None:
     assert Client().endpoints == DEFAULT_ENDPOINTS
 
 
-async def test_a_context_gives_its_cluster_and_no_other_ones_token(
+async def test_context_supplies_its_cluster_and_no_foreign_token(
     environment: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     token = tmp_path / "token"
@@ -91,7 +89,9 @@ def test_malformed_endpoints_name_the_variable(text: str, environment: pytest.Mo
         SyncClient()
 
 
-def test_a_malformed_token_is_refused_and_not_shown(environment: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_malformed_token_is_rejected_without_echoing_it(
+    environment: pytest.MonkeyPatch, tmp_path: Path
+) -> None:
     environment.setenv("RAFTKV_TOKEN", "two words")
     with pytest.raises(ValueError, match="RAFTKV_TOKEN: these 9 characters are not a token"):
         Client()

@@ -55,12 +55,12 @@ def test_success_and_not_modified_are_results() -> None:
         assert attempts().responded(Response(status, {}, b"")) == Accept()
 
 
-def test_what_was_not_applied_is_tried_again_even_without_a_key() -> None:
+def test_unapplied_write_is_retried_without_a_key() -> None:
     for step in (attempts(keyed=False).responded(NO_LEADER), attempts(keyed=False).not_sent("refused")):
         assert isinstance(step, Again)
 
 
-def test_what_may_have_been_applied_is_tried_again_only_under_a_key() -> None:
+def test_possibly_applied_write_is_retried_only_with_a_key() -> None:
     for attempt in ("timed out", "lost"):
 
         def step_of(the: Attempts, attempt: str = attempt) -> Step:
@@ -73,7 +73,7 @@ def test_what_may_have_been_applied_is_tried_again_only_under_a_key() -> None:
         assert isinstance(step_of(attempts(write=False, keyed=False)), Again)
 
 
-def test_doubt_outlasts_a_later_refusal() -> None:
+def test_unknown_outcome_survives_a_later_rejection() -> None:
     """One attempt was lost; that the next was not applied says nothing about the first."""
     doubtful = attempts()
     doubtful.lost("reset")
@@ -81,14 +81,14 @@ def test_doubt_outlasts_a_later_refusal() -> None:
     assert isinstance(doubtful.out_of_time(), OutcomeUnknown)
 
 
-def test_a_key_that_is_forgotten_leaves_the_outcome_unknown() -> None:
+def test_forgotten_idempotency_key_leaves_the_outcome_unknown() -> None:
     step = attempts().responded(refusal(422, "idempotency_expired", outcome="unknown"))
     assert isinstance(step, Fail)
     assert isinstance(step.error, OutcomeUnknown)
 
 
 @pytest.mark.parametrize("code", ["value_too_large", "idempotency_mismatch", "unauthenticated"])
-def test_a_refusal_after_a_lost_attempt_leaves_the_outcome_unknown(code: str) -> None:
+def test_rejection_after_a_lost_attempt_leaves_the_outcome_unknown(code: str) -> None:
     """The node that refused may have other limits, or not know the token yet; it tells of its own attempt."""
     fresh = attempts().responded(refusal(413, code))
     assert isinstance(fresh, Fail)
@@ -99,7 +99,7 @@ def test_a_refusal_after_a_lost_attempt_leaves_the_outcome_unknown(code: str) ->
     assert isinstance(doubtful.out_of_time(), OutcomeUnknown)
 
 
-def test_what_the_state_machine_answered_settles_a_lost_attempt() -> None:
+def test_state_machine_result_resolves_a_lost_attempt() -> None:
     doubtful = attempts()
     doubtful.lost("reset")
     step = doubtful.responded(refusal(412, "precondition_failed", settled=True, etag='"7"'))
@@ -109,7 +109,7 @@ def test_what_the_state_machine_answered_settles_a_lost_attempt() -> None:
     assert step.error.outcome == "not_applied"
 
 
-def test_without_doubt_the_deadline_means_not_applied() -> None:
+def test_deadline_means_not_applied_if_no_attempt_is_in_doubt() -> None:
     patient = attempts()
     patient.responded(NO_LEADER)
     error = patient.out_of_time()
@@ -119,20 +119,20 @@ def test_without_doubt_the_deadline_means_not_applied() -> None:
     assert isinstance(attempts().out_of_time(), Unavailable)
 
 
-def test_a_missing_key_is_not_tried_again() -> None:
+def test_missing_key_is_not_retried() -> None:
     step = attempts(write=False, keyed=False).responded(refusal(404, "key_not_found"))
     assert isinstance(step, Fail)
     assert isinstance(step.error, NotFound)
 
 
-def test_in_flight_is_asked_again_and_is_doubt() -> None:
+def test_in_flight_is_retried_and_leaves_the_outcome_in_doubt() -> None:
     waiting = attempts()
     step = waiting.responded(refusal(409, "in_flight", outcome="unknown", retryable=True))
     assert isinstance(step, Again)
     assert isinstance(waiting.out_of_time(), OutcomeUnknown)
 
 
-def test_a_proxys_5xx_is_doubt_and_its_4xx_is_not() -> None:
+def test_proxy_5xx_is_ambiguous_but_4xx_is_not() -> None:
     bad_gateway = Response(502, {"content-type": "text/html"}, b"<h1>Bad Gateway</h1>")
     step = attempts(keyed=False).responded(bad_gateway)
     assert isinstance(step, Fail)
@@ -146,7 +146,7 @@ def test_a_proxys_5xx_is_doubt_and_its_4xx_is_not() -> None:
 @pytest.mark.parametrize(
     ("body", "told"), [(b"\n<!DOCTYPE html>", ""), (b"", ""), (b"no route\n", ": no route")]
 )
-def test_an_answer_of_another_server_says_so(body: bytes, told: str) -> None:
+def test_response_from_a_foreign_server_is_reported(body: bytes, told: str) -> None:
     """Somebody may have mistaken the port. A page for browsers would hide that."""
     step = attempts().responded(Response(404, {}, body))
     assert isinstance(step, Fail)
@@ -161,7 +161,7 @@ def test_an_internal_error_of_a_write_is_unknown_and_final() -> None:
     assert isinstance(step.error, OutcomeUnknown)
 
 
-def test_waiting_grows_with_jitter_and_stays_bounded() -> None:
+def test_backoff_grows_with_jitter_and_is_bounded() -> None:
     waiting = attempts()
     delays = []
     for _ in range(40):
@@ -180,7 +180,7 @@ def test_retry_after_of_a_full_queue_is_obeyed_within_a_bound() -> None:
         assert least <= step.delay_s <= most
 
 
-def test_numbers_rise_from_one_and_bound_what_is_under_way() -> None:
+def test_sequence_numbers_start_at_one_and_bound_writes_in_flight() -> None:
     numbers = KeyNumbers()
     taken = [numbers.take() for _ in range(IN_FLIGHT_MAX)]
     assert taken == list(range(1, IN_FLIGHT_MAX + 1))
@@ -202,7 +202,7 @@ def test_no_number_lags_behind_by_more_than_the_window() -> None:
     assert numbers.free()
 
 
-def test_who_is_not_patient_learns_of_the_first_failure() -> None:
+def test_first_failure_is_final_without_retries() -> None:
     attempts = Attempts(write=False, keyed=False, random=Random(1), patient=False)
     step = attempts.not_sent("refused")
     assert isinstance(step, Fail)

@@ -65,13 +65,13 @@ def deleted(revision: int, key: str) -> dict[str, Any]:
     return {"revision": revision, "changes": [{"type": "delete", "key": key, "cause": "deleted"}]}
 
 
-async def test_a_watch_that_is_lost_before_its_first_message_goes_on_from_its_beginning() -> None:
+async def test_watch_lost_before_its_first_message_resumes_from_its_start() -> None:
     streams = Streams(Stream(7), Stream(9, deleted(8, "a")))
     assert await streams.first(1) == [(8, "delete", "a")]
     assert streams.asked == [{}, {"after": 7}]
 
 
-async def test_a_watch_goes_on_after_a_timeout_of_its_reader() -> None:
+async def test_watch_continues_after_a_reader_timeout() -> None:
     """It looked like the end of the watch, and later changes were missed."""
     quiet = Stream(7)
     quiet.readany = asyncio.Event().wait  # type: ignore[method-assign, assignment]
@@ -83,7 +83,7 @@ async def test_a_watch_goes_on_after_a_timeout_of_its_reader() -> None:
     assert streams.asked == [{}, {"after": 7}]
 
 
-async def test_what_went_while_the_first_list_was_cut_is_told_as_deleted() -> None:
+async def test_keys_removed_during_an_interrupted_list_are_reported_as_deleted() -> None:
     streams = Streams(
         Stream(5, items(5, "a", "b"), items(5, "c")),
         Stream(6, items(6, "b"), {"revision": 6, "ready": True}),

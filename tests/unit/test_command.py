@@ -42,7 +42,7 @@ def test_random_bytes_decode_or_raise_value_error(payload: bytes) -> None:
     assert decode_entry(encode_entry(log_time_ms, map(encode, commands))) == (log_time_ms, commands)
 
 
-def test_an_entry_of_another_version_is_named() -> None:
+def test_entry_of_another_version_is_reported() -> None:
     payload = encode_entry(1, [encode(Put(b"a", b"1"))])
     with pytest.raises(ValueError, match="version 2; this release reads version 1"):
         decode_entry(b"\x02" + payload[1:])
@@ -59,12 +59,12 @@ def test_an_entry_of_another_version_is_named() -> None:
         b"",
     ],
 )
-def test_what_is_no_command_is_refused(bad: bytes) -> None:
+def test_invalid_command_is_rejected(bad: bytes) -> None:
     with pytest.raises(ValueError, match="unreadable command at byte"):
         decode_entry(encode_entry(1, [bad]))
 
 
-def test_a_command_of_a_newer_release_is_named() -> None:
+def test_command_from_a_newer_release_is_reported() -> None:
     newer = msgspec.msgpack.encode(["lease", 1, 2])
     with pytest.raises(ValueError, match="does not know its kind 'lease'; where a newer release wrote it"):
         decode_entry(encode_entry(1, [encode(Put(b"a", b"1")), newer]))

@@ -49,7 +49,7 @@ def planned(now: Iterable[Item], then: Iterable[Item], *, only_missing: bool = F
 # --- the difference --------------------------------------------------------------------------------------
 
 
-def test_a_difference_is_of_value_or_type_and_not_of_revision() -> None:
+def test_diff_compares_value_and_type_but_not_revision() -> None:
     old = [item(b"a", b"1"), item(b"b", b"1"), item(b"c", b"1"), item(b"d", b"1")]
     new = [item(b"b", b"1", 7), item(b"c", b"2", 8), item(b"d", b"1", 9, "text/plain"), item(b"e", b"1")]
     found = [(each.key, each.kind) for each in differences(old, new)]
@@ -135,7 +135,7 @@ def within(model: Model, prefix: bytes) -> Model:
     moments=st.tuples(st.integers(0, 99), st.integers(0, 99)),
     prefix=prefixes,
 )
-def test_a_difference_and_the_way_back_agree_with_the_model(
+def test_diff_and_rollback_agree_with_the_model(
     begins: list[Command], log: list[Command], snapshots: set[int], moments: tuple[int, int], prefix: bytes
 ) -> None:
     with tempfile.TemporaryDirectory() as directory:
@@ -173,7 +173,7 @@ def test_a_difference_and_the_way_back_agree_with_the_model(
     begins=st.booleans(),
     prefix=prefixes,
 )
-def test_the_last_change_is_that_of_the_model(
+def test_last_change_matches_the_model(
     log: list[Command], snapshots: set[int], begins: bool, prefix: bytes
 ) -> None:
     with tempfile.TemporaryDirectory() as directory:
@@ -211,7 +211,7 @@ def values(machine: Machine) -> set[tuple[bytes, bytes]]:
 # --- writes of others, and gaps ----------------------------------------------------------------------------
 
 
-def test_what_others_have_written_since_the_plan_is_left_alone(tmp_path: Path) -> None:
+def test_keys_written_after_planning_are_left_alone(tmp_path: Path) -> None:
     log: list[Command] = [
         Put(b"a", b"1"),
         Put(b"b", b"1"),

@@ -33,7 +33,7 @@ def configured(flags: dict[str, object] | None = None, **environment: str) -> Co
     return load({**FLAGS, **(flags or {})}, {"RAFTKV_SECRET": SECRET, **environment})
 
 
-def test_defaults_are_those_of_the_contract() -> None:
+def test_defaults_match_the_contract() -> None:
     config = configured()
     assert config.name == "n1"
     assert config.data_dir == Path("/data")
@@ -49,7 +49,7 @@ def test_defaults_are_those_of_the_contract() -> None:
     assert config.warnings == ()
 
 
-def test_limits_on_memory_follow_from_one_number_unless_they_are_set() -> None:
+def test_memory_limits_derive_from_one_setting_unless_overridden() -> None:
     free, small = configured(), configured({"memory_bytes_max": "512MiB", "idempotency_bytes_max": "200MiB"})
     assert small.limits.idempotency_bytes_max == 200 << 20
     assert 0 < small.limits.quota_bytes < 200 << 20
@@ -65,19 +65,19 @@ def test_limits_on_memory_follow_from_one_number_unless_they_are_set() -> None:
         configured({"memory_bytes_max": "1MiB"})
 
 
-def test_workers_take_their_part_of_the_memory() -> None:
+def test_workers_get_a_share_of_the_memory() -> None:
     alone, helped = (configured({"memory_bytes_max": "1GiB", "workers": each}) for each in ("0", "8"))
     assert helped.limits.quota_bytes < alone.limits.quota_bytes
     with pytest.raises(ConfigError, match=r"--workers must be at most 16 with .* 1GiB, not 17"):
         configured({"memory_bytes_max": "1GiB", "workers": "17"})
 
 
-def test_workers_follow_from_the_cores_and_the_memory() -> None:
+def test_worker_count_derives_from_cores_and_memory() -> None:
     assert [workers_for(each) for each in (1, 2, 3, 4, 64)] == [0, 0, 2, 3, 4]
     assert [workers_for(8, each << 20) for each in (1, 256, 512, 1024)] == [0, 0, 2, 4]
 
 
-def test_a_container_has_the_cores_of_its_quota(tmp_path: Path) -> None:
+def test_container_core_count_follows_its_cpu_quota(tmp_path: Path) -> None:
     there = cores(tmp_path)
     assert there >= 1
     limit = tmp_path / "sys/fs/cgroup/cpu.max"
@@ -275,7 +275,7 @@ def test_a_typo_in_toml_is_refused_with_the_nearest_name(tmp_path: Path) -> None
         load(FLAGS, {"RAFTKV_SECRET": SECRET}, config_file=file)
 
 
-def test_a_secret_in_toml_is_refused_and_not_shown(tmp_path: Path) -> None:
+def test_secret_in_toml_is_rejected_without_echoing_it(tmp_path: Path) -> None:
     file = tmp_path / "raftkv.toml"
     file.write_text(f'secret = "{SECRET}"\n')
     with pytest.raises(ConfigError, match="does not belong in a configuration file") as refused:
@@ -283,7 +283,7 @@ def test_a_secret_in_toml_is_refused_and_not_shown(tmp_path: Path) -> None:
     assert SECRET not in str(refused.value)
 
 
-def test_an_unreadable_config_file_says_so(tmp_path: Path) -> None:
+def test_unreadable_config_file_is_reported(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="No such file"):
         load(FLAGS, {}, config_file=tmp_path / "absent.toml")
     (tmp_path / "broken.toml").write_text("name = \n")
@@ -301,7 +301,7 @@ def test_the_secret_is_required_long_enough_and_never_in_repr(tmp_path: Path) ->
     assert SECRET not in repr(configured())
 
 
-def test_a_secret_file_has_a_secret_in_each_line_of_text(tmp_path: Path) -> None:
+def test_secret_file_has_one_secret_per_line(tmp_path: Path) -> None:
     secret_file = tmp_path / "secret"
 
     def secrets(content: bytes) -> tuple[bytes, ...]:
@@ -338,13 +338,13 @@ def test_comments_and_encodings_do_not_change_the_secret(content: bytes, tmp_pat
 @pytest.mark.parametrize(
     "secret", [SECRET, f"#{SECRET}", "a passphrase # of some words", "größer als sechzehn"]
 )
-def test_a_file_with_one_secret_means_what_it_always_did(secret: str, tmp_path: Path) -> None:
+def test_single_secret_file_is_backward_compatible(secret: str, tmp_path: Path) -> None:
     (tmp_path / "secret").write_text(secret + "\n", encoding="utf-8")
     config = configured({"secret_file": str(tmp_path / "secret")})
     assert (config.secrets, config.legacy_secret) == ((secret.encode(),), None)
 
 
-def test_a_secret_file_that_others_can_read_is_warned_about(tmp_path: Path) -> None:
+def test_secret_file_readable_by_others_causes_a_warning(tmp_path: Path) -> None:
     secret_file = tmp_path / "secret"
     secret_file.write_text(SECRET)
     secret_file.chmod(0o644)
@@ -362,7 +362,7 @@ def test_the_name_must_be_a_member() -> None:
     ("minimum", "maximum", "heartbeat", "fine"),
     [(201, 202, 100, True), (200, 400, 100, False), (500, 500, 100, False), (500, 499, 100, False)],
 )
-def test_timings_must_fit_together(minimum: int, maximum: int, heartbeat: int, fine: bool) -> None:
+def test_timings_must_be_consistent(minimum: int, maximum: int, heartbeat: int, fine: bool) -> None:
     flags: dict[str, object] = {
         "election_timeout_ms_min": str(minimum),
         "election_timeout_ms_max": str(maximum),
@@ -447,7 +447,7 @@ def test_limits_are_settings_like_any_other() -> None:
         configured({"value_bytes_max": "8GiB"})
 
 
-def test_limits_must_fit_together() -> None:
+def test_limits_must_be_consistent() -> None:
     with pytest.raises(ConfigError, match=r"--batch-line-bytes-max must be at least .* not 1048576"):
         configured({"batch_line_bytes_max": "1MiB"})
     with pytest.raises(ConfigError, match=r"--timeout-seconds \(20\) must not exceed"):
@@ -475,12 +475,12 @@ def test_sizes_take_binary_units() -> None:
         ({"peer_tls_ca": "ca.pem"}, "and --peer-tls-ca must be set together"),
     ],
 )
-def test_half_of_tls_is_refused(given: dict[str, str], said: str) -> None:
+def test_incomplete_tls_settings_are_rejected(given: dict[str, str], said: str) -> None:
     with pytest.raises(ConfigError, match=said):
         configured(dict(given))
 
 
-def test_a_key_that_others_can_read_and_a_plain_url_are_warned_of(tmp_path: Path) -> None:
+def test_readable_key_and_plaintext_url_cause_warnings(tmp_path: Path) -> None:
     key = tmp_path / "n1.key"
     key.write_text("key")
     key.chmod(0o644)
@@ -507,7 +507,7 @@ def test_a_bootstrap_token_comes_from_a_file_or_the_environment(tmp_path: Path) 
     assert TOKEN not in repr(config)
 
 
-def test_a_bootstrap_token_that_is_none_is_refused_without_being_shown(tmp_path: Path) -> None:
+def test_invalid_bootstrap_token_is_rejected_without_echoing_it(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="are not a token of the form rkv_ID_SECRET") as refused:
         configured(RAFTKV_BOOTSTRAP_TOKEN="hunter2" * 9)
     assert "hunter2" not in str(refused.value)
@@ -549,7 +549,7 @@ def test_backup_keys_come_from_a_private_file_or_the_environment(tmp_path: Path)
     assert "backup key file" in warning
 
 
-def test_a_backup_key_that_is_none_is_refused_without_being_shown(tmp_path: Path) -> None:
+def test_invalid_backup_key_is_rejected_without_echoing_it(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="RAFTKV_BACKUP_KEY: key 2 has 63 characters") as refused:
         configured(RAFTKV_BACKUP_KEY="1a" * 32 + "\n" + "2" * 63)
     assert "222" not in str(refused.value)

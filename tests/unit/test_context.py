@@ -33,7 +33,7 @@ def test_a_stored_cluster_is_used_until_another_one_is_named(home: Path, tmp_pat
     assert (file.stat().st_mode & 0o777, file.parent.stat().st_mode & 0o777) == (0o600, 0o700)
 
 
-def test_the_variable_wins_over_the_cluster_in_use_but_not_over_a_named_one(
+def test_variable_overrides_the_current_context_but_not_a_named_one(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     with node(written()) as stored, node(written()) as other:
@@ -44,7 +44,7 @@ def test_the_variable_wins_over_the_cluster_in_use_but_not_over_a_named_one(
         assert [len(each.requests) for each in (stored, other)] == [1, 1]
 
 
-def test_no_token_of_the_cluster_in_use_goes_to_another_address(tmp_path: Path) -> None:
+def test_context_token_is_not_sent_to_another_address(tmp_path: Path) -> None:
     token = tmp_path / "token"
     token.write_text("secret")
     run("context", "add", "stored", "--endpoints", "h1:8400", "--token-file", str(token))
@@ -54,7 +54,7 @@ def test_no_token_of_the_cluster_in_use_goes_to_another_address(tmp_path: Path) 
     assert [each.headers.get("authorization") for each in other.requests] == [None, "Bearer secret"]
 
 
-def test_a_removed_cluster_is_no_longer_in_use() -> None:
+def test_removed_context_is_no_longer_current() -> None:
     run("context", "add", "one", "--endpoints", "h1:8400")
     assert run("context", "list").stdout.splitlines()[1] == "one\t*\thttp://h1:8400\t-\t-"
     assert run("context", "remove", "one").exit_code == 0
@@ -64,7 +64,7 @@ def test_a_removed_cluster_is_no_longer_in_use() -> None:
     assert run("status", "--context", "one").exit_code == 2
 
 
-def test_what_can_not_be_used_is_not_stored(home: Path) -> None:
+def test_invalid_context_is_not_stored(home: Path) -> None:
     for words in (
         ("--endpoints", "http://h:port"),
         ("--endpoints", "h:1", "--token-file", "/nowhere/token"),
@@ -74,7 +74,7 @@ def test_what_can_not_be_used_is_not_stored(home: Path) -> None:
     assert not home.exists()
 
 
-def test_options_stand_before_or_after_the_command() -> None:
+def test_options_may_precede_or_follow_the_command() -> None:
     with node(Reply(200, b"value", {"ETag": '"3"'})) as fake:
         for words in (
             ("--endpoints", fake.url, "kv", "get", "k"),

@@ -146,7 +146,7 @@ def test_committed_entries_are_never_truncated(monkeypatch: pytest.MonkeyPatch) 
     assert AppendReply(1, 1, True, 3) in responses
 
 
-def test_mismatch_is_refused_with_a_place_to_probe() -> None:
+def test_mismatch_is_rejected_with_an_index_to_probe() -> None:
     ours = Bench()
     ours.receive("n2", append(1, (1, 0), (1, X), (1, Y)))
     assert AppendReply(3, 1, False, 3) in ours.receive("n3", append(3, (9, 2)))
@@ -223,7 +223,9 @@ def test_a_voter_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", ["stranger", "learner"])
-def test_responses_of_strangers_and_learners_do_not_count(name: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_responses_from_non_members_and_learners_do_not_count(
+    name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Row 6: stock counts the votes of any node that connected as read-only. Who may speak at all is the
     transport's to say (`handshake.judge`): a leader may be newer than what this node's log says."""
     stock = StockNode(monkeypatch)
@@ -249,7 +251,7 @@ def test_responses_of_strangers_and_learners_do_not_count(name: str, monkeypatch
     assert ours.core.commit_index == 2
 
 
-def test_one_vote_a_term() -> None:
+def test_one_vote_per_term() -> None:
     ours = Bench()
     assert ours.receive("n2", RequestVote(4, 1, 0)) == [VoteReply(4, True)]
     assert ours.receive("n3", RequestVote(4, 1, 0)) == [VoteReply(4, False)]
@@ -355,7 +357,7 @@ def test_single_voter_commits_only_what_its_disk_has(monkeypatch: pytest.MonkeyP
 
 # Stock opens its .meta file and leaves it to the collector; its warning is not about us.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::ResourceWarning")
-def test_commit_index_beyond_the_log_is_not_believed(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_commit_index_beyond_the_log_is_not_trusted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Row 8: with a commit index ahead of its journal, an isolated stock leader acknowledges alone."""
     path = str(tmp_path / "journal")
     journal = FileJournal(path)
@@ -527,7 +529,7 @@ def test_an_acknowledgement_resends_nothing_in_flight(monkeypatch: pytest.Monkey
     assert ours.receive("n2", AppendReply(1, 1, True, 2)) == [Commit(1, 2, 1)]
 
 
-def test_a_commit_counts_only_where_the_log_has_that_very_entry() -> None:
+def test_commit_applies_only_if_the_log_has_that_entry() -> None:
     """Row 1 again: a divergent tail is not committed by a message that did not verify it."""
     ours = Bench()
     ours.receive("n2", AppendEntries(1, 1, 1, 0, 1, (Entry(1, X), Entry(1, X))))

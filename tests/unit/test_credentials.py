@@ -102,14 +102,16 @@ BROKEN = {
 
 
 @pytest.mark.parametrize("what", BROKEN)
-def test_a_node_does_not_start_with(what: str, files: PeerFiles, certificates: Certificates) -> None:
+def test_node_does_not_start_with_invalid_files(
+    what: str, files: PeerFiles, certificates: Certificates
+) -> None:
     broken(what, files, certificates)
     with pytest.raises(ConfigError, match=BROKEN[what]):
         Credentials("peer", files)
 
 
 @pytest.mark.parametrize("what", BROKEN)
-def test_the_old_files_serve_while_the_new_ones_are(
+def test_old_files_stay_in_use_while_the_new_ones_are_invalid(
     what: str, files: PeerFiles, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     credentials = Credentials("peer", files)
@@ -126,7 +128,7 @@ def test_the_old_files_serve_while_the_new_ones_are(
     assert credentials.look() is None  # said once, not each second
 
 
-def test_an_expired_certificate_starts_and_is_complained_of(
+def test_expired_certificate_is_reported_but_does_not_prevent_startup(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The clock may be what is wrong."""
@@ -138,7 +140,7 @@ def test_an_expired_certificate_starts_and_is_complained_of(
     assert "certificate_expired" in caplog.text
 
 
-def test_a_clock_that_is_behind_keeps_no_node_from_starting(
+def test_slow_clock_does_not_prevent_startup(
     files: PeerFiles, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     put(files, early(certificates, monkeypatch))
@@ -157,13 +159,15 @@ def early(certificates: Certificates, monkeypatch: pytest.MonkeyPatch) -> Pair:
     ("lasts", "left", "soon"),
     [(365, 15, False), (365, 13, True), (6, 3, False), (6, 1, True), (365, -1, True)],
 )
-def test_soon_is_two_weeks_or_a_quarter_of_the_time(lasts: float, left: float, soon: bool) -> None:
+def test_expiry_warning_starts_at_two_weeks_or_a_quarter_of_the_lifetime(
+    lasts: float, left: float, soon: bool
+) -> None:
     """Certificates that last for some days are renewed by programs: the usual is no alarm."""
     ends = datetime.now(UTC) + timedelta(days=left)
     assert Certificate("api", "", (), ends - timedelta(days=lasts), ends).ends_soon() == soon
 
 
-def test_one_that_ends_soon_is_said_once_a_day(
+def test_upcoming_expiry_is_logged_once_a_day(
     certificates: Certificates, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     cert, key = certificates.write("short", certificates.authority.node(NAME, days=3))
@@ -177,7 +181,7 @@ def test_one_that_ends_soon_is_said_once_a_day(
 # --- when they change -------------------------------------------------------------------------------------
 
 
-def test_a_new_pair_is_taken_into_fresh_contexts(files: PeerFiles, certificates: Certificates) -> None:
+def test_new_key_pair_is_loaded_into_new_contexts(files: PeerFiles, certificates: Certificates) -> None:
     credentials = Credentials("peer", files)
     server, client = credentials.server, credentials.client
     pair = certificates.authority.node(NAME, days=10)
@@ -193,7 +197,9 @@ def test_a_new_pair_is_taken_into_fresh_contexts(files: PeerFiles, certificates:
     assert credentials.look() is None
 
 
-def test_what_has_expired_is_not_taken_for_what_has_not(files: PeerFiles, certificates: Certificates) -> None:
+def test_expired_certificate_does_not_replace_a_valid_one(
+    files: PeerFiles, certificates: Certificates
+) -> None:
     credentials = Credentials("peer", files)
     put(files, certificates.authority.node(NAME, days=-1))
     outcome = look(credentials)
@@ -201,7 +207,7 @@ def test_what_has_expired_is_not_taken_for_what_has_not(files: PeerFiles, certif
     assert "expired" in str(outcome)
 
 
-def test_a_certificate_that_came_too_early_is_taken_when_its_time_begins(
+def test_not_yet_valid_certificate_is_loaded_once_it_is_valid(
     files: PeerFiles, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Its CA's clock may be ahead of this node's. Nobody touches the files again."""
@@ -222,14 +228,14 @@ def test_a_certificate_that_came_too_early_is_taken_when_its_time_begins(
     assert credentials.look() is None
 
 
-def test_corrected_rights_are_a_change(files: PeerFiles) -> None:
+def test_corrected_permissions_count_as_a_change(files: PeerFiles) -> None:
     """A key that only root could read stays as it was when it gets another owner."""
     credentials = Credentials("peer", files)
     files.key.chmod(0o640)
     assert isinstance(look(credentials), Loaded)
 
 
-def test_an_expired_ca_beside_a_good_one_stops_no_renewal(
+def test_expired_ca_next_to_a_valid_one_does_not_block_renewal(
     files: PeerFiles, certificates: Certificates
 ) -> None:
     """Nor does it let an expired certificate take the place of a good one."""
@@ -244,7 +250,7 @@ def test_an_expired_ca_beside_a_good_one_stops_no_renewal(
 
 
 @pytest.mark.parametrize("what", ["for servers alone", "for another host"])
-def test_a_certificate_that_other_nodes_refuse_replaces_none_that_they_accept(
+def test_certificate_that_peers_reject_does_not_replace_an_accepted_one(
     what: str, files: PeerFiles, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Requests could not be passed on. But a single node may have such a certificate: public CAs sign for
@@ -259,9 +265,7 @@ def test_a_certificate_that_other_nodes_refuse_replaces_none_that_they_accept(
     assert "certificate_refused use=api" in caplog.text
 
 
-def test_a_repaired_file_is_taken_and_the_problem_forgotten(
-    files: PeerFiles, certificates: Certificates
-) -> None:
+def test_repaired_file_is_loaded_and_clears_the_problem(files: PeerFiles, certificates: Certificates) -> None:
     credentials = Credentials("peer", files)
     good = files.key.read_bytes()
     files.key.write_text("")
@@ -275,7 +279,7 @@ def test_a_repaired_file_is_taken_and_the_problem_forgotten(
     assert (credentials.problem, credentials.reloads, credentials.failures) == ("", 1, 1)
 
 
-def test_a_replaced_link_is_a_change(tmp_path: Path, certificates: Certificates) -> None:
+def test_replaced_symlink_counts_as_a_change(tmp_path: Path, certificates: Certificates) -> None:
     """As Kubernetes renews what it mounts: a link to a directory is replaced."""
     for number in (1, 2):
         directory = tmp_path / f"data{number}"
@@ -289,7 +293,7 @@ def test_a_replaced_link_is_a_change(tmp_path: Path, certificates: Certificates)
     assert isinstance(look(credentials), Loaded)
 
 
-def test_the_watcher_takes_what_changed_and_looks_at_once_when_told(
+def test_watcher_reloads_changes_and_checks_immediately_on_request(
     files: PeerFiles, certificates: Certificates
 ) -> None:
     async def main() -> None:
@@ -326,11 +330,11 @@ def test_the_watcher_takes_what_changed_and_looks_at_once_when_told(
         ((), False),
     ],
 )
-def test_a_member_is_named_exactly(names: tuple[str, ...], right: bool) -> None:
+def test_member_name_must_match_exactly(names: tuple[str, ...], right: bool) -> None:
     assert names_member(names, "n1") is right
 
 
-def test_members_speak_nothing_below_tls_1_3(files: PeerFiles) -> None:
+def test_members_require_tls_1_3(files: PeerFiles) -> None:
     credentials = Credentials("peer", files)
     for context in (credentials.server, credentials.client):
         assert context.minimum_version == ssl.TLSVersion.TLSv1_3

@@ -106,7 +106,7 @@ def test_each_package_has_a_page_that_names_its_files(package: str) -> None:
     assert [name for name in named if not any((at / name).exists() for at in (folder, folder.parent))] == []
 
 
-def test_every_test_that_guarantees_names_is_there() -> None:
+def test_every_test_cited_by_the_guarantees_exists() -> None:
     named = re.findall(r"`(tests/[\w/]+\.py)(?:::(\w+))?`", GUARANTEES)
     assert len(named) > 10
     for file, function in named:
@@ -117,13 +117,13 @@ def test_every_test_that_guarantees_names_is_there() -> None:
 
 
 @pytest.mark.parametrize("page", [*PAGES, *STORIES], ids=lambda page: page.name)
-def test_links_within_the_project_lead_somewhere(page: Path) -> None:
+def test_internal_links_resolve(page: Path) -> None:
     links = re.findall(r"\]\((?!https?:)([^)#]+)(?:#[^)]*)?\)", page.read_text())
     assert [link for link in links if not (page.parent / link).exists()] == []
 
 
 @pytest.mark.parametrize("page", [*PAGES, *STORIES], ids=lambda page: page.name)
-def test_files_that_a_page_names_are_there(page: Path) -> None:
+def test_files_named_in_the_docs_exist(page: Path) -> None:
     folders = "cluster|docs|helm|loadtest|raftkv|scripts|tests"
     named = re.findall(rf"`((?:{folders})/[\w./-]+)`", page.read_text())
     assert [name for name in named if not (ROOT / name).exists()] == []
@@ -132,6 +132,6 @@ def test_files_that_a_page_names_are_there(page: Path) -> None:
 @pytest.mark.parametrize(
     "start", [ROOT / "README.md", ROOT / "docs" / "index.md"], ids=lambda page: page.name
 )
-def test_every_page_is_reached_from_the_first_one(start: Path) -> None:
+def test_every_page_is_reachable_from_the_first_one(start: Path) -> None:
     linked = {Path(link).name for link in re.findall(r"\]\(([\w./-]+\.md)", start.read_text())}
     assert {page.name for page in (ROOT / "docs").glob("*.md")} - linked - {"index.md"} == set()

@@ -33,18 +33,18 @@ def never(_: float) -> None:
     raise AssertionError("it waits for what is there")
 
 
-def test_a_good_backup_has_no_problem(tmp_path: Path) -> None:
+def test_intact_backup_passes(tmp_path: Path) -> None:
     source, expected = a_backup(tmp_path)
     assert problem_of(source.store, expected, never) == ""
 
 
-def test_another_state_is_a_problem(tmp_path: Path) -> None:
+def test_state_mismatch_is_reported(tmp_path: Path) -> None:
     source, expected = a_backup(tmp_path)
     other = msgspec.structs.replace(expected, sha256="0" * 64)
     assert "a restore gives sha256" in problem_of(source.store, other, never)
 
 
-def test_damage_is_a_problem_also_if_the_log_makes_up_for_it(tmp_path: Path) -> None:
+def test_corruption_is_reported_even_if_the_log_covers_it(tmp_path: Path) -> None:
     source, expected = a_backup(tmp_path)
     (upload,) = source.snapshots.catalogue().snapshots
     source.bucket.write([(upload.chunk_objects(0)[0], b"rot")])
@@ -53,7 +53,7 @@ def test_damage_is_a_problem_also_if_the_log_makes_up_for_it(tmp_path: Path) -> 
     assert upload.chunk_objects(0)[0] in problem
 
 
-def test_a_log_that_ends_too_early_is_a_problem(tmp_path: Path) -> None:
+def test_log_that_ends_early_is_reported(tmp_path: Path) -> None:
     source, _ = a_backup(tmp_path)
     waited: list[float] = []
     source.log[LAST + 1] = source.log[LAST]
@@ -71,7 +71,7 @@ def test_a_log_that_ends_too_early_is_a_problem(tmp_path: Path) -> None:
         (None, ("n1", "n2", "n3"), []),
     ],
 )
-def test_one_member_does_the_drills(leader: str | None, voters: tuple[str, ...], expected: list[str]) -> None:
+def test_one_member_runs_the_drills(leader: str | None, voters: tuple[str, ...], expected: list[str]) -> None:
     assert [name for name in ("n1", "n2", "n3") if is_due_here(name, leader, voters)] == expected
 
 
@@ -94,19 +94,19 @@ def answer_of(request: Request) -> bytes:
         return process.stdout.readline()
 
 
-def test_the_process_answers_with_one_line(tmp_path: Path) -> None:
+def test_process_prints_one_result_line(tmp_path: Path) -> None:
     source, expected = a_backup(tmp_path)
     assert answer_of(Request(source.store.url, expected, ENOUGH_BYTES)) == b"\n"
     other = msgspec.structs.replace(expected, keys=7)
     assert b"this node has 7" in answer_of(Request(source.store.url, other, ENOUGH_BYTES))
 
 
-def test_the_process_keeps_to_its_memory(tmp_path: Path) -> None:
+def test_process_respects_its_memory_limit(tmp_path: Path) -> None:
     source, expected = a_backup(tmp_path)
     assert b"MiB of memory, and may have 100 MiB" in answer_of(Request(source.store.url, expected, 100 << 20))
 
 
-def test_the_process_gives_way_and_ends_with_the_node(tmp_path: Path) -> None:
+def test_process_runs_at_low_priority_and_exits_with_the_node(tmp_path: Path) -> None:
     source, expected = a_backup(tmp_path)
     later = msgspec.structs.replace(expected, index=LAST + 1)  # which never comes
     with start(Request(source.store.url, later, ENOUGH_BYTES)) as process:

@@ -36,7 +36,7 @@ def test_a_read_that_shares_its_message_with_a_write_waits_for_no_disk() -> None
     assert (write, read) == ([], [None])
 
 
-def test_a_leader_that_writes_all_the_time_keeps_followers_whose_disks_are_slow() -> None:
+def test_busy_leader_keeps_followers_with_slow_disks() -> None:
     trio, leader = elected(WITH_OPTIONAL_ECHO)
     term = leader.engine.core.term
     for node in trio.nodes.values():

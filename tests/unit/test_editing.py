@@ -37,7 +37,7 @@ def edit_with(monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     monkeypatch.setenv("EDITOR", command)
 
 
-def test_an_edited_value_is_saved_where_nobody_changed_it(
+def test_edited_value_is_saved_if_not_concurrently_modified(
     monkeypatch: pytest.MonkeyPatch, drafts: Path
 ) -> None:
     """With the content type and the lease that the key had, and without the newline that editors add."""
@@ -52,9 +52,7 @@ def test_an_edited_value_is_saved_where_nobody_changed_it(
 
 
 @pytest.mark.parametrize("refused", [problem(412, "precondition_failed"), problem(507, "quota_exceeded")])
-def test_a_text_that_was_not_saved_is_not_lost(
-    refused: Word, monkeypatch: pytest.MonkeyPatch, drafts: Path
-) -> None:
+def test_unsaved_text_is_not_lost(refused: Word, monkeypatch: pytest.MonkeyPatch, drafts: Path) -> None:
     edit_with(monkeypatch, "sed -i s/old/new/")
     with node(stored("old"), refused) as fake:
         shown = on(fake, "kv", "edit", "k")
@@ -73,7 +71,7 @@ def test_an_unchanged_value_is_not_written(monkeypatch: pytest.MonkeyPatch, draf
 
 
 @pytest.mark.parametrize(("editor", "left"), [("false", 0), ("sed -i 's/old/new/;$q1'", 1)])
-def test_an_editor_that_fails_leaves_only_what_was_typed(
+def test_failed_editor_leaves_only_what_was_typed(
     editor: str, left: int, monkeypatch: pytest.MonkeyPatch, drafts: Path
 ) -> None:
     edit_with(monkeypatch, editor)
@@ -85,7 +83,7 @@ def test_an_editor_that_fails_leaves_only_what_was_typed(
     assert all(str(each) in shown.stderr for each in found)
 
 
-def test_what_was_json_stays_json(monkeypatch: pytest.MonkeyPatch, drafts: Path) -> None:
+def test_json_value_must_remain_json(monkeypatch: pytest.MonkeyPatch, drafts: Path) -> None:
     edit_with(monkeypatch, "sed -i s/}//")
     with node(stored('{"a": 1}')) as fake:
         shown = on(fake, "kv", "edit", "k", stdin=b"n\n")
@@ -94,7 +92,7 @@ def test_what_was_json_stays_json(monkeypatch: pytest.MonkeyPatch, drafts: Path)
     assert "no longer JSON" in shown.stderr
 
 
-def test_diff_is_the_exit_code() -> None:
+def test_diff_exit_code_reports_a_difference() -> None:
     with node(value_of(b"one\ntwo\n")) as fake:
         shown = on(fake, "kv", "diff", "k", "one\nthree\n")
         assert shown.exit_code == 1
@@ -116,7 +114,7 @@ HOSTILE = "\x1b]0;owned\x07\x9b2J\u202e"
 
 
 @pytest.mark.usefixtures("terminal")
-def test_no_key_or_value_commands_a_terminal() -> None:
+def test_terminal_escapes_in_keys_and_values_are_neutralized() -> None:
     item = {"key": HOSTILE, "value": HOSTILE, "create_revision": 1, "mod_revision": 1, "version": 1}
     listed = Reply(200, json.dumps({"items": [item], "next_cursor": None}).encode())
     value = value_of(HOSTILE.encode() + b"\n")
@@ -138,7 +136,7 @@ def test_no_key_or_value_commands_a_terminal() -> None:
         assert not set(plain) & set(HOSTILE) - set("]0;owned2J"), (words, shown)
 
 
-def test_text_that_commands_nothing_stays() -> None:
+def test_text_without_terminal_escapes_is_unchanged() -> None:
     text = "plain, ü, 漢字, 👩‍🚀, a\u00a0b"
     assert escaped(text) == text
     assert escaped("a\tb\n", keep="\t") == "a\tb\\n"

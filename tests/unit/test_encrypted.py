@@ -40,7 +40,7 @@ def encrypted(memory: MemoryBucket, *keys: bytes) -> EncryptedBucket:
     count=st.integers(0, 4 * PIECE_BYTES),
 )
 @example(size=2 * PIECE_BYTES, offset=PIECE_BYTES, count=PIECE_BYTES)
-def test_any_part_reads_as_it_was_written(size: int, offset: int, count: int) -> None:
+def test_any_range_reads_back_as_written(size: int, offset: int, count: int) -> None:
     bucket, data = encrypted(MemoryBucket()), random.Random(size).randbytes(size)
     bucket.write([("a", data)])
     assert bucket.read("a") == data
@@ -65,7 +65,7 @@ def _swap_frames(stored: bytes) -> bytes:
         lambda stored: stored[:32] + b"\xff" * 8 + stored[40:],
     ],
 )
-def test_an_object_that_was_cut_or_reordered_is_refused(alter: Callable[[bytes], bytes]) -> None:
+def test_truncated_or_reordered_object_is_rejected(alter: Callable[[bytes], bytes]) -> None:
     memory, data = MemoryBucket(), random.Random(1).randbytes(2 * PIECE_BYTES + 1)
     encrypted(memory).write([("a", data)])
     memory.objects["a"] = alter(memory.objects["a"])
@@ -76,7 +76,7 @@ def test_an_object_that_was_cut_or_reordered_is_refused(alter: Callable[[bytes],
             assert encrypted(memory).read("a", offset, 10) == data[offset : offset + 10]
 
 
-def test_every_byte_counts_and_so_does_the_name() -> None:
+def test_every_byte_and_the_name_are_authenticated() -> None:
     memory = MemoryBucket()
     encrypted(memory).write([("a", b"content")])
     stored = memory.objects["a"]
@@ -89,7 +89,7 @@ def test_every_byte_counts_and_so_does_the_name() -> None:
         encrypted(memory).read("b")
 
 
-def test_a_register_that_was_altered_is_empty_and_can_be_replaced() -> None:
+def test_tampered_register_reads_as_empty_and_can_be_replaced() -> None:
     memory = MemoryBucket()
     bucket = encrypted(memory)
     bucket.swap("r", b"1", None)
@@ -115,7 +115,7 @@ def refusal(bucket: UnencryptedBucket) -> StoreUnavailable:
 
 
 @pytest.mark.parametrize("lost", [(), ("store",)])
-def test_a_refusal_says_which_key_is_missing(tmp_path: Path, lost: tuple[str, ...]) -> None:
+def test_error_names_the_missing_key(tmp_path: Path, lost: tuple[str, ...]) -> None:
     memory = MemoryBucket()
     source = Source(tmp_path, bucket=encrypted(memory))
     source.archive(9)
@@ -128,7 +128,7 @@ def test_a_refusal_says_which_key_is_missing(tmp_path: Path, lost: tuple[str, ..
     assert "encrypted with another backup key: add that one to --backup-key-file" in str(other)
 
 
-def test_a_store_that_is_not_encrypted_gets_nothing_that_is(tmp_path: Path) -> None:
+def test_unencrypted_store_receives_no_encrypted_objects(tmp_path: Path) -> None:
     source = Source(tmp_path)
     source.archive(9)
     assert "is not encrypted, but a backup key is set" in str(refusal(encrypted(source.memory)))
@@ -208,7 +208,7 @@ place = st.integers(0, 1 << 20)
 
 @settings(max_examples=200)
 @given(attacks=st.lists(st.tuples(st.sampled_from(ATTACKS), place, place), min_size=1, max_size=6))
-def test_a_hostile_store_gives_the_right_state_or_none(
+def test_hostile_store_yields_the_correct_state_or_none(
     written: tuple[Source, _Versions], attacks: list[tuple[str, int, int]]
 ) -> None:
     """The newest state may be an older one: a store can hide what came later. A state that was asked for by

@@ -225,7 +225,7 @@ def applied(outcome: list[Any]) -> Applied:
     return result
 
 
-def test_write_is_answered_and_reaches_all(trio: Trio) -> None:
+def test_write_is_acknowledged_and_replicated(trio: Trio) -> None:
     leader = trio.elect()
     outcome = leader.put(b"a")
     trio.settle()
@@ -277,7 +277,7 @@ def test_commands_that_arrive_during_a_sync_share_one_entry(trio: Trio) -> None:
     assert applied(first).index == last_index
 
 
-def test_several_commands_with_one_fate_share_an_entry_with_others(trio: Trio) -> None:
+def test_atomic_batch_shares_an_entry_with_other_commands(trio: Trio) -> None:
     leader = trio.elect()
     before = leader.put(b"before")
     several: list[Any] = []
@@ -291,7 +291,7 @@ def test_several_commands_with_one_fate_share_an_entry_with_others(trio: Trio) -
     assert leader.engine.proposals.batch_commands.sum == 5
 
 
-def test_several_commands_count_as_many_in_the_queue_and_in_a_batch(
+def test_batched_commands_count_individually_toward_limits(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(proposals, "BATCH_COMMANDS_MAX", 4)
@@ -310,7 +310,7 @@ def test_several_commands_count_as_many_in_the_queue_and_in_a_batch(
     assert leader.engine.proposals.outstanding == 0
 
 
-def test_log_time_goes_on_where_the_last_leader_left_it(trio: Trio) -> None:
+def test_log_time_continues_across_leaders(trio: Trio) -> None:
     """It keeps idempotency keys alive, and no machine's uptime is in it."""
     began = trio.clock.now
     for _ in range(3):
@@ -350,7 +350,7 @@ def test_queue_is_bounded(trio: Trio) -> None:
         leader.put(b"one too many")
 
 
-def test_a_queued_command_whose_time_is_up_never_happens(trio: Trio) -> None:
+def test_expired_queued_command_is_never_applied(trio: Trio) -> None:
     leader = trio.elect()
     leader.held_lanes.add("journal")
     leader.put(b"first")
@@ -370,7 +370,7 @@ def test_a_queued_command_whose_time_is_up_never_happens(trio: Trio) -> None:
     assert leader.engine.machine.get(b"first") is not None
 
 
-def test_several_commands_expire_as_one(trio: Trio) -> None:
+def test_batched_commands_expire_together(trio: Trio) -> None:
     leader = trio.elect()
     outcomes: list[Any] = []
     commands = [encode(Put(b"%d" % number, b"v")) for number in range(3)]
@@ -385,7 +385,7 @@ def test_several_commands_expire_as_one(trio: Trio) -> None:
     assert (len(outcomes), leader.engine.machine.keys) == (1, 3)
 
 
-def test_a_command_in_the_log_whose_time_is_up_is_told_once_that_it_may_happen(trio: Trio) -> None:
+def test_appended_command_that_times_out_is_reported_unknown_once(trio: Trio) -> None:
     leader = trio.elect()
     leader.held_lanes.add("journal")
     outcome: list[Any] = []
@@ -400,7 +400,7 @@ def test_a_command_in_the_log_whose_time_is_up_is_told_once_that_it_may_happen(t
     assert leader.engine.machine.get(b"a") is not None
 
 
-def test_a_read_that_nobody_confirms_in_time_is_refused_once(trio: Trio) -> None:
+def test_unconfirmed_read_times_out_once(trio: Trio) -> None:
     leader = trio.elect()
     trio.cut.update(peer for peer in NAMES if peer != leader.name)
     outcome: list[RaftkvError | None] = []
@@ -433,7 +433,7 @@ def test_no_leader_refuses_at_once(trio: Trio) -> None:
         trio.nodes["n1"].read()
 
 
-def test_overwritten_entry_is_answered_as_not_applied(trio: Trio) -> None:
+def test_overwritten_entry_is_reported_as_not_applied(trio: Trio) -> None:
     """The cut-off leader's write is refused when another entry was committed in its place, not before."""
     old = trio.elect()
     trio.cut = {old.name}
@@ -453,7 +453,7 @@ def test_overwritten_entry_is_answered_as_not_applied(trio: Trio) -> None:
     assert old.engine.machine.get(b"lost") is None
 
 
-def test_a_leader_that_returns_answers_those_who_waited_before(trio: Trio) -> None:
+def test_reelected_leader_completes_its_earlier_proposals(trio: Trio) -> None:
     """Another one led in between and truncated their entries: new ones stand at the same indexes."""
     leader = trio.elect()
     trio.cut = {leader.name}
@@ -479,7 +479,7 @@ def test_a_leader_that_returns_answers_those_who_waited_before(trio: Trio) -> No
     assert leader.engine.proposals.outstanding == 0
 
 
-def test_who_was_told_that_time_is_up_is_no_longer_outstanding(trio: Trio) -> None:
+def test_timed_out_proposal_is_no_longer_outstanding(trio: Trio) -> None:
     """A node that leaves waits for those who have no answer, and for nobody else."""
     leader = trio.elect()
     leader.held_lanes.add("journal")
@@ -505,7 +505,7 @@ def test_read_on_every_node_sees_the_last_write(trio: Trio) -> None:
         assert node.engine.machine.get(b"a") is not None
 
 
-def test_cut_off_leader_confirms_no_read(trio: Trio) -> None:
+def test_partitioned_leader_confirms_no_read(trio: Trio) -> None:
     old = trio.elect()
     trio.cut = {old.name}
     outcome = old.read()
@@ -516,7 +516,7 @@ def test_cut_off_leader_confirms_no_read(trio: Trio) -> None:
     assert isinstance(refusal, NoLeader)
 
 
-def test_a_question_of_a_follower_confirms_that_the_leader_leads(trio: Trio) -> None:
+def test_follower_read_index_request_confirms_leadership(trio: Trio) -> None:
     """The two are a majority of three, so nobody else has to be asked."""
     leader = trio.elect()
     trio.seen.clear()
@@ -541,7 +541,7 @@ class Five(Trio):
     names = ("n1", "n2", "n3", "n4", "n5")
 
 
-def test_cut_off_leader_confirms_no_read_of_a_follower() -> None:
+def test_partitioned_leader_confirms_no_follower_read() -> None:
     """Who asks may be cut off with it, while the others have elected another leader."""
     trio = Five()
     old = trio.elect()
@@ -580,7 +580,7 @@ def test_read_waits_for_its_index_to_be_applied(trio: Trio) -> None:
     assert outcome == [None]
 
 
-def test_answer_to_an_earlier_question_confirms_nothing(trio: Trio) -> None:
+def test_reply_to_an_earlier_request_confirms_nothing(trio: Trio) -> None:
     """Row 10: numbers start at random, so that a late answer to the process before this one matches none."""
     leader = trio.elect()
     follower = trio.follower_of(leader)
@@ -596,7 +596,7 @@ def test_answer_to_an_earlier_question_confirms_nothing(trio: Trio) -> None:
 # --- stopping ---------------------------------------------------------------------------------------------
 
 
-def test_entry_that_can_not_be_applied_stops_the_node(trio: Trio) -> None:
+def test_entry_that_cannot_be_applied_stops_the_node(trio: Trio) -> None:
     """Row 10: not retried for ever with its callers in the dark."""
     leader = trio.elect()
     follower = trio.follower_of(leader)
@@ -618,7 +618,7 @@ def test_entry_that_can_not_be_applied_stops_the_node(trio: Trio) -> None:
     assert len(follower.outbox) == sent, "a stopped engine says nothing more"
 
 
-def test_failed_sync_stops_the_node_before_anything_leaves(trio: Trio) -> None:
+def test_failed_sync_stops_the_node_before_anything_is_sent(trio: Trio) -> None:
     leader = trio.elect()
     follower = trio.follower_of(leader)
     follower.held_lanes = {"journal"}
@@ -631,7 +631,7 @@ def test_failed_sync_stops_the_node_before_anything_leaves(trio: Trio) -> None:
     assert not [m for _, m in follower.outbox if isinstance(m, AppendReply)]
 
 
-def test_a_follower_whose_disk_forgot_what_it_acknowledged_stops(trio: Trio) -> None:
+def test_follower_that_lost_acknowledged_entries_stops(trio: Trio) -> None:
     """An older copy of the data directory, or a disk that lied. It would otherwise count as caught up, and
     help to elect a leader that lacks acknowledged writes."""
     leader = trio.elect()
@@ -663,7 +663,7 @@ def test_a_leader_whose_disk_hangs_hands_over(trio: Trio) -> None:
     assert isinstance(applied(outcome).result, Written), "it is on the disks of the two others"
 
 
-def test_a_follower_whose_disk_hangs_says_so(trio: Trio) -> None:
+def test_follower_reports_a_hung_disk(trio: Trio) -> None:
     leader = trio.elect()
     follower = next(node for node in trio.nodes.values() if node is not leader)
     follower.held_lanes = {"journal"}
@@ -675,7 +675,7 @@ def test_a_follower_whose_disk_hangs_says_so(trio: Trio) -> None:
     assert leader.engine.why_behind() == ""
 
 
-def test_a_leader_whose_long_message_is_still_on_its_way_leads_on(trio: Trio) -> None:
+def test_leader_keeps_leading_while_a_large_message_is_in_transit(trio: Trio) -> None:
     """All that it says waits behind it. Else nobody could write a value that a slow line needs long for, and
     each attempt would depose a leader."""
     leader = trio.elect()
@@ -694,7 +694,7 @@ def test_a_leader_whose_long_message_is_still_on_its_way_leads_on(trio: Trio) ->
     assert not leader.engine.core.is_leader
 
 
-def test_leadership_is_not_handed_to_who_does_not_answer(trio: Trio) -> None:
+def test_leadership_is_not_transferred_to_an_unresponsive_member(trio: Trio) -> None:
     leader = trio.elect()
     silent, other = (node for node in trio.nodes.values() if node is not leader)
     trio.cut = {silent.name}
@@ -744,7 +744,7 @@ def test_log_stays_bounded_behind_snapshots() -> None:
     assert leader.engine.compaction.manifest is not None
 
 
-def test_members_make_their_snapshots_at_different_times() -> None:
+def test_members_stagger_their_snapshots() -> None:
     """All at once, every write would wait for a machine that is busy."""
     trio = Trio(CompactionLimits(log_entries_max=60))
     leader = trio.elect()
@@ -759,7 +759,7 @@ def test_members_make_their_snapshots_at_different_times() -> None:
     assert len(set.intersection(*when)) <= 1
 
 
-def test_what_the_archive_lacks_stays_in_the_log_within_its_bound() -> None:
+def test_unarchived_entries_stay_in_the_log_up_to_a_bound() -> None:
     trio = Trio(CompactionLimits(log_entries_max=10, backlog_bytes_max=2_000))
     leader = trio.elect()
     compaction, wal = leader.engine.compaction, leader.engine.wal
@@ -797,7 +797,7 @@ def test_far_behind_follower_takes_the_snapshot() -> None:
     assert behind.engine.machine.keys == 41
 
 
-def test_damaged_part_is_refused_and_fetched_again() -> None:
+def test_corrupt_part_is_rejected_and_fetched_again() -> None:
     """Row 5: what does not match its manifest is neither installed nor acknowledged."""
     trio, _, behind = grown_past_a_follower()
     genuine = behind.engine.receive
@@ -820,7 +820,7 @@ def test_damaged_part_is_refused_and_fetched_again() -> None:
     assert behind.engine.machine.keys == 40
 
 
-def test_a_slow_follower_catches_up_though_writes_go_on() -> None:
+def test_slow_follower_catches_up_under_continuous_writes() -> None:
     """While it fetches a snapshot, the leader makes several others. It needs the whole first one, and then
     the log after that."""
     trio, leader, behind = grown_past_a_follower()
@@ -841,7 +841,7 @@ def test_a_slow_follower_catches_up_though_writes_go_on() -> None:
     assert len(leader.engine.wal) < 20
 
 
-def test_a_snapshot_that_rots_on_the_leaders_disk_is_replaced() -> None:
+def test_corrupt_snapshot_on_the_leaders_disk_is_replaced() -> None:
     """The leader needs it only at its next start. Until then nobody else would notice, and the follower would
     ask for the same bytes for ever."""
     trio, leader, behind = grown_past_a_follower()
@@ -901,7 +901,7 @@ def parts_for(trio: Trio, node: Node) -> list[SnapshotPart]:
     return [m for _, to, m in trio.seen if to == node.name and isinstance(m, SnapshotPart)]
 
 
-def test_snapshot_comes_from_the_shared_store_where_it_is_there() -> None:
+def test_snapshot_is_fetched_from_the_shared_store_if_available() -> None:
     shared = SharedStore()
     trio, leader, behind = grown_past_a_follower(shared)
     shared.publish(leader)
@@ -912,7 +912,7 @@ def test_snapshot_comes_from_the_shared_store_where_it_is_there() -> None:
     assert parts_for(trio, behind) == [], "the leader was spared"
 
 
-def test_a_shared_store_that_hangs_keeps_no_follower_from_catching_up() -> None:
+def test_hung_shared_store_does_not_block_catch_up() -> None:
     """As a hard mount does whose server is gone: the job never ends."""
     shared = SharedStore()
     trio, leader, behind = grown_past_a_follower(shared)
@@ -928,7 +928,7 @@ def test_a_shared_store_that_hangs_keeps_no_follower_from_catching_up() -> None:
     assert applied_key(trio, leader, behind)
 
 
-def test_a_snapshot_is_offered_now_and_then_and_not_with_each_heartbeat() -> None:
+def test_snapshot_offers_are_less_frequent_than_heartbeats() -> None:
     """Else long manifests alone would fill a slow line."""
     shared = SharedStore()
     trio, leader, behind = grown_past_a_follower(shared)
@@ -947,7 +947,7 @@ def applied_key(trio: Trio, leader: Node, behind: Node) -> bool:
 
 
 @pytest.mark.parametrize("spoil", ["away", "damaged"])
-def test_leader_sends_what_the_shared_store_does_not_give(spoil: str) -> None:
+def test_leader_sends_what_the_shared_store_lacks(spoil: str) -> None:
     shared = SharedStore()
     trio, leader, behind = grown_past_a_follower(shared)
     if spoil == "damaged":
@@ -960,7 +960,7 @@ def test_leader_sends_what_the_shared_store_does_not_give(spoil: str) -> None:
     assert behind.engine.machine.keys == 40
 
 
-def test_a_snapshot_is_made_a_little_at_a_tick(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
     """Between two ticks only so many records are read, so that a large state holds nobody up."""
     monkeypatch.setattr("raftkv.raft.compaction.PAGE_RECORDS", 2)
     monkeypatch.setattr("raftkv.raft.compaction.RECORDS_PER_TICK", 4)
@@ -977,7 +977,9 @@ def test_a_snapshot_is_made_a_little_at_a_tick(trio: Trio, monkeypatch: pytest.M
     assert made[0].keys == 30
 
 
-def test_large_values_are_applied_in_turns(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_large_values_are_applied_over_several_iterations(
+    trio: Trio, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """So that the loop is never held for long, and watchers are told before the history has moved on."""
     monkeypatch.setattr(engine_module, "APPLY_BYTES_MAX", 1)
     leader = trio.elect()
@@ -994,7 +996,7 @@ def test_large_values_are_applied_in_turns(trio: Trio, monkeypatch: pytest.Monke
     assert told == list(range(told[0], told[-1] + 1))
 
 
-def test_followers_know_who_does_not_answer_the_leader(trio: Trio) -> None:
+def test_followers_know_which_members_the_leader_cannot_reach(trio: Trio) -> None:
     """They hear nothing of one another. So without the leader's word they would count a frozen one."""
     leader = trio.elect()
     frozen, follower = (name for name in sorted(trio.nodes) if name != leader.name)
@@ -1009,9 +1011,7 @@ def test_followers_know_who_does_not_answer_the_leader(trio: Trio) -> None:
     assert trio.nodes[follower].engine.core.silent_s() == {}
 
 
-def test_a_lost_majority_is_named_with_how_long_it_has_been_silent(
-    trio: Trio, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_lost_majority_is_reported_with_its_duration(trio: Trio, caplog: pytest.LogCaptureFixture) -> None:
     """After a calm hour, in which the followers said nothing to each other."""
     caplog.set_level(logging.INFO)
     leader = trio.elect()

@@ -89,7 +89,7 @@ def hand_over(trio: Trio, leader: Node) -> Node:
 
 @pytest.mark.parametrize("term_s", [0.6, 3.0, 9.0])
 @pytest.mark.parametrize("renewed", [False, True])
-def test_a_lease_ends_however_often_the_leader_changes(trio: Trio, term_s: float, renewed: bool) -> None:
+def test_lease_expires_despite_frequent_leader_changes(trio: Trio, term_s: float, renewed: bool) -> None:
     leader = trio.elect()
     write(trio, leader, GrantLease(10_000, 7))
     if renewed:

@@ -15,7 +15,7 @@ from raftkv.client import Client, Item
 
 
 @pytest.mark.parametrize(("cluster", "revision"), [("1", 6), ("2", 8)])
-async def test_an_etcd_that_lost_its_data_does_not_take_the_copy_with_it(cluster: str, revision: int) -> None:
+async def test_etcd_data_loss_does_not_erase_the_copy(cluster: str, revision: int) -> None:
     """Every key would be deleted in raftkv, too."""
     headers = iter([("1", 7), ("1", 7), (cluster, revision)])
     async with TestServer(_etcd(headers)) as server:
@@ -28,7 +28,7 @@ async def test_an_etcd_that_lost_its_data_does_not_take_the_copy_with_it(cluster
             await etcd.close()
 
 
-async def test_a_copy_begins_again_if_etcd_compacts_what_it_reads() -> None:
+async def test_copy_restarts_if_etcd_compacts_during_the_read() -> None:
     """It ended, and missed what followed."""
     header = {"cluster_id": "1", "revision": "9"}
     compacted = {"error": "etcdserver: mvcc: required revision has been compacted", "code": 11}

@@ -35,7 +35,7 @@ for each in "ab":
 """
 
 
-def test_commands_and_programs_with_what_they_print() -> None:
+def test_commands_and_programs_are_extracted_with_their_output() -> None:
     program = 'print(1 + 1)  # 2\nprint("x")\nfor each in "ab":\n    print(each)  # a …\n'
     assert list(examples(PAGE)) == [
         Example(5, "one 'a # b'", "first"),
@@ -62,11 +62,11 @@ def test_commands_and_programs_with_what_they_print() -> None:
         ("", "something", False),
     ],
 )
-def test_what_agrees(printed: str, shown: str, so: bool) -> None:
+def test_output_matching(printed: str, shown: str, so: bool) -> None:
     assert agrees(printed, shown) is so
 
 
-def test_a_shell_keeps_its_variables_and_tells_what_failed(tmp_path: Path) -> None:
+def test_shell_keeps_its_variables_and_reports_failures(tmp_path: Path) -> None:
     with Shell(tmp_path, {"HERE": "there"}) as shell:
         assert shell.run("A=1; cat; echo $HERE")[:2] == (0, "there\n")
         assert shell.check(Example(1, "printf %s $A", "1")) == "1"

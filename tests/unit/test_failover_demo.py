@@ -15,7 +15,7 @@ POINTS = """\
 """
 
 
-def test_acknowledged_writes_are_read_in_order_of_time() -> None:
+def test_acknowledged_writes_are_read_in_time_order() -> None:
     assert [each.key for each in acknowledged_of(POINTS.splitlines())] == ["a", "b", "c"]
 
 
@@ -24,7 +24,7 @@ def test_the_gap_is_the_longest_between_two_writes() -> None:
     assert longest_gap_s([]) == 0
 
 
-def test_a_write_is_lost_where_its_value_is_not_there() -> None:
+def test_write_is_lost_if_its_value_is_missing() -> None:
     writes = acknowledged_of(POINTS.splitlines())
     there = {key: f"value of {key}" for key in "abc"}
     assert lost(writes, there) == []
@@ -32,5 +32,5 @@ def test_a_write_is_lost_where_its_value_is_not_there() -> None:
     assert lost(writes, {"a": there["a"]}) == ["b", "c"]
 
 
-def test_the_compose_command_can_be_named() -> None:
+def test_compose_command_is_configurable() -> None:
     assert compose_command({"RAFTKV_COMPOSE": "some/docker compose"}) == ["some/docker", "compose"]

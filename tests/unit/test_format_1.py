@@ -48,7 +48,7 @@ def test_nothing_newer_is_written_until_the_level_rises(member: Member) -> None:
         member.restored()
 
 
-def test_a_restore_to_a_time_tells_the_entries_of_one_range_apart(member: Member) -> None:
+def test_point_in_time_restore_distinguishes_entries_within_a_range(member: Member) -> None:
     member.pass_time(LEVEL_WAIT_S + 1)
     times_ms = []
     for key in (b"a", b"b", b"c"):
@@ -68,7 +68,7 @@ def test_a_new_cluster_whose_level_rises_at_once_never_writes_format_1(member: M
     assert member.restored() == [b"a"]
 
 
-def test_snapshots_come_and_go_without_a_conversion(member: Member) -> None:
+def test_snapshots_are_transferred_without_conversion(member: Member) -> None:
     member.store.create_format_1(CLUSTER)
     snapshots = PublishedSnapshots(member.store, CLUSTER)
     first, second = (publish(member.local, a_machine(1, keys)).id for keys in (5, 9))

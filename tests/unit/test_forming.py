@@ -257,7 +257,7 @@ class World:
 
 
 @pytest.mark.parametrize("count", [2, 3, 5])
-def test_everyone_forms_the_same_cluster(count: int) -> None:
+def test_all_members_form_the_same_cluster(count: int) -> None:
     for seed in range(10):
         world = World(seed, count)
         world.settle(lambda world: not world.unformed())
@@ -341,7 +341,7 @@ def test_a_single_node_forms_at_once() -> None:
     assert persist.membership.instances == (("n1", "1" * 32),)
 
 
-def test_nothing_is_said_of_the_cluster_before_it_is_on_disk() -> None:
+def test_cluster_is_not_announced_before_it_is_durable() -> None:
     node, membership = formed_by_n1()
     assert node.identity.cluster == ""
     assert node.membership is None
@@ -383,7 +383,7 @@ def test_a_ready_of_another_disk_does_not_count() -> None:
     assert node.receive(hello("n2", instance="e" * 32), Ready(current)) == ()
 
 
-def test_a_member_that_has_formed_is_not_founded_over() -> None:
+def test_formed_member_is_not_founded_again() -> None:
     node = forming("n1")
     rounds = {"n2": asked(node.peer_connected(hello("n2")))}
     assert node.peer_connected(hello("n3", cluster="c" * 32)) == ()
@@ -399,21 +399,21 @@ def test_a_member_gives_no_ready_once_it_holds_a_membership() -> None:
     assert node.receive(hello("n1"), Probe("r" * 32)) == ()
 
 
-def test_ready_goes_only_to_the_disk_that_asked() -> None:
+def test_ready_is_sent_only_to_the_requesting_disk() -> None:
     node = forming("n2")
     node.peer_connected(hello("n1"))
     assert node.receive(hello("n1", instance="e" * 32), Probe("r" * 32)) == ()
     assert node.peer_connected(hello("n1", instance="e" * 32)) == (SendControl("n1", Ready("r" * 32)),)
 
 
-def test_only_the_coordinator_is_answered() -> None:
+def test_only_the_coordinator_gets_a_reply() -> None:
     node = forming("n3")
     node.peer_connected(hello("n2"))
     assert node.receive(hello("n2"), Probe("r" * 32)) == ()
 
 
 @pytest.mark.parametrize(("receiver", "sender"), [("e" * 32, "1" * 32), ("2" * 32, "e" * 32)])
-def test_a_membership_that_knows_other_disks_is_ignored(receiver: str, sender: str) -> None:
+def test_membership_with_other_disks_is_ignored(receiver: str, sender: str) -> None:
     _, membership = formed_by_n1()
     node = Forming(Identity("n2", receiver, ""), members(3), founding=None, draw=lambda: "0" * 32)
     assert node.receive(hello("n1", instance=sender), Found(membership)) == ()
@@ -429,7 +429,7 @@ def test_a_second_membership_never_replaces_the_first() -> None:
     assert node.membership == first
 
 
-def test_a_formed_node_tells_a_late_member_with_the_right_disk_only() -> None:
+def test_formed_node_informs_a_late_member_only_if_its_disk_matches() -> None:
     _, membership = formed_by_n1()
     node = forming("n2", founding=membership)
     assert node.start() == (Formed(membership),)
@@ -438,7 +438,7 @@ def test_a_formed_node_tells_a_late_member_with_the_right_disk_only() -> None:
     assert node.peer_connected(hello("n1", cluster=membership.cluster)) == ()
 
 
-def test_waiting_says_for_whom_and_why() -> None:
+def test_waiting_status_names_the_members_and_reasons() -> None:
     node = forming("n2")
     node.peer_connected(hello("n1"))
     assert node.waiting_for(lambda name: f"can't connect to {name}") == ("n3: can't connect to n3",)
@@ -467,7 +467,7 @@ def test_a_node_outside_its_own_members_is_a_configuration_error() -> None:
         Found(Membership("c" * 32, members(2), (("n1", "1"), ("n2", "2")))),
     ],
 )
-def test_control_messages_survive_the_wire(control: Control) -> None:
+def test_control_messages_round_trip(control: Control) -> None:
     assert decode_control(memoryview(encode_control(control))) == control
 
 
@@ -484,6 +484,6 @@ def test_control_messages_survive_the_wire(control: Control) -> None:
         b"\x93\xa1a\xa1a" + b"\x91" * 100_000,
     ],
 )
-def test_what_is_no_control_message_is_a_value_error(payload: bytes) -> None:
+def test_invalid_control_message_raises_value_error(payload: bytes) -> None:
     with pytest.raises(ValueError, match="not a control message"):
         decode_control(payload)

@@ -14,7 +14,7 @@ SENT = st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=20)))
 
 
 @given(SENT, st.lists(st.integers(1, 9), min_size=1))
-def test_frames_come_out_whole_however_they_are_cut(sent: list[tuple[int, bytes]], cuts: list[int]) -> None:
+def test_frames_are_reassembled_from_any_split(sent: list[tuple[int, bytes]], cuts: list[int]) -> None:
     data, frames, found, at = b"".join(frame(*each) for each in sent), Frames(), [], 0
     while at < len(data):
         size = cuts[len(found) % len(cuts)]
@@ -23,7 +23,7 @@ def test_frames_come_out_whole_however_they_are_cut(sent: list[tuple[int, bytes]
     assert found == sent
 
 
-def test_long_answers_go_in_pieces() -> None:
+def test_long_responses_are_sent_in_chunks() -> None:
     pieces = Frames().take(data_frames(bytes(3 * PIECE_BYTES + 1)))
     assert [(kind, len(piece)) for kind, piece in pieces] == [(DATA, PIECE_BYTES)] * 3 + [(DATA, 1)]
 

@@ -33,7 +33,7 @@ GUARDS = {
     ),
     "matching_commit_index": (
         lambda _, message: message.index,
-        against_stock.test_a_commit_counts_only_where_the_log_has_that_very_entry,
+        against_stock.test_commit_applies_only_if_the_log_has_that_entry,
     ),
     "skip_known_entries": (
         lambda _, message: (message.prev_log_index, message.prev_log_term, message.entries),
@@ -47,7 +47,7 @@ GUARDS = {
     "hide_unsynced_entries": (nothing, against_stock.test_leader_counts_itself_only_after_its_own_sync),
     "commit_index_within_log": (
         lambda raft: raft.commit_index,
-        against_stock.test_commit_index_beyond_the_log_is_not_believed,
+        against_stock.test_commit_index_beyond_the_log_is_not_trusted,
     ),
     "never_split_entries": (nothing, against_stock.test_entries_near_a_multiple_of_64_kib_arrive),
     "keep_entries_in_flight": (nothing, against_stock.test_an_acknowledgement_resends_nothing_in_flight),
@@ -59,7 +59,7 @@ GUARDS = {
 
 # The remedies that are not in guards.py. Those for rows 3, 4, 5 and 9 are planted bugs of the simulation.
 OTHER_REMEDIES = {
-    (Engine, "fail"): (nothing, test_engine.test_entry_that_can_not_be_applied_stops_the_node),
+    (Engine, "fail"): (nothing, test_engine.test_entry_that_cannot_be_applied_stops_the_node),
     (Core, "_SyncObj__doApplyCommand"): (
         SyncObj._SyncObj__doApplyCommand,
         against_stock.test_no_frame_is_unpickled,

@@ -99,7 +99,7 @@ def feed(end: Dialer | Acceptor, data: bytes, piece_bytes: int) -> list[Event]:
 
 @settings(max_examples=20, deadline=None)
 @given(piece_bytes=st.integers(1, 400))
-def test_both_ends_agree_however_the_bytes_are_cut(piece_bytes: int) -> None:
+def test_both_ends_agree_however_the_bytes_are_split(piece_bytes: int) -> None:
     calling, called = converse(
         dialer(admission_state("n1")), acceptor(admission_state("n2")), piece_bytes=piece_bytes
     )
@@ -154,12 +154,12 @@ def test_the_secret_never_crosses_the_wire_and_keys_differ_by_connection() -> No
     assert len(keys) == 2
 
 
-def test_a_dialer_with_another_secret_is_not_heard() -> None:
+def test_dialer_with_another_secret_is_rejected() -> None:
     with pytest.raises(HandshakeFailed, match="secret"):
         converse(dialer(admission_state("n1"), secret=b"another secret"), acceptor(admission_state("n2")))
 
 
-def test_an_acceptor_with_several_secrets_takes_each_and_answers_with_the_same() -> None:
+def test_acceptor_with_several_secrets_replies_with_the_dialers_secret() -> None:
     secrets = (b"the next secret", SECRET)
     for secret in secrets:
         ends = converse(
@@ -174,7 +174,7 @@ def test_an_acceptor_with_several_secrets_takes_each_and_answers_with_the_same()
         )
 
 
-def test_an_acceptor_with_another_secret_is_not_believed() -> None:
+def test_acceptor_with_another_secret_is_rejected() -> None:
     """The acceptor answers anyway (as an attacker would): its answer must not pass at the dialer."""
     calling = dialer(admission_state("n1"))
     impostor = acceptor(admission_state("n2"), secrets=[b"another secret"])
@@ -185,7 +185,7 @@ def test_an_acceptor_with_another_secret_is_not_believed() -> None:
         calling.feed(forged)
 
 
-def test_a_replayed_handshake_fails_at_a_fresh_nonce() -> None:
+def test_replayed_handshake_fails_with_a_fresh_nonce() -> None:
     calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     statement = sent(calling.feed(sent(called.feed(calling.greeting))))
     assert isinstance(outcome(called.feed(statement)), Established)
@@ -196,7 +196,7 @@ def test_a_replayed_handshake_fails_at_a_fresh_nonce() -> None:
         again.feed(statement)
 
 
-def test_a_replayed_answer_fails_at_a_fresh_nonce() -> None:
+def test_replayed_response_fails_with_a_fresh_nonce() -> None:
     calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     greeting = sent(called.feed(calling.greeting))
     answer = sent(called.feed(sent(calling.feed(greeting))))
@@ -207,13 +207,13 @@ def test_a_replayed_answer_fails_at_a_fresh_nonce() -> None:
         again.feed(answer)
 
 
-def test_a_greeting_sent_back_is_refused_by_role() -> None:
+def test_reflected_greeting_is_rejected_by_role() -> None:
     calling = dialer(admission_state("n1"))
     with pytest.raises(HandshakeFailed, match="role"):
         calling.feed(calling.greeting)
 
 
-def test_a_greeting_sent_back_under_the_other_role_is_refused_by_nonce() -> None:
+def test_reflected_greeting_with_the_other_role_is_rejected_by_nonce() -> None:
     calling = dialer(admission_state("n1"))
     reflected = calling.greeting.replace(b"RAFTKV\x01D", b"RAFTKV\x01A")
     with pytest.raises(HandshakeFailed, match="own greeting back"):
@@ -227,7 +227,7 @@ def test_two_ends_of_the_same_role_do_not_talk() -> None:
         acceptor(admission_state("n1")).feed(ACCEPTOR_GREETING)
 
 
-def test_an_answer_to_another_statement_is_refused() -> None:
+def test_response_to_another_statement_is_rejected() -> None:
     """Even under the same nonces: the answer's MAC covers the statement that it answers."""
     called = acceptor(admission_state("n2"))
     other = dialer(admission_state("n3"))
@@ -239,7 +239,7 @@ def test_an_answer_to_another_statement_is_refused() -> None:
         calling.feed(answer)
 
 
-def test_a_statement_sent_back_is_refused() -> None:
+def test_reflected_statement_is_rejected() -> None:
     """The dialer's own statement as the acceptor's answer: another key, and another text under the MAC."""
     calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     statement = sent(calling.feed(sent(called.feed(calling.greeting))))
@@ -263,7 +263,7 @@ def test_a_node_relayed_to_another_member_is_refused() -> None:
     assert calling.by_peer
 
 
-def test_a_dialer_believes_no_other_member_in_the_place_of_the_one_it_called() -> None:
+def test_dialer_accepts_only_the_member_that_it_dialed() -> None:
     """The acceptor is content (it judges nothing): the dialer must not be."""
     me = admission_state("n3")
     careless = Acceptor(
@@ -345,7 +345,7 @@ def test_a_length_out_of_bounds_is_refused_before_its_bytes_arrive() -> None:
             called.feed(length.to_bytes(2, "little"))
 
 
-def test_bytes_out_of_turn_are_refused() -> None:
+def test_out_of_order_bytes_are_rejected() -> None:
     calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     statement = sent(calling.feed(sent(called.feed(calling.greeting))))
     with pytest.raises(HandshakeFailed, match="turn"):
@@ -354,7 +354,7 @@ def test_bytes_out_of_turn_are_refused() -> None:
         calling.feed(ANSWER + b"x")
 
 
-def test_a_newer_version_is_named_to_both_ends() -> None:
+def test_newer_version_is_reported_to_both_ends() -> None:
     newer = DIALER_GREETING[:6] + bytes([VERSION + 1]) + DIALER_GREETING[7:]
     with pytest.raises(HandshakeFailed, match=f"version {VERSION + 1}.*upgrade this node") as failure:
         acceptor(admission_state("n2")).feed(newer)
@@ -366,7 +366,7 @@ def test_a_newer_version_is_named_to_both_ends() -> None:
         )
 
 
-def test_a_version_rolled_back_on_the_way_is_noticed() -> None:
+def test_version_downgrade_in_transit_is_detected() -> None:
     """The version is under the MAC: an attacker can't make two newer ends speak an older version."""
     calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     altered = calling.greeting[:-1] + bytes([calling.greeting[-1] ^ 1])
@@ -396,7 +396,7 @@ def test_another_protocol_is_refused_at_its_first_wrong_byte() -> None:
     ],
     ids=range(8),
 )
-def test_a_hello_of_another_form_is_refused_even_under_the_secret(payload: bytes) -> None:
+def test_malformed_hello_is_rejected_even_if_authenticated(payload: bytes) -> None:
     called = acceptor(admission_state("n2"))
     greeting = sent(called.feed(DIALER_GREETING))
     base = _hmac(SECRET, b"raftkv raft port 1" + DIALER_GREETING + greeting)
@@ -447,7 +447,7 @@ def test_admit(peer: Hello, unformed: str, formed: str) -> None:
     assert judged(peer, admission_state("n1", formed=True)) == formed
 
 
-def test_nodes_started_with_different_members_are_told_both_lists() -> None:
+def test_member_list_mismatch_reports_both_lists() -> None:
     other = msgspec.structs.replace(hello(), members=(*MEMBERS[:2], Member("n3", "10.0.0.9:1", "http://x")))
     refusal = admit(other, admission_state("n1").identity, None, MEMBERS)
     assert refusal is not None
@@ -470,7 +470,7 @@ def test_membership_wins_over_the_command_line() -> None:
 
 
 @pytest.mark.parametrize("target_formed", [True, False])
-def test_a_refused_node_learns_why_under_the_mac(target_formed: bool) -> None:
+def test_rejection_reason_is_authenticated(target_formed: bool) -> None:
     wiped = admission_state("n1", instance="e" * 32) if target_formed else admission_state("n9")
     calling, called = converse(dialer(wiped), acceptor(admission_state("n2", formed=target_formed)))
     assert isinstance(calling, Refused)

@@ -27,7 +27,7 @@ sizes = st.none() | st.integers(0, 4096)
 
 
 @given(st.lists(st.tuples(st.lists(fields, max_size=9), sizes, st.booleans()), max_size=9))
-def test_what_any_client_encodes_is_decoded(
+def test_any_client_encoding_is_decoded(
     blocks: list[tuple[list[tuple[bytes, bytes, bool]], int | None, bool]],
 ) -> None:
     encoder, table = Encoder(), Table(LIST_BYTES_MAX)
@@ -44,7 +44,7 @@ def test_what_any_client_encodes_is_decoded(
 
 @given(st.lists(st.binary(max_size=30), max_size=5))
 @example([b"\x3f\xe1\x1f", b"\x82"])
-def test_any_bytes_mean_what_hpack_says_or_nothing(blocks: list[bytes]) -> None:
+def test_arbitrary_bytes_decode_like_hpack_or_are_rejected(blocks: list[bytes]) -> None:
     decoder, table = Decoder(LIST_BYTES_MAX), Table(LIST_BYTES_MAX)
     for block in blocks:
         try:
@@ -57,7 +57,7 @@ def test_any_bytes_mean_what_hpack_says_or_nothing(blocks: list[bytes]) -> None:
         assert [each[:2] for each in table.decode(block)[0]] == expected
 
 
-def test_a_few_bytes_that_stand_for_many_headers_are_refused() -> None:
+def test_header_compression_bomb_is_rejected() -> None:
     table = Table(LIST_BYTES_MAX)
     table.decode(Encoder().encode([("x", "v" * 4000)], huffman=False))
     with pytest.raises(Broken) as caught:
@@ -70,7 +70,7 @@ def test_an_endless_integer_is_refused() -> None:
         Table(LIST_BYTES_MAX).decode(b"\xff" * 50_000)
 
 
-def test_a_block_means_the_same_only_as_long_as_the_table_does() -> None:
+def test_decoded_block_is_reused_only_while_the_table_is_unchanged() -> None:
     encoder, blocks = Encoder(), HeaderBlocks(LIST_BYTES_MAX)
     first = encoder.encode(GRPC)
     again = encoder.encode(GRPC)
@@ -93,7 +93,7 @@ def test_a_timeout_is_kept_apart_from_the_headers_that_repeat() -> None:
         assert request.grpc
 
 
-def test_the_same_answer_always_has_the_same_bytes() -> None:
+def test_same_response_always_encodes_to_the_same_bytes() -> None:
     answer = ((":status", "200"), ("grpc-status", "0"), ("etag", '"7"'))
     block = encoded(answer)
     assert [tuple(each) for each in Decoder().decode(block)] == list(answer)

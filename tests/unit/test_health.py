@@ -60,7 +60,7 @@ def gone(number: int) -> Node:
     return Node(f"http://h{number}:8400", f"n{number}", error="refused")
 
 
-def test_all_there_is_healthy() -> None:
+def test_complete_cluster_is_healthy() -> None:
     found = judge([node(1, leads=True), node(2), node(3)])
     assert (found.state, found.problems, found.failures_tolerated) == ("healthy", (), 1)
     assert "3 of 3 voters respond, n1 leads in term 3" in found.summary
@@ -87,27 +87,27 @@ def test_all_there_is_healthy() -> None:
         ),
     ],
 )
-def test_whatever_is_missing_degrades_it(nodes: list[Node], problem: str) -> None:
+def test_anything_missing_degrades_the_cluster(nodes: list[Node], problem: str) -> None:
     found = judge(nodes)
     assert found.state == "degraded"
     assert any(problem in each for each in found.problems), found.problems
 
 
-def test_links_to_a_node_that_is_down_are_not_told_again() -> None:
+def test_links_to_a_down_node_are_not_reported_separately() -> None:
     seen = peers(True, True, False)
     found = judge([node(1, leads=True, peers=seen, quorum=quorum(2)), node(2, peers=seen), gone(3)])
     assert len(found.problems) == 1
     assert found.failures_tolerated == 0
 
 
-def test_without_a_read_served_it_is_down() -> None:
+def test_cluster_that_serves_no_read_is_down() -> None:
     said = "NO QUORUM: n2, n3 silent for 58 s; 2 of 3 needed"
     found = judge([node(1, ready=False, leader=None, ready_reason=said), gone(2), gone(3)])
     assert (found.state, EXIT_CODES[found.state], found.summary) == ("down", 2, said)
     assert judge([gone(1)]).state == "down"
 
 
-def test_nodes_that_want_a_token_say_nothing_of_the_cluster() -> None:
+def test_nodes_that_require_a_token_reveal_no_cluster_state() -> None:
     refused = Node("http://h1:8400", error="unauthenticated", turned_away=True)
     assert "--token-file" in judge([refused, gone(2)]).summary
 
@@ -128,7 +128,7 @@ def test_a_member_that_has_not_started_is_not_queried() -> None:
     assert unasked([Node("http://h1:8400", "n1", {"peers": peers})]) == {"n2": "http://h2:8400"}
 
 
-def test_nodes_are_found_through_each_other_and_stand_once() -> None:
+def test_nodes_are_discovered_through_peers_and_listed_once() -> None:
     by_another_name = Node("http://localhost:1", "n1", node(1).status)
     assert unasked([by_another_name]) == {"n2": "http://h2:8400", "n3": "http://h3:8400"}
     assert unasked([node(1), node(2), gone(3)]) == {}
@@ -156,7 +156,7 @@ def readings(at: float, *, requests: float, syncs: list[float]) -> Readings:
     return Readings(metrics.text().decode(), at)
 
 
-def test_rates_and_quantiles_are_of_the_time_between() -> None:
+def test_rates_and_quantiles_cover_the_interval_between_samples() -> None:
     before = readings(10.0, requests=100, syncs=[0.05] * 1000)
     after = readings(12.0, requests=140, syncs=[0.05] * 1000 + [0.0005] * 98 + [0.005] * 2)
     happened = Between(before, after)
@@ -175,7 +175,7 @@ def test_a_node_that_restarted_counts_from_zero() -> None:
     assert happened.quantile(0.5, "raftkv_sync_seconds") == pytest.approx(0.0055)
 
 
-def test_nothing_happened_has_no_quantile() -> None:
+def test_idle_interval_has_no_quantile() -> None:
     same = readings(1.0, requests=1, syncs=[0.005])
     assert Between(same, same).quantile(0.99, "raftkv_sync_seconds") is None
     assert Between(same, same).mean("raftkv_sync_seconds") is None
@@ -199,7 +199,7 @@ def test_top_counts_no_probes() -> None:
     assert (now.failures, now.others) == (4.0, 4.0)
 
 
-def test_top_draws_nodes_that_are_there_and_that_are_not() -> None:
+def test_top_draws_reachable_and_unreachable_nodes() -> None:
     there = node(1, leads=True)
     there.readings = readings(1.0, requests=1, syncs=[])
     now = cluster_now([there, gone(2)], {})

@@ -37,7 +37,7 @@ def rules(records: list[Record]) -> set[str]:
 
 
 @pytest.mark.parametrize("value", ["c1.1;c1.2;", "c1.1;c1.2;c1.3;"])
-def test_acknowledged_tokens_once_and_unknown_ones_at_most_once_is_right(value: str) -> None:
+def test_history_with_acknowledged_tokens_once_and_unknown_at_most_once_passes(value: str) -> None:
     assert history.judge([*APPENDS, record("get", "append/a", 10, result=value)]) == []
 
 
@@ -51,13 +51,13 @@ def test_acknowledged_tokens_once_and_unknown_ones_at_most_once_is_right(value: 
         ("c1.1;c1.2;c9.1;", "'c9.1;' was never sent"),
     ],
 )
-def test_a_wrong_value_of_appends_is_found_twice_over(value: str, evidence: str) -> None:
+def test_wrong_append_value_is_detected_by_both_checks(value: str, evidence: str) -> None:
     records = [*APPENDS, record("get", "append/a", 10, result=value)]
     assert rules(records) == {"append", "linearizability"}
     assert evidence in [violation.evidence for violation in history.append_violations(records)]
 
 
-def test_a_write_said_not_to_be_applied_must_not_show() -> None:
+def test_write_reported_as_not_applied_must_not_be_visible() -> None:
     refused = record("append", "append/a", 6, value="c1.4;", outcome="not_applied")
     seen = record("get", "append/a", 10, result="c1.1;c1.2;c1.4;")
     assert rules([*APPENDS, refused, seen]) == {"append", "linearizability"}
@@ -84,14 +84,14 @@ def test_a_counter_that_counts_twice_is_found() -> None:
     assert rules(records) == {"linearizability"}
 
 
-def test_keys_are_judged_one_by_one() -> None:
+def test_keys_are_checked_independently() -> None:
     good = record("get", "register/a", 0, result=None)
     bad = record("get", "register/b", 0, result="ghost")
     (violation,) = history.judge([good, bad])
     assert (violation.key, violation.records) == ("register/b", (bad,))
 
 
-def test_a_search_that_was_given_up_is_no_pass() -> None:
+def test_abandoned_search_does_not_pass() -> None:
     records = [
         record("put", "register/a", 0, 100, value=str(number), outcome="ok", client=f"c{number}")
         for number in range(20)
@@ -133,7 +133,7 @@ def test_an_unknown_model_is_an_error_not_a_pass() -> None:
         history.judge([record("get", "other/a", 0, result=None)])
 
 
-def test_recorder_keeps_what_never_ended_as_unknown(tmp_path: Path) -> None:
+def test_recorder_marks_unfinished_operations_as_unknown(tmp_path: Path) -> None:
     moments = iter(range(10))
     recorder = Recorder(lambda: next(moments))
     first = recorder.begin("c1", "register/a", "put", value="x")

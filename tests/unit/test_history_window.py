@@ -65,7 +65,7 @@ def shown(record: Record | None) -> bytes | None:
     return None if record is None or is_gone(record) else value(record)
 
 
-def test_nothing_is_kept_before_the_log_says_so() -> None:
+def test_no_history_is_kept_before_the_log_enables_it() -> None:
     machine = Machine()
     run(machine, Put(b"a", b"1"))
     assert machine.history.window is None
@@ -75,7 +75,7 @@ def test_nothing_is_kept_before_the_log_says_so() -> None:
     assert machine.history.floor == 1
 
 
-def test_the_first_word_of_a_leader_leaves_the_state_hash_alone() -> None:
+def test_initial_keep_history_leaves_the_state_hash_unchanged() -> None:
     """So a cluster that was restored has the hash that its backup had."""
     machine = Machine()
     run(machine, Put(b"a", b"1"))
@@ -91,7 +91,7 @@ def test_an_empty_store_is_at_revision_1() -> None:
     assert run(machine, KEEP, Put(b"a", b"")) == [HistoryKept(1), Written(2, True)]
 
 
-def test_a_transaction_is_one_change_a_key() -> None:
+def test_transaction_records_one_change_per_key() -> None:
     machine = Machine()
     run(machine, KEEP, Put(b"a", b"1"), Put(b"b", b"1"))
     writes = (Put(b"a", b"2"), Put(b"new", b""), Delete(b"b"), Put(b"a", b"3"), Delete(b"new"), Get(b"a"))
@@ -105,7 +105,7 @@ def test_a_deleted_prefix_is_one_revision() -> None:
     assert changes(machine, 4) == [(5, b"p/1", b"1", None), (5, b"p/2", b"2", None)]
 
 
-def test_what_is_compacted_on_request_is_gone_and_no_more() -> None:
+def test_compaction_removes_exactly_the_requested_revisions() -> None:
     machine = Machine()
     run(machine, KEEP, *(Put(b"k", b"%d" % n) for n in range(2, 12)))
     assert run(machine, Compact(12), Compact(7), Compact(6)) == [
@@ -137,7 +137,7 @@ def test_the_window_is_bounded_by_number_bytes_and_log_time(window: KeepHistory)
     )
 
 
-def test_times_are_those_of_the_leaders_clocks() -> None:
+def test_times_come_from_the_leaders_clocks() -> None:
     machine = Machine()
     run(machine, KeepHistory(9, 1 << 20, 10**9, 1_000_000), at_ms=500)
     run(machine, Put(b"a", b""), at_ms=700)
@@ -216,7 +216,7 @@ def test_every_revision_of_the_window_reads_as_it_was(
         assert list(zip(keys, map(value, records), strict=True)) == expected[:rows]
 
 
-def test_what_was_replaced_and_deleted_counts_towards_the_windows_bytes() -> None:
+def test_replaced_and_deleted_values_count_toward_the_window_size() -> None:
     """It is kept for the history alone: a window of 1 MiB must not hold 20 MiB of it."""
     machine = Machine()
     run(machine, KEEP, *(Put(b"k%02d" % n, b"v" * MIB) for n in range(20)))
@@ -225,7 +225,7 @@ def test_what_was_replaced_and_deleted_counts_towards_the_windows_bytes() -> Non
     assert sum(len(old) for old in kept if old is not None) <= MIB
 
 
-def test_after_a_restore_no_revision_and_no_token_comes_twice() -> None:
+def test_no_revision_or_token_is_reused_after_a_restore() -> None:
     """Also where one backup is restored again and again. A watch goes on from before it, and not from what
     was taken back."""
     backup = Machine()
@@ -248,7 +248,7 @@ def test_after_a_restore_no_revision_and_no_token_comes_twice() -> None:
                 check_revision(machine, taken_back)
 
 
-def test_after_restores_with_wrong_clocks_no_revision_comes_twice() -> None:
+def test_no_revision_is_reused_after_restores_with_wrong_clocks() -> None:
     """New hardware may believe that it is 1970."""
     backup = Machine()
     run(backup, KEEP, Adopt("older", KEEP.time_ms), Adopt("old", KEEP.time_ms), Put(b"a", b"1"))
@@ -261,7 +261,7 @@ def test_after_restores_with_wrong_clocks_no_revision_comes_twice() -> None:
         given = machine.revision + 10**9
 
 
-def test_the_history_can_not_begin_at_a_revision_that_a_restore_left_out() -> None:
+def test_history_cannot_start_at_a_revision_skipped_by_a_restore() -> None:
     """It would name as its oldest revision one that can't be read."""
     machine = Machine()
     run(machine, KEEP, Adopt("old", KEEP.time_ms), Put(b"a", b"1"), Adopt("new", KEEP.time_ms))
@@ -270,7 +270,7 @@ def test_the_history_can_not_begin_at_a_revision_that_a_restore_left_out() -> No
     assert run(machine, Compact(newest)) == [HistoryKept(newest)]
 
 
-async def test_an_answer_with_the_latest_changes_ends_with_the_bytes_of_a_page() -> None:
+async def test_latest_changes_response_is_limited_to_the_page_size() -> None:
     machine = Machine()
     run(machine, KEEP, *(Put(b"k%d" % n, b"v" * 100) for n in range(5)))
     found = await latest_changes(machine, b"", None, 4, bytes_max=150)

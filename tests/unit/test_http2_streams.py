@@ -40,7 +40,7 @@ class Client:
     def finished(self, stream: Any) -> None: ...
 
 
-def test_a_byte_at_a_time_copies_no_more_than_that() -> None:
+def test_single_byte_sends_copy_only_that_byte() -> None:
     """Each of them copied the whole rest, so one slow client could keep a node busy."""
     answer = bytes(range(256)) * 4096
     client = Client()

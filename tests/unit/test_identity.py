@@ -33,11 +33,11 @@ def test_an_empty_disk_gets_an_instance_once(tmp_path: Path) -> None:
     assert first == Stored(Identity("n1", first.identity.instance, ""), None)
 
 
-def test_every_disk_gets_another_instance(tmp_path: Path) -> None:
+def test_every_disk_gets_a_unique_instance(tmp_path: Path) -> None:
     assert load_or_create(tmp_path / "a", "n1") != load_or_create(tmp_path / "b", "n1")
 
 
-def test_what_a_person_may_keep_beside_it_is_not_data(tmp_path: Path) -> None:
+def test_unrelated_files_do_not_count_as_data(tmp_path: Path) -> None:
     (tmp_path / "node.log").write_text("a log of the supervisor")
     (tmp_path / "journal").mkdir()  # made, but empty
     assert created(tmp_path).identity.instance == INSTANCE
@@ -79,7 +79,7 @@ def test_no_byte_of_the_file_can_change_unnoticed(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("content", [b"", b"{}", b"null", b"\xff", b'{"format": 1, "name": "n1"}', b"[1]"])
-def test_what_is_no_identity_is_refused_with_its_path(tmp_path: Path, content: bytes) -> None:
+def test_invalid_identity_is_rejected_with_its_path(tmp_path: Path, content: bytes) -> None:
     (tmp_path / identity.FILE).write_bytes(content)
     with pytest.raises(Fatal, match=identity.FILE):
         created(tmp_path)
@@ -95,7 +95,7 @@ def test_every_torn_file_is_refused(tmp_path: Path) -> None:
             created(tmp_path)
 
 
-def test_a_later_format_is_named(tmp_path: Path) -> None:
+def test_newer_format_is_reported(tmp_path: Path) -> None:
     created(tmp_path)
     path = tmp_path / identity.FILE
     path.write_text(json.dumps(json.loads(path.read_text()) | {"format": 2}))
@@ -103,7 +103,7 @@ def test_a_later_format_is_named(tmp_path: Path) -> None:
         created(tmp_path)
 
 
-def test_an_unwritable_disk_is_a_clear_stop(tmp_path: Path) -> None:
+def test_unwritable_disk_stops_the_node_with_a_clear_error(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(Fatal, match="can't read or write the identity"):
         created(tmp_path / "file" / "n1")
@@ -169,7 +169,7 @@ def test_an_unformed_node_has_nothing_to_reconcile(tmp_path: Path) -> None:
     assert reconcile(tmp_path, stored, None) == stored
 
 
-def test_a_crash_between_journal_and_identity_is_put_right(tmp_path: Path) -> None:
+def test_crash_between_journal_and_identity_is_repaired(tmp_path: Path) -> None:
     reconciled = reconcile(tmp_path, created(tmp_path), FOUNDING)
     assert reconciled.founding == FOUNDING
     assert created(tmp_path) == reconciled

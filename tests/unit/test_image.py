@@ -37,7 +37,7 @@ def test_the_image_is_labelled_with_the_version_of_the_package() -> None:
     assert f'image.description="{project["description"]}"' in DOCKERFILE
 
 
-def test_every_build_takes_the_packages_of_one_day() -> None:
+def test_every_build_pins_packages_to_one_date() -> None:
     assert re.search(r"^ARG BASE=debian:\S+@sha256:[0-9a-f]{64}\nFROM \$BASE ", DOCKERFILE, re.MULTILINE)
     addresses = re.findall(r"http://\S+", sources(SNAPSHOT))
     assert addresses == [
@@ -70,7 +70,7 @@ def test_an_instruction_that_scripts_image_does_not_know_is_an_error() -> None:
 
 
 @pytest.mark.parametrize("compressed", [False, True])
-def test_an_archive_has_every_platform_and_is_the_same_each_time(tmp_path: Path, compressed: bool) -> None:
+def test_archive_has_every_platform_and_is_reproducible(tmp_path: Path, compressed: bool) -> None:
     root = tmp_path / "root"
     (root / "data").mkdir(parents=True)
     (root / "hello").write_text("hello")
@@ -116,7 +116,7 @@ def test_an_archive_has_every_platform_and_is_the_same_each_time(tmp_path: Path,
         assert tags == [["kv:1"], ["kv:1-arm64"]]
 
 
-def test_nothing_gets_into_a_build_that_is_not_named() -> None:
+def test_build_context_contains_only_listed_files() -> None:
     lines = (ROOT / ".dockerignore").read_text().splitlines()
     rules = [line for line in lines if line and not line.startswith("#")]
     assert rules[0] == "*"
@@ -160,7 +160,7 @@ def test_grafana_is_provisioned_with_the_dashboard_and_the_prometheus_of_the_com
         ({"RAFTKV_API": "10.0.0.1:8400"}, ("10.0.0.1", 8400)),
     ],
 )
-def test_a_probe_asks_the_node_that_its_environment_configures(
+def test_probe_queries_the_node_configured_in_its_environment(
     environment: dict[str, str], address: tuple[str, int]
 ) -> None:
     assert address_beside(environment) == address
@@ -175,18 +175,18 @@ async def probed(reply: Reply) -> int:
         return result.exit_code
 
 
-async def test_a_probe_exits_0_for_200_alone() -> None:
+async def test_probe_exits_0_only_for_200() -> None:
     assert await probed(Reply(200, b"{}")) == 0
     assert await probed(Reply(503, b'{"status": "not_ready"}')) == 1
 
 
-def test_a_probe_of_nobody_fails(unused_tcp_port: int) -> None:
+def test_probe_fails_if_nothing_listens(unused_tcp_port: int) -> None:
     result = CliRunner().invoke(cli, ["probe", "livez", "--address", f"127.0.0.1:{unused_tcp_port}"])
     assert result.exit_code == 1
     assert "no response from 127.0.0.1" in result.output
 
 
-def test_a_probe_refuses_what_is_no_address() -> None:
+def test_probe_rejects_an_invalid_address() -> None:
     result = CliRunner().invoke(cli, ["probe", "livez", "--address", "nowhere"])
     assert result.exit_code == 2
     assert "HOST:PORT" in result.output
@@ -239,7 +239,7 @@ BILL = {
 }
 
 
-async def test_a_vulnerability_that_pypi_knows_is_told_with_what_to_do() -> None:
+async def test_known_pypi_vulnerability_is_reported_with_advice() -> None:
     async with FakeNode(Reply(200, json.dumps(TOLD).encode())) as index:
         addresses = [each["purl"] for each in BILL["components"]]
         (line,) = await asyncio.to_thread(vulnerable_in_python, addresses, index.url)
@@ -250,7 +250,7 @@ async def test_a_vulnerability_that_pypi_knows_is_told_with_what_to_do() -> None
     )
 
 
-def test_what_could_not_be_checked_is_not_called_sound(
+def test_unchecked_packages_are_not_reported_as_safe(
     tmp_path: Path, unused_tcp_port: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     monkeypatch.setattr(vulnerabilities, "vulnerable_in_debian", lambda _: [])  # which asks Debian's archive
@@ -273,7 +273,7 @@ Conf libssl3 (3.0.22-1~deb12u2 Debian-Security:12/oldstable-security [amd64])
     assert line.startswith("libssl3 [3.0.17-1~deb12u1] (3.0.22-1~deb12u2 Debian-Security:")
 
 
-def test_the_address_of_a_package_is_read_back() -> None:
+def test_package_url_round_trips() -> None:
     (tini,) = debian_components(STATUS.replace("0.19.0-1", "1:0.19+b3"))
     assert parsed(tini["purl"]) == (
         "deb/debian",

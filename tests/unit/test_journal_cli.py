@@ -65,7 +65,7 @@ def test_inspect_prints_segments_frames_records_and_the_state(directory: Path) -
     assert files(directory) == before
 
 
-def test_inspect_speaks_json(directory: Path) -> None:
+def test_inspect_prints_json(directory: Path) -> None:
     shown = json.loads(run("inspect", directory, "-o", "json").output)
     assert (shown["verdict"], shown["term"], shown["voted_for"], shown["last_index"]) == (
         "whole",
@@ -79,12 +79,12 @@ def test_inspect_speaks_json(directory: Path) -> None:
     assert SECRET.decode() not in json.dumps(shown)
 
 
-def test_verify_exits_0_for_a_whole_journal(directory: Path) -> None:
+def test_verify_exits_0_for_an_intact_journal(directory: Path) -> None:
     result = run("verify", directory)
     assert (result.exit_code, "verdict       whole" in result.output) == (0, True)
 
 
-def test_verify_exits_0_for_a_torn_tail_and_says_what_goes(directory: Path) -> None:
+def test_verify_exits_0_for_a_torn_tail_and_reports_what_is_dropped(directory: Path) -> None:
     (directory / "notes.txt").write_text("mine")
     (directory / "0000000000000099.journal.new").write_text("unfinished")
     last = sorted(directory.glob("*.journal"))[-1]
@@ -126,7 +126,7 @@ def test_inspect_shows_what_can_be_read_of_a_damaged_journal(directory: Path) ->
     assert "verdict       damaged" in result.output
 
 
-def test_verify_exits_1_where_there_is_no_journal(tmp_path: Path) -> None:
+def test_verify_exits_1_without_a_journal(tmp_path: Path) -> None:
     result = run("verify", tmp_path)
     assert (result.exit_code, "There is no journal here" in result.output) == (1, True)
 
@@ -135,6 +135,6 @@ def test_a_missing_directory_is_a_usage_error(tmp_path: Path) -> None:
     assert run("verify", tmp_path / "nowhere").exit_code == 2
 
 
-def test_the_data_directory_will_do(directory: Path) -> None:
+def test_data_directory_is_accepted(directory: Path) -> None:
     """It has no journal by itself. To say so, and that a start would begin an empty one, would frighten."""
     assert run("verify", directory.parent).output == run("verify", directory).output

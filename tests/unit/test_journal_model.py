@@ -51,7 +51,7 @@ steps = st.lists(
 
 @settings(max_examples=200)
 @given(steps)
-def test_the_log_is_the_model(operations: list[tuple[str, int]]) -> None:
+def test_log_matches_the_model(operations: list[tuple[str, int]]) -> None:
     disk = MemoryDisk(random.Random(0))
     disk.sync_later = sync_at_once
     wal = open_wal(disk)

@@ -69,7 +69,7 @@ def test_no_prefix_of_a_frame_is_a_frame(written: list[Record]) -> None:
 
 
 @pytest.mark.parametrize("size", [0, 254, 255, 256, 510, 511, 5_000])
-def test_a_frame_is_spaced_only_where_a_sector_would_look_like_none(size: int) -> None:
+def test_frame_is_spaced_only_if_a_sector_would_look_unwritten(size: int) -> None:
     parts = [encode(Entry(1, 1, bytes(size))), encode(Truncate(1))]
     for offset in (64, 400, 512):
         data = encode_frame_at(offset, 7, 1, 2, parts)
@@ -87,12 +87,12 @@ def test_a_frame_is_spaced_only_where_a_sector_would_look_like_none(size: int) -
         assert bytes(body_of(data, 0, head)) == b"".join(parts)
 
 
-def test_a_frame_of_another_place_does_not_fit() -> None:
+def test_frame_from_another_position_is_invalid() -> None:
     data = encode_frame(7, 1, 1, [encode(Truncate(1))])
     assert decode_frame_head(data, 0, 8) is None
 
 
-def test_a_body_under_another_head_does_not_fit() -> None:
+def test_body_with_another_head_is_invalid() -> None:
     """The body's checksum starts from the head, so that neither can be swapped for another's."""
     one, two = (encode_frame(7, sequence, 1, [encode(Truncate(1))]) for sequence in (1, 2))
     mixed = one[:FRAME_HEAD_BYTES] + two[FRAME_HEAD_BYTES:]
@@ -134,7 +134,7 @@ def test_a_record_longer_than_its_frame_is_refused(kind: int) -> None:
         list(decode_body(memoryview(bytes([kind]) + b"\xff\xff\xff\xff" + b"x" * 20), 1))
 
 
-def test_a_frame_that_says_it_is_huge_is_not_believed() -> None:
+def test_frame_with_a_huge_length_is_rejected() -> None:
     data = encode_frame(7, 1, 1, [b"x" * 100])
     head = decode_frame_head(data, 0, 7)
     assert head is not None
@@ -154,5 +154,5 @@ def test_a_frame_that_says_it_is_huge_is_not_believed() -> None:
         ("٠٠٠٠٠٠٠٠٠٠٠٠٠٠٠١.journal", None),
     ],
 )
-def test_only_our_own_names_are_ours(name: str, expected: tuple[int, bool] | None) -> None:
+def test_only_segment_file_names_are_recognized(name: str, expected: tuple[int, bool] | None) -> None:
     assert parse_name(name) == expected

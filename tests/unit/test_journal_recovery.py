@@ -131,7 +131,7 @@ def test_the_decision_table_is_complete() -> None:
     assert set(DECISIONS) == set(itertools.product(What, Where))
 
 
-def test_the_documented_table_is_the_one_that_decides() -> None:
+def test_documented_decision_table_matches_the_code() -> None:
     text = (Path(__file__).parents[2] / "docs" / "journal-format.md").read_text()
     rows = [[cell.strip() for cell in line.strip("|\n ").split("|")] for line in text.splitlines()]
     documented = {
@@ -143,7 +143,7 @@ def test_the_documented_table_is_the_one_that_decides() -> None:
     assert documented == {case: action.name for case, action in DECISIONS.items()}
 
 
-def test_the_journals_of_these_tests_have_what_they_are_about() -> None:
+def test_sample_journals_have_the_expected_shape() -> None:
     files = journal(COMMITS)[-1]
     assert len(files) == 3
     assert len([f for f in frames_of(files) if f.segment == max(files)]) > 1
@@ -208,7 +208,7 @@ Contents = st.lists(
 
 @settings(max_examples=300)
 @given(st.integers(0, 600), Contents, st.data())
-def test_whatever_clients_store_a_torn_tail_is_cut_and_a_flipped_bit_is_refused(
+def test_torn_tail_is_cut_and_bit_flip_is_rejected_for_any_payload(
     lead: int, content: bytes, data: st.DataObject
 ) -> None:
     history = journal([[b"a" * lead], [content]], segment_bytes_max=16_384)
@@ -236,7 +236,7 @@ def test_a_shorter_file_is_refused_where_the_file_system_preallocates() -> None:
 
 
 @pytest.mark.usefixtures("each_kind")
-def test_a_shorter_last_segment_is_a_torn_tail_where_it_does_not() -> None:
+def test_shorter_last_segment_is_a_torn_tail_without_preallocation() -> None:
     history = journal(COMMITS, preallocates=False)
     files = history[-1]
     states = [state(earlier) for earlier in history]
@@ -272,7 +272,7 @@ def test_a_tail_written_up_to_any_byte_is_cut(preallocates: bool) -> None:
 @pytest.mark.usefixtures("each_kind")
 @pytest.mark.parametrize("filler", [b"x", b"\0", b"RKVF"])
 @pytest.mark.parametrize("lead", range(0, 560, 40))
-def test_a_tail_of_which_any_sectors_are_missing_is_cut(filler: bytes, lead: int) -> None:
+def test_tail_with_any_sectors_missing_is_cut(filler: bytes, lead: int) -> None:
     """Every subset of its sectors, with the frame's start at many places within one."""
     history = journal([[b"a" * lead], [filler * (1400 // len(filler))]], segment_bytes_max=4096)
     files, name = history[1], max(history[1])
@@ -289,7 +289,7 @@ def test_a_tail_of_which_any_sectors_are_missing_is_cut(filler: bytes, lead: int
 
 
 @pytest.mark.usefixtures("each_kind")
-def test_a_whole_frame_behind_a_torn_one_is_damage() -> None:
+def test_intact_frame_after_a_torn_one_is_corruption() -> None:
     """One frame is on its way at a time: an acknowledged one lies behind."""
     files = journal([[b"a"], [b"b" * 1200], [b"c" * 10]], segment_bytes_max=4096)[-1]
     name = max(files)
@@ -340,7 +340,7 @@ def test_a_segment_of_another_journal_is_refused() -> None:
         recovered(with_change(files, segment_name(3), 0, fixed))
 
 
-def test_what_an_anew_segment_supersedes_is_not_even_read() -> None:
+def test_segments_superseded_by_an_anew_segment_are_not_read() -> None:
     files = journal([[b"a" * 50]])[-1]
     number = 9
     anew = made([(HardState(4, None), Reset(7, 3, b"seven"))], number=number, first=20)
@@ -349,7 +349,7 @@ def test_what_an_anew_segment_supersedes_is_not_even_read() -> None:
     assert len(result.ours) == 3
 
 
-def test_unfinished_segments_and_files_that_are_not_ours_are_not_read() -> None:
+def test_unfinished_segments_and_foreign_files_are_not_read() -> None:
     files = journal([[b"a" * 50]])[-1]
     others = {
         "0000000000000007.journal.new": b"?",
@@ -399,7 +399,7 @@ REFUSED: dict[str, tuple[list[tuple[Record, ...]], str]] = {
 
 
 @pytest.mark.parametrize("name", REFUSED)
-def test_records_that_do_not_follow_are_refused(name: str) -> None:
+def test_out_of_sequence_records_are_rejected(name: str) -> None:
     frames, reason = REFUSED[name]
     with pytest.raises(JournalDamaged, match=reason):
         recovered({segment_name(1): made(frames)})
@@ -472,7 +472,7 @@ def test_a_commit_hint_is_clamped_to_the_log() -> None:
     assert recovered({segment_name(1): made([(CommitHint(99),)])}).commit_index == 0
 
 
-def test_damage_among_settled_frames_is_never_taken_for_a_torn_tail() -> None:
+def test_corruption_in_settled_frames_is_never_mistaken_for_a_torn_tail() -> None:
     data = made([(Entry(1, 1, b"x" * 2000),), (Entry(2, 1, b"y"),)], settled=2)
     name = segment_name(1)
     assert len(recovered({name: data}).entries) == 2
@@ -517,7 +517,7 @@ def with_right_checksums(data: bytes, header: SegmentHeader) -> bytes:
     return data[:start] + head + data[start + FRAME_HEAD_BYTES :]
 
 
-def test_an_encrypted_journal_shows_no_value_and_whoever_changes_it_is_found_out(
+def test_encrypted_journal_hides_values_and_detects_tampering(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setitem(globals(), "disk_keys", ENCRYPTED)
@@ -599,7 +599,7 @@ def damaged_copies(files: Files, rng: random.Random) -> Iterator[Files]:
         yield copy
 
 
-def test_any_damage_gives_a_state_that_once_was_or_a_refusal() -> None:
+def test_any_corruption_yields_an_earlier_state_or_an_error() -> None:
     """Zeros over the whole tail, several frames of it, look like a journal that never had them."""
     history = journal(COMMITS)
     states = [state(files) for files in history]

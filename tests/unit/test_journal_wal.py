@@ -27,7 +27,7 @@ def state(wal: Wal) -> tuple[object, ...]:
     return wal[:], wal.getCurrentTerm(), wal.getVotedForNodeId(), wal.getRaftCommitIndex()
 
 
-def test_what_was_synced_is_there_after_a_restart(tmp_path: Path) -> None:
+def test_synced_entries_survive_a_restart(tmp_path: Path) -> None:
     wal = reopen(tmp_path / "journal")
     assert wal.recovery.created
     wal.setCurrentTerm(3, "n2")
@@ -48,7 +48,7 @@ def test_what_was_synced_is_there_after_a_restart(tmp_path: Path) -> None:
     assert again.durable_index == 91
 
 
-def test_what_was_not_written_is_gone_after_a_restart(tmp_path: Path) -> None:
+def test_unwritten_entries_are_lost_on_restart(tmp_path: Path) -> None:
     wal = reopen(tmp_path)
     wal.add(b"one", 1, 0)
     commit(wal)
@@ -76,7 +76,7 @@ def test_durability_is_counted_in_positions_not_in_indexes(tmp_path: Path) -> No
     assert wal.durable_index == 3
 
 
-def test_one_batch_is_on_its_way_at_a_time(tmp_path: Path) -> None:
+def test_one_batch_is_in_flight_at_a_time(tmp_path: Path) -> None:
     wal = reopen(tmp_path)
     wal.add(b"a", 1, 1)
     batch = wal.cut()
@@ -206,7 +206,7 @@ def test_two_processes_cannot_share_a_directory(tmp_path: Path) -> None:
     reopen(tmp_path).close()
 
 
-def test_files_that_are_not_ours_are_left_alone(tmp_path: Path) -> None:
+def test_foreign_files_are_left_alone(tmp_path: Path) -> None:
     (tmp_path / "notes.txt").write_text("mine")
     (tmp_path / "1.journal").write_text("mine too")
     wal = reopen(tmp_path)

@@ -24,7 +24,7 @@ def known() -> KnownMembers:
     return made
 
 
-def test_a_learner_is_given_the_disk_that_it_shows() -> None:
+def test_learner_is_bound_to_the_disk_that_it_presents() -> None:
     made = known()
     made.effective = changed(
         FOUNDING, Add(Member("n4", "10.0.0.4:8401", "http://10.0.0.4:8400")), term=1, index=2
@@ -34,7 +34,7 @@ def test_a_learner_is_given_the_disk_that_it_shows() -> None:
     assert made.change_due("n4") == Bind("n4", "4" * 32)
 
 
-def test_a_member_that_is_added_again_is_given_the_disk_that_it_has_and_not_one_that_it_lost() -> None:
+def test_readded_member_is_bound_to_its_current_disk() -> None:
     made = known()
     made.called(hello("n2", "2" * 32, FOUNDING.cluster))
     made.linked(hello("n2", "2" * 32, FOUNDING.cluster))
@@ -48,7 +48,7 @@ def test_a_member_that_is_added_again_is_given_the_disk_that_it_has_and_not_one_
     assert made.change_due("n2") == Bind("n2", "2" * 32)
 
 
-def test_what_all_speak_is_known_only_while_all_are_connected() -> None:
+def test_common_protocol_level_is_known_only_while_all_are_connected() -> None:
     made = known()
     assert made.common_protocol("n1") == 0
     for name in ("n2", "n3"):
@@ -58,7 +58,7 @@ def test_what_all_speak_is_known_only_while_all_are_connected() -> None:
     assert made.common_protocol("n1") == 0
 
 
-def test_a_removed_member_is_not_let_in_by_what_it_knew_as_it_called() -> None:
+def test_removed_member_is_not_admitted_by_its_stale_membership() -> None:
     made = known()
     removed = changed(FOUNDING, Remove("n2"), term=1, index=2)
     made.effective = removed
@@ -71,7 +71,7 @@ def test_a_removed_member_is_not_let_in_by_what_it_knew_as_it_called() -> None:
     assert refusal.code == "unknown_name"
 
 
-def test_what_one_peer_claims_of_the_members_shuts_out_nobody() -> None:
+def test_membership_claimed_by_one_peer_excludes_nobody() -> None:
     made = known()
     me = Identity("n1", "1" * 32, FOUNDING.cluster)
     stranger = Member("n9", "10.0.0.9:8401", "http://10.0.0.9:8400")
@@ -87,7 +87,7 @@ def test_what_one_peer_claims_of_the_members_shuts_out_nobody() -> None:
     assert made.dialed == (*MEMBERS, stranger)
 
 
-def test_who_is_let_in_because_of_others_is_called_too() -> None:
+def test_member_admitted_on_a_peers_membership_is_dialed() -> None:
     """n2 was removed and added again. It called when its own log said neither, and leads by now."""
     made = known()
     removed = changed(FOUNDING, Remove("n2"), term=1, index=2)
@@ -105,7 +105,7 @@ def test_who_is_let_in_because_of_others_is_called_too() -> None:
     assert made.dialed == MEMBERS
 
 
-def test_who_calls_after_others_have_named_it_is_called_at_once() -> None:
+def test_member_named_by_peers_is_dialed_as_soon_as_it_connects() -> None:
     """A follower that missed the entry which added its leader got every message and answered none."""
     made = known()
     grown = changed(FOUNDING, Add(Member("n4", "10.0.0.4:8401", "http://10.0.0.4:8400")), term=1, index=2)
@@ -129,7 +129,7 @@ def test_a_member_gives_up_once_a_majority_of_the_others_refuses_it() -> None:
     assert made.refused_by_majority(me) == ("unknown_name", without)
 
 
-def test_a_member_that_was_added_again_stays_though_a_majority_has_yet_to_learn_of_it() -> None:
+def test_readded_member_stays_before_a_majority_learns_of_it() -> None:
     """All of them were away, and know only that it was removed."""
     made = known()
     me = Identity("n1", "1" * 32, FOUNDING.cluster)
