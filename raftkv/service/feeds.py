@@ -7,7 +7,7 @@ Watchers with the same ranges and message format share a `Feed`, which encodes e
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from itertools import accumulate, groupby
 from typing import Final, NamedTuple, Protocol
@@ -114,8 +114,12 @@ class Feed:
     def has(self, key: Key) -> bool:
         return any(key >= start and (end is None or key < end) for start, end in self.ranges)
 
-    def overlaps(self, lowest: Key, highest: Key) -> bool:
-        return any(highest >= start and (end is None or lowest < end) for start, end in self.ranges)
+    def has_any(self, sorted_keys: Sequence[Key]) -> bool:
+        for start, end in self.ranges:
+            at = bisect_left(sorted_keys, start)
+            if at < len(sorted_keys) and (end is None or sorted_keys[at] < end):
+                return True
+        return False
 
     def forget(self) -> None:
         """Drops the cached pieces. Call it when no watcher has anything to take."""

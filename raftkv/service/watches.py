@@ -21,6 +21,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import Final
 
 from raftkv.errors import Compacted, InternalError, NoLeader, RaftkvError
@@ -34,7 +35,7 @@ log = logging.getLogger("raftkv.service")
 # Work is counted as in `feeds.py`.
 TURN_WORK: Final = 125  # then other tasks on the loop may run
 FIRST_WORK: Final = 32  # done before responding to the writes that were just applied
-LOOKUPS_MAX: Final = 8 << 10  # above this many changed keys, feeds are woken by range instead
+LOOKUPS_MAX: Final = 8 << 10  # above this many changed keys, each feed searches for its keys instead
 TICK_S: Final = 1.0
 PROGRESS_S: Final = 9  # between two progress messages to one watcher; 10 s are promised
 STALE_S: Final = 5  # longer than an election, also with generous timeouts
@@ -168,10 +169,10 @@ class Watches:
             return
         segments = list(found)
         if sum(len(segment.keys) for segment in segments) > LOOKUPS_MAX:
-            lowest = min(min(segment.keys) for segment in segments)
-            highest = max(max(segment.keys) for segment in segments)
+            # Sorting is cheap, because the keys of a large delete are in order already.
+            keys = sorted(chain.from_iterable(segment.keys for segment in segments))
             for feed in self._feeds.values():
-                if feed.overlaps(lowest, highest):
+                if feed.has_any(keys):
                     self._wake(feed, before)
             return
         feeds_at = self._index.at

@@ -341,6 +341,21 @@ def test_a_write_that_overflows_the_history_ends_no_watcher_that_was_up_to_date(
     assert not machine.history.overflow
 
 
+def test_consecutive_large_writes_end_no_watcher_between_their_keys(monkeypatch):
+    monkeypatch.setattr(watches, "LOOKUPS_MAX", 1)
+    monkeypatch.setattr(watches, "FIRST_WORK", 0)
+    machine, loop, node = started(KeepHistory(1_000, 1_000, 3_600_000, 0))
+    bystander = Reader(node, (prefix(b"m"),), 1)
+    loop.settle()
+    for _ in range(3):
+        write(machine, Put(b"a", b"x" * 900), Put(b"z", b"x" * 900))
+        node.applied()
+    write(machine, Put(b"m", b""))
+    node.applied()
+    loop.settle()
+    assert (bystander.compacted, bystander.got) == (False, b"8:m ")
+
+
 def test_a_large_revision_is_encoded_in_steps_and_sent_whole(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "SEGMENT_CHANGES", 100)
     machine, loop, node = started()
