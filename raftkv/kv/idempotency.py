@@ -288,7 +288,7 @@ def _loaded(stored: Any) -> Any:
 @cache
 def _tag_of(kind: type[Result]) -> str:
     tag = kind.__struct_config__.tag
-    assert isinstance(tag, str), f"{kind.__name__} is no first outcome: only those are kept"
+    assert isinstance(tag, str), f"{kind.__name__} is not a first outcome: only those are kept"
     return tag
 
 

@@ -49,7 +49,9 @@ class Leases:
         """Renews a lease and returns its TTL in ms. Raises NoSuchLease and the errors of `renew_all`."""
         (ttl_ms,) = await self.renew_all((lease,), timeout_s=timeout_s)
         if not ttl_ms:
-            raise NoSuchLease(f"there is no lease {lease:x}; if it has ended, its keys are deleted")
+            raise NoSuchLease(
+                f"there is no lease {lease:x}; if it expired or was revoked, its keys are deleted"
+            )
         return ttl_ms
 
     async def renew_all(self, ids: Sequence[int], *, timeout_s: float) -> list[int]:

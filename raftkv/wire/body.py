@@ -352,7 +352,10 @@ class Body:
                     async with asyncio.timeout(min(remaining_s, stall_s)):
                         await self._waiter
                 except TimeoutError:
-                    slow, stalled = f"at less than {least} a second ({flag})", f"then none for {stall_s:g} s"
+                    slow, stalled = (
+                        f"at less than {least} per second ({flag})",
+                        f"then none for {stall_s:g} s",
+                    )
                     reason = slow if remaining_s < stall_s else stalled
                     self.fail(RequestTimeout(f"body: {self._consumed_bytes} bytes arrived, {reason}"))
 

@@ -320,7 +320,7 @@ def _refusal(result: Result) -> RaftkvError | None:
                 return BadRequest(f"revision {revision} does not exist yet: the store is at {newest}")
             return Compacted(revision, oldest_revision=oldest)
         case LeaseRefused(reason="missing"):
-            return NoSuchLease("there is no such lease; if it has ended, its keys are deleted")
+            return NoSuchLease("there is no such lease; if it expired or was revoked, its keys are deleted")
         case LeaseRefused(reason="exists"):
             return LeaseExists("a lease with this id already exists; choose another id, or omit it")
         case LeaseRefused():
