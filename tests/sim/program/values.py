@@ -90,7 +90,7 @@ class ValueShape:
                 (mover, "RESERVATION_MS", 2_000),
                 (reservations, "RESERVATION_S", 3),
                 (garbage, "OBJECTS_AT_ONCE", self.at_once),
-                (maintenance, "ROUND_S", 1.0),
+                (maintenance, "PERIOD_S", 1.0),
                 (garbage, "GRACE_MS", self.grace_ms),
                 (stored_values, "COLLECT_S", 0.2),
                 (stored_values, "RETRY_S", 0.2),
