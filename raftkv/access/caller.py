@@ -81,7 +81,7 @@ class Caller:
         self.admins = _prefixes(self.grants, ("admin",))
         self.reads = _prefixes(self.grants, ("read", "admin"))
         self.writes = _prefixes(self.grants, ("write", "admin"))
-        self.operates = b"" in self.admins or any(each.role == OPERATOR for each in self.grants)
+        self.operates = b"" in self.admins or any(grant.role == OPERATOR for grant in self.grants)
         self.bucket = Bucket(token.rate) if token.rate else None
         if maker is not None:
             self.expires_s = min(self.expires_s, maker.expires_s)
@@ -218,15 +218,15 @@ class Bucket:
 def granted(token: Token, roles: Mapping[str, Role], maker: Caller | None = None) -> tuple[Grant, ...]:
     """Returns the token's grants, with its roles expanded. Grants that its `maker` could no longer give are
     dropped, since the maker's roles may have been narrowed."""
-    found: list[Grant] = []
+    grants: list[Grant] = []
     if isinstance(token, User):
         if ROOT in token.roles:
             return (Grant("admin"),)
-        found += (grant for role in roles_of(token, roles) for grant in role.grants)
-    for each in token.grants:
-        role = None if each.role in BUILT_IN else roles.get(each.role)
-        found += (each,) if role is None else role.grants
-    return tuple(each for each in found if maker is None or maker.gives(each))
+        grants += (grant for role in roles_of(token, roles) for grant in role.grants)
+    for entry in token.grants:
+        role = None if entry.role in BUILT_IN else roles.get(entry.role)
+        grants += (entry,) if role is None else role.grants
+    return tuple(entry for entry in grants if maker is None or maker.gives(entry))
 
 
 def permitted_ranges(
@@ -236,19 +236,19 @@ def permitted_ranges(
     request may span both. Only an administrator of every key can give a role."""
     if maker is not None and b"" not in maker.admins:
         return ()
-    found = [each for role in roles_of(token, roles) for each in role.permissions]
-    return (*found, *filter(None, map(as_permission, grants))) if found else ()
+    permissions = [permission for role in roles_of(token, roles) for permission in role.permissions]
+    return (*permissions, *filter(None, map(as_permission, grants))) if permissions else ()
 
 
 def roles_of(token: Token, roles: Mapping[str, Role]) -> list[Role]:
     """Returns those of `roles` that the token has."""
     if isinstance(token, User):
         return [roles[name] for name in token.roles if name in roles]
-    return [roles[each.role] for each in token.grants if each.role in roles and each.role not in BUILT_IN]
+    return [roles[grant.role] for grant in token.grants if grant.role in roles and grant.role not in BUILT_IN]
 
 
 def _prefixes(grants: Iterable[Grant], roles: tuple[str, ...]) -> tuple[bytes, ...]:
-    return tuple(dict.fromkeys(each.prefix for each in grants if each.role in roles))
+    return tuple(dict.fromkeys(grant.prefix for grant in grants if grant.role in roles))
 
 
 def _quoted(prefix: bytes) -> str:

@@ -56,7 +56,7 @@ from raftkv.service.reads import LINEARIZABLE
 from raftkv.values.cache import Values
 from raftkv.values.resolver import cold_references, filled, has_cold_value
 from raftkv.wire.origins import PREFLIGHT
-from raftkv.wire.parsing import split_target, timeout_of
+from raftkv.wire.parsing import parse_timeout, split_target
 from raftkv.wire.problems import PROBLEM, problem, problem_headers
 from raftkv.wire.responses import JSON, Response, encode_json
 
@@ -338,7 +338,7 @@ class Pipeline:
         if refused is not None and not request.headers:  # the headers were malformed, so there is no token
             raise refused
         path, query = split_target(request.target)
-        request.timeout_s = timeout_of(query, self.limits)
+        request.timeout_s = parse_timeout(query, self.limits)
         try:
             request.endpoint, request.rest = self.router.find(method, path, query, ops=ops)
         except RaftkvError:

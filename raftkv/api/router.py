@@ -38,8 +38,8 @@ class Router:
         self, method: str, path: bytes, query: bytes | None, *, ops: bool
     ) -> tuple[Endpoint, bytes | None]:
         """Returns the endpoint and the variable part of the path. Raises the same errors as `match`."""
-        found = match(method, path, query_names(query), ops=ops, others=self._other_routes)
-        return self._endpoint(found.route, method), found.rest
+        matched = match(method, path, query_names(query), ops=ops, others=self._other_routes)
+        return self._endpoint(matched.route, method), matched.rest
 
     def by_path(self, path: str) -> Endpoint:
         """Returns the endpoint of one of the other API's methods."""
@@ -48,11 +48,11 @@ class Router:
     def unmatched(self, method: bytes) -> Endpoint:
         """Returns the endpoint of a request whose route is not known yet, or that matches none."""
         name = method.decode() if method.decode() in METHODS else "other"
-        found = self._endpoints.get((UNMATCHED, "", name))
-        if found is None:
+        endpoint = self._endpoints.get((UNMATCHED, "", name))
+        if endpoint is None:
             times = self._metrics.times(UNMATCHED, name)
-            found = self._endpoints[UNMATCHED, "", name] = Endpoint(name, UNMATCHED, "write", times)
-        return found
+            endpoint = self._endpoints[UNMATCHED, "", name] = Endpoint(name, UNMATCHED, "write", times)
+        return endpoint
 
     def planned(self) -> dict[tuple[bytes, bytes | None], Endpoint]:
         """Returns our API's endpoints that `Pipeline.start` can run, by method and path. The path is None
@@ -70,22 +70,22 @@ class Router:
         """Raises BadRequest or KeyTooLarge."""
         if not raw:
             return self.no_query
-        found = self._queries.get((endpoint, raw))
-        if found is None:
+        parsed = self._queries.get((endpoint, raw))
+        if parsed is None:
             assert endpoint.route is not None
-            found = Query(parse_query(raw, endpoint.route.by_name, self._limits), self._limits)
+            parsed = Query(parse_query(raw, endpoint.route.by_name, self._limits), self._limits)
             if len(raw) <= QUERY_BYTES_MAX:
                 if len(self._queries) >= QUERIES_MAX:
                     self._queries.clear()
-                self._queries[endpoint, raw] = found
-        return found
+                self._queries[endpoint, raw] = parsed
+        return parsed
 
     def _endpoint(self, route: Route, method: str) -> Endpoint:
         name = route.template, route.name, method
-        found = self._endpoints.get(name)
-        if found is None:
+        endpoint = self._endpoints.get(name)
+        if endpoint is None:
             handler = self._handlers[route.name]
-            found = self._endpoints[name] = Endpoint(
+            endpoint = self._endpoints[name] = Endpoint(
                 method,
                 route.template,
                 route.effect,
@@ -96,7 +96,7 @@ class Router:
                 decode=handler.decode if isinstance(handler, Planned) else None,
                 render=self._render if route.template.encode() in self._other_routes else None,
             )
-        return found
+        return endpoint
 
 
 def _methods(route: Route) -> Iterable[str]:

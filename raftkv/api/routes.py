@@ -71,7 +71,7 @@ class Route:
         return self.access in ("tokens", "operator", "cluster") and self.name not in _NOT_AUDITED
 
     def __post_init__(self) -> None:
-        object.__setattr__(self, "by_name", {each.name: each for each in self.parameters})
+        object.__setattr__(self, "by_name", {parameter.name: parameter for parameter in self.parameters})
 
 
 # --- parameters ------------------------------------------------------------------------------------------
@@ -148,7 +148,9 @@ OP = Parameter(
 
 def in_query(*kinds: type[KeyWrites]) -> tuple[Parameter, ...]:
     """Returns the query parameters of these operations. The value is sent in the body instead."""
-    return tuple(dict.fromkeys(each for kind in kinds for each in kind.takes if each is not VALUE))
+    return tuple(
+        dict.fromkeys(parameter for kind in kinds for parameter in kind.takes if parameter is not VALUE)
+    )
 
 
 FRESHNESS = (CONSISTENCY, MIN_REVISION, MAX_STALENESS, TIMEOUT)

@@ -24,7 +24,7 @@ from raftkv.service.idempotency import keyed
 from raftkv.service.kv_service import KVService
 from raftkv.service.past import check_kept
 from raftkv.service.reads import LINEARIZABLE, Freshness
-from raftkv.wire.parsing import WriteConditions, idempotency_key_of
+from raftkv.wire.parsing import WriteConditions, parse_idempotency_key
 from raftkv.wire.problems import refusal
 
 # Larger writes are fingerprinted in a thread. This size takes 0.5 ms, and a 4 MiB transaction takes 7 ms.
@@ -94,7 +94,7 @@ def under_key(
     request: Request, command: Command, extra: bytes = b"", requested: Command | None = None, attempt: int = 0
 ) -> Command:
     """Returns the command under the request's idempotency key. Raises BadRequest if that is malformed."""
-    key = idempotency_key_of(request.headers)
+    key = parse_idempotency_key(request.headers)
     assert key is not None
     return keyed(
         command, b"%b\0%d" % (key, attempt) if attempt else key, extra, requested, owner=request.owner
@@ -165,15 +165,15 @@ def permit_renewal(request: Request, ids: Iterable[int]) -> None:
 
 
 def _check_lease_keys(
-    service: KVService, caller: Caller, lease: int, check: Callable[[Put], None], *, each: bool = False
+    service: KVService, caller: Caller, lease: int, check: Callable[[Put], None], *, per_key: bool = False
 ) -> None:
-    """Checks the lease's keys. Unless `each` is set, permission on their common prefix is enough."""
+    """Checks the lease's keys. Unless `per_key` is set, permission on their common prefix is enough."""
     leases = service.machine.leases
     entry = leases.get(lease)
     if (
         entry is not None
         and entry.keys > 1
-        and not each
+        and not per_key
         and caller.may_all("write", leases.common_prefix(lease))
     ):
         return

@@ -229,7 +229,7 @@ class WatchStream:
         if self._watches.get(watch.id) is not watch:
             return None
         self._woken.set()
-        if self._is_full() and not watch.feed.is_whole(watch.position):
+        if self._is_full() and not watch.feed.is_caught_up(watch.position):
             self._blocked[watch] = None
             return None
         try:
@@ -246,7 +246,7 @@ class WatchStream:
             fragment = watch.fragment and len(batch.message) > FRAGMENT_BYTES
             at = header(self._service, batch.position)
             self._send(WatchResponse(header=at, watch_id=watch.id, fragment=fragment), batch.message)
-        return not watch.feed.is_whole(batch.position)
+        return not watch.feed.is_caught_up(batch.position)
 
     def cancel(self, watch: Watch, error: RaftkvError) -> None:
         self._leave(watch)

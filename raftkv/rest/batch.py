@@ -37,7 +37,7 @@ from raftkv.service.cold_writes import may_be_overtaken
 from raftkv.service.idempotency import keyed
 from raftkv.service.reads import LINEARIZABLE
 from raftkv.service.writes import Outcome
-from raftkv.wire.parsing import idempotency_key_of, over_limit, quoted
+from raftkv.wire.parsing import over_limit, parse_idempotency_key, quoted
 from raftkv.wire.problems import KeyNotFound, problem, refusal, status_of
 from raftkv.wire.responses import JSON, NDJSON, Response, encode_json, envelope, result_body
 
@@ -56,7 +56,7 @@ NO_WRITES = (Get, type(None))
 
 async def batch(request: Request) -> Streamed:
     refuse_media_type(request, NDJSON, JSON, "application/jsonl", "application/octet-stream")
-    idempotency_key_of(request.headers)
+    parse_idempotency_key(request.headers)
     request.check_writable()
     request.body.send_continue()  # the response starts before the body is read
     return Streamed(Response(200, content_type=NDJSON), Batch(request).responses())
@@ -91,7 +91,7 @@ class Batch:
     def __init__(self, request: Request) -> None:
         self._request = request
         self._service = request.service
-        self._key = idempotency_key_of(request.headers)
+        self._key = parse_idempotency_key(request.headers)
         self._fence = fence_of(request)
         self._lines_max = request.limits.batch_in_flight_max
         self._number = 0  # lines read so far
@@ -262,11 +262,11 @@ class Batch:
         try:
             await service.read_barrier(LINEARIZABLE, timeout_s=self._time_left_s())
             self._request.admission.recheck_token(self._request.caller)
-            found = await service.lookup(key, self._request.timeout_s)
-            self._record(Get(key), 404 if found is None else 200)
-            if found is None:
+            stored = await service.lookup(key, self._request.timeout_s)
+            self._record(Get(key), 404 if stored is None else 200)
+            if stored is None:
                 raise KeyNotFound(f"no key {quoted(key)} at revision {service.machine.revision}")
-            return _line({"status": 200, **envelope(record.item(key, found))})
+            return _line({"status": 200, **envelope(record.item(key, stored))})
         except RaftkvError as error:
             return self._refused(error)
         except Exception as bug:  # noqa: BLE001  # the edge, as for a single call
@@ -323,7 +323,7 @@ class Batch:
             part.groups[start] = self._internal(bug, part.first + start) * count
         part.pending -= count
         if not part.pending:
-            self._settle(part, b"".join([part.groups.pop(each) for each in sorted(part.groups)]))
+            self._settle(part, b"".join([part.groups.pop(index) for index in sorted(part.groups)]))
 
     def _respond(self, line: Line, applied: Applied) -> bytes:
         result = applied.result
@@ -465,9 +465,9 @@ def cut(lines: Sequence[bytes | TooLongLine], lines_max: int) -> Sequence[Sequen
 def parsed(lines: Sequence[bytes | TooLongLine], limits: Limits) -> Sequence[Line | RaftkvError]:
     """Returns each line parsed, or its error."""
     good = [line for line in lines if isinstance(line, bytes)]
-    found = parse_lines(good, limits)
+    results = parse_lines(good, limits)
     if len(good) == len(lines):
-        return found
+        return results
     too_long = over_limit(BodyTooLarge, "line: it has", None, limits, "batch_line_bytes_max")
-    rest = iter(found)
+    rest = iter(results)
     return [next(rest) if isinstance(line, bytes) else too_long for line in lines]

@@ -30,9 +30,9 @@ from raftkv.wire.parsing import (
     decode_base64,
     lease_of,
     over_limit,
+    parse_ttl_ms,
     quoted,
     stored_content_type,
-    ttl_ms_of,
 )
 
 T = TypeVar("T")
@@ -78,51 +78,51 @@ class _RangeBody(_KeyBody):
 
 def _members(takes: Iterable[Parameter]) -> dict[str, tuple[str, Any, Any]]:
     """Returns the name, type and default of each member."""
-    made: dict[str, tuple[str, Any, Any]] = {}
-    for each in takes:
+    members: dict[str, tuple[str, Any, Any]] = {}
+    for parameter in takes:
         kind: Any = Text
         default: Any = UNSET
-        match each.kind:
+        match parameter.kind:
             case "value":
-                made |= {name: (name, Text, UNSET) for name in ("value", "base64")}
-                made["json"] = ("json", msgspec.Raw | UnsetType, UNSET)
-                made["content_type"] = ("content_type", str | None, None)
+                members |= {name: (name, Text, UNSET) for name in ("value", "base64")}
+                members["json"] = ("json", msgspec.Raw | UnsetType, UNSET)
+                members["content_type"] = ("content_type", str | None, None)
                 continue
             case "boolean":
                 kind, default = bool, False
             case "integer":
                 kind = Number
             case "choice":
-                kind, default = Literal[each.choices], each.default
+                kind, default = Literal[parameter.choices], parameter.default
             case "ttl":
                 kind = Ttl
-        made[each.name] = (each.name, kind, default)
-    return made
+        members[parameter.name] = (parameter.name, kind, default)
+    return members
 
 
 def _arguments(body: Any, takes: Iterable[Parameter], at: str, limits: Limits) -> dict[str, Any]:
     """Converts the body's members to the operation's arguments."""
-    given: dict[str, Any] = {}
-    for each in takes:
-        if each.kind == "value":
-            said = (body.value, body.base64, body.json, body.content_type)
-            given["value"], given["content_type"] = _value(*said, at, limits)
+    arguments: dict[str, Any] = {}
+    for param in takes:
+        if param.kind == "value":
+            value_fields = (body.value, body.base64, body.json, body.content_type)
+            arguments["value"], arguments["content_type"] = _value(*value_fields, at, limits)
             continue
-        found = getattr(body, each.name)
-        if found is UNSET:
-            found = getattr(limits, each.limit) if each.limit and not each.unbounded else each.missing
-        elif each.kind == "ttl":
-            found = ttl_ms_of(found, f"{at}.{each.name}")
-        elif each.kind == "lease":
-            found = lease_of(found, f"{at}.{each.name}")
-        elif each.kind == "integer":
-            most = getattr(limits, each.limit) if each.limit else each.most
-            if not each.least <= found <= most:
+        argument = getattr(body, param.name)
+        if argument is UNSET:
+            argument = getattr(limits, param.limit) if param.limit and not param.unbounded else param.missing
+        elif param.kind == "ttl":
+            argument = parse_ttl_ms(argument, f"{at}.{param.name}")
+        elif param.kind == "lease":
+            argument = lease_of(argument, f"{at}.{param.name}")
+        elif param.kind == "integer":
+            most = getattr(limits, param.limit) if param.limit else param.most
+            if not param.least <= argument <= most:
                 raise BadRequest(
-                    f"{at}.{each.name}: must be an integer from {each.least} to {most}, not {found}"
+                    f"{at}.{param.name}: must be an integer from {param.least} to {most}, not {argument}"
                 )
-        given[each.name] = found
-    return given
+        arguments[param.name] = argument
+    return arguments
 
 
 def _value(
@@ -139,18 +139,18 @@ def _value(
         raise BadRequest(f"{at}: the value is {what}; give exactly one of value, base64 and json")
     if not isinstance(value, UnsetType):
         location = f"{at}.value"
-        found = _text(value, location)
+        data = _text(value, location)
     elif not isinstance(encoded, UnsetType):
         location = f"{at}.base64"
-        found = decode_base64(encoded, location)
+        data = decode_base64(encoded, location)
     else:
         assert not isinstance(document, UnsetType)
-        location, found = f"{at}.json", bytes(document)
+        location, data = f"{at}.json", bytes(document)
         content_type = content_type or "application/json"
     kind = DEFAULT_CONTENT_TYPE
     if content_type is not None:
         kind = stored_content_type(content_type, f"{at}.content_type", limits)
-    return check_value(found, location, limits), kind
+    return check_value(data, location, limits), kind
 
 
 # --- a transaction ---------------------------------------------------------------------------------------
@@ -228,8 +228,8 @@ def _count(body: TransactionBody, depth: int) -> int:
     if depth > TRANSACTION_DEPTH_MAX:
         raise BadRequest(f"body: transactions are nested more than {TRANSACTION_DEPTH_MAX} deep")
     count = len(body.compare)
-    for each in body.success + body.failure:
-        count += 1 if each.txn is UNSET else 1 + _count(each.txn, depth + 1)
+    for operation in body.success + body.failure:
+        count += 1 if operation.txn is UNSET else 1 + _count(operation.txn, depth + 1)
     return count
 
 
@@ -239,8 +239,8 @@ def _transaction(body: TransactionBody, at: str, limits: Limits, *, within: bool
     failure = _branch(body.failure, at + "failure", limits) if body.failure else ()
     plain: list[Compare] = []
     ranges: list[RangeCompare] = []
-    for number, each in enumerate(body.compare):
-        compare = _compare(each, f"{at}compare[{number}]", limits)
+    for number, operation in enumerate(body.compare):
+        compare = _compare(operation, f"{at}compare[{number}]", limits)
         if isinstance(compare, Compare):
             plain.append(compare)
         else:
@@ -251,34 +251,40 @@ def _transaction(body: TransactionBody, at: str, limits: Limits, *, within: bool
 
 
 def _branch(operations: list[OperationBody], at: str, limits: Limits) -> tuple[Step, ...]:
-    return tuple([_operation(each, f"{at}[{number}]", limits) for number, each in enumerate(operations)])
+    return tuple(
+        [_operation(operation, f"{at}[{number}]", limits) for number, operation in enumerate(operations)]
+    )
 
 
 def _operation(body: OperationBody, at: str, limits: Limits) -> Any:
-    given = [name for name in OperationBody.__struct_fields__ if getattr(body, name) is not UNSET]
-    if len(given) != 1:
-        raise BadRequest(f"{at}: it has {len(given)} operations; expected {_OPERATIONS}")
-    (name,) = given
-    said, at = getattr(body, name), f"{at}.{name}"
-    if isinstance(said, TransactionBody):
-        return _transaction(said, f"{at}.", limits, within=True)
+    present = [name for name in OperationBody.__struct_fields__ if getattr(body, name) is not UNSET]
+    if len(present) != 1:
+        raise BadRequest(f"{at}: it has {len(present)} operations; expected {_OPERATIONS}")
+    (name,) = present
+    payload, at = getattr(body, name), f"{at}.{name}"
+    if isinstance(payload, TransactionBody):
+        return _transaction(payload, f"{at}.", limits, within=True)
     if name not in ON_RANGE:
-        return _on_key(name, said, None, at, limits)
-    if _named(said, "key", at) is None:
-        start, end = _range(said, at, limits)
+        return _on_key(name, payload, None, at, limits)
+    if _named(payload, "key", at) is None:
+        start, end = _range(payload, at, limits)
         ranged = ON_RANGE[name]
-        return ranged.of(start, end, _arguments(said, ranged.takes, at, limits), limits)
-    for each in ON_RANGE[name].takes:
-        if each not in ON_KEY[name].takes and getattr(said, each.name) not in (UNSET, False, each.default):
+        return ranged.of(start, end, _arguments(payload, ranged.takes, at, limits), limits)
+    for parameter in ON_RANGE[name].takes:
+        if parameter not in ON_KEY[name].takes and getattr(payload, parameter.name) not in (
+            UNSET,
+            False,
+            parameter.default,
+        ):
             raise BadRequest(
-                f"{at}.{each.name}: applies only to ranges; use it with prefix, or start and end"
+                f"{at}.{parameter.name}: applies only to ranges; use it with prefix, or start and end"
             )
-    return _on_key(name, said, None, at, limits)
+    return _on_key(name, payload, None, at, limits)
 
 
-def _on_key(name: str, said: Any, condition: Condition | None, at: str, limits: Limits) -> Any:
+def _on_key(name: str, payload: Any, condition: Condition | None, at: str, limits: Limits) -> Any:
     kind = ON_KEY[name]
-    return kind.of(_key(said, at, limits), condition, _arguments(said, kind.takes, at, limits), limits)
+    return kind.of(_key(payload, at, limits), condition, _arguments(payload, kind.takes, at, limits), limits)
 
 
 def _range(body: _RangeBody, at: str, limits: Limits) -> tuple[bytes, bytes | None]:
@@ -371,7 +377,7 @@ def _line_body(name: str) -> type[msgspec.Struct]:
         members += [("if_revision", Number, UNSET), ("idempotency_key", Text, UNSET)]
         members += [("lock", Text, UNSET), ("token", Number, UNSET)]
     if kind is Put:  # lines of an export are puts as well, with more members
-        members += [(each, Number, UNSET) for each in ("create_revision", "mod_revision", "version")]
+        members += [(field, Number, UNSET) for field in ("create_revision", "mod_revision", "version")]
         return defstruct("PutLine", [("op", Literal["put"], "put"), *members], bases=(_KeyBody,))
     op = ("op", Literal[name])
     return defstruct(f"{kind.__name__}Line", [op, *members], bases=(_KeyBody,), kw_only=True)
@@ -387,13 +393,13 @@ def parse_lines(lines: Sequence[bytes], limits: Limits) -> list[Line | RaftkvErr
     """Returns the result or the error of `parse_line` for each line. This is much faster if all are plain
     puts. No line may exceed the size limit or contain a newline."""
     plain = _plain_puts(lines)
-    made: list[Line | RaftkvError] = []
+    parsed: list[Line | RaftkvError] = []
     for line in lines if plain is None else plain:
         try:
-            made.append(parse_line(line, limits) if isinstance(line, bytes) else _plain_line(line, limits))
+            parsed.append(parse_line(line, limits) if isinstance(line, bytes) else _plain_line(line, limits))
         except RaftkvError as error:
-            made.append(error.bare())
-    return made
+            parsed.append(error.bare())
+    return parsed
 
 
 def _plain_puts(lines: Sequence[bytes]) -> Sequence[PlainPut] | None:
@@ -407,10 +413,10 @@ def _plain_puts(lines: Sequence[bytes]) -> Sequence[PlainPut] | None:
         return None
     try:
         _check_utf8(joined, "lines")
-        found = _plain_decoder.decode_lines(joined)
+        puts = _plain_decoder.decode_lines(joined)
     except (BadRequest, msgspec.MsgspecError, RecursionError):
         return None
-    return found if len(found) == len(lines) else None
+    return puts if len(puts) == len(lines) else None
 
 
 def _plain_line(body: PlainPut, limits: Limits) -> Line:

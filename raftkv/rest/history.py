@@ -23,8 +23,8 @@ from raftkv.wire.responses import Response, envelope, json_response
 def range_of(request: Request) -> tuple[bytes, bytes | None]:
     """Returns the bounds of the request's key, prefix or range. The default is all keys."""
     query = request.query
-    given = [name for name in ("key", "prefix", "start") if name in query]
-    if len(given) > 1 or ("end" in query and "start" not in query):
+    present = [name for name in ("key", "prefix", "start") if name in query]
+    if len(present) > 1 or ("end" in query and "start" not in query):
         raise BadRequest(
             "query parameters: give exactly one of key=, prefix=, or start= with an optional end="
         )

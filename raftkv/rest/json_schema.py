@@ -18,10 +18,10 @@ _REFERENCE: Final = "#/components/schemas/"
 def _refine(part: Any) -> Any:
     """Adds what client generators need and msgspec omits: the width of integers and the type of enums."""
     if isinstance(part, list):
-        return [_refine(each) for each in part]
+        return [_refine(member) for member in part]
     if not isinstance(part, dict):
         return part
-    refined = {name: each if name == "examples" else _refine(each) for name, each in part.items()}
+    refined = {name: member if name == "examples" else _refine(member) for name, member in part.items()}
     if part.get("type") == "integer":
         refined["format"] = "int64"
     if "enum" in part:
@@ -32,12 +32,12 @@ def _refine(part: Any) -> Any:
 def _schema(kind: Any) -> Json:
     """Returns a type's schema, and adds the schemas that it refers to to `COMPONENTS`."""
     if isinstance(kind, AllOf | AnyOf):
-        return {"allOf" if isinstance(kind, AllOf) else "anyOf": [_schema(each) for each in kind]}
+        return {"allOf" if isinstance(kind, AllOf) else "anyOf": [_schema(member) for member in kind]}
     (schema,), components = msgspec.json.schema_components([kind], ref_template=_REFERENCE + "{name}")
     for name, component in _refine(components).items():
         if is_typeddict(declared := getattr(schemas, name, None)):  # msgspec sorts their fields by name.
             component["properties"] = {
-                each: component["properties"][each] for each in declared.__annotations__
+                member: component["properties"][member] for member in declared.__annotations__
             }
         registered = COMPONENTS.setdefault(name, component)
         assert registered == component, f"two types are named {name}"

@@ -77,12 +77,12 @@ def _decode_read(request: Request) -> Plan:
     return Lookup(key, _encode_lookup, freshness)
 
 
-def _encode_lookup(request: Request, key: bytes, found: record.Record | None) -> Response | Steps:
+def _encode_lookup(request: Request, key: bytes, stored: record.Record | None) -> Response | Steps:
     if request.parsed.freshness.consistency == "stale":
         request.extra += f"Raftkv-Consistency: stale\r\nRaftkv-Applied-Revision: {request.revision}\r\n"
     else:
         request.extra += "Raftkv-Consistency: linearizable\r\n"
-    return _encode_item(request, key, found)
+    return _encode_item(request, key, stored)
 
 
 async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
@@ -91,29 +91,29 @@ async def _read_in_steps(request: Request, key: bytes) -> Response | Streamed:
     changed = await has_changed(request, key, key + b"\0")
     revision = request.query.get("revision")
     if changed and revision is not None:
-        found = await record_at(lambda: request.service.machine, revision, key)
-        found = found and (await request.service.resolver.records([found], request.timeout_s))[0]
+        stored = await record_at(lambda: request.service.machine, revision, key)
+        stored = stored and (await request.service.resolver.records([stored], request.timeout_s))[0]
     else:
         service = request.service
-        found = await service.lookup(key, request.timeout_s) if changed else service.machine.lookup(key)
+        stored = await service.lookup(key, request.timeout_s) if changed else service.machine.lookup(key)
         request.revision = service.machine.revision
     if not changed:
-        return not_changed(0 if found is None else record.mod_revision(found))
-    response = _encode_item(request, key, found, revision)
+        return not_changed(0 if stored is None else record.mod_revision(stored))
+    response = _encode_item(request, key, stored, revision)
     return response if isinstance(response, Response) else await response()
 
 
 def _encode_item(
-    request: Request, key: bytes, found: record.Record | None, revision: int | None = None
+    request: Request, key: bytes, stored: record.Record | None, revision: int | None = None
 ) -> Response | Steps:
-    """`found` is the key's record at `revision`, or now. Raises KeyNotFound or ConditionFailed."""
-    if found is None:
+    """`stored` is the key's record at `revision`, or now. Raises KeyNotFound or ConditionFailed."""
+    if stored is None:
         raise KeyNotFound(f"no key {quoted(key)} at revision {revision or request.service.machine.revision}")
     conditions, as_json = request.head.read_conditions, request.parsed.values.get("format") == "json"
-    plain = record.revision_and_value(found)
+    plain = record.revision_and_value(stored)
     if plain is not None and conditions is NO_READ_CONDITIONS and not as_json:
         return value_response(plain[0], plain[1])
-    item = record.item(key, found)
+    item = record.item(key, stored)
     if conditions is not None and conditions.is_not_modified(item.mod_revision):
         return not_changed(item.mod_revision)
     if not as_json:

@@ -35,7 +35,7 @@ from raftkv.service.coordination import (
 from raftkv.service.locks import Client, LockRequest, acquire
 from raftkv.service.past import check_kept
 from raftkv.service.reads import LINEARIZABLE
-from raftkv.wire.parsing import check_key, check_value, decoded, lease_of, quoted, ttl_ms_of, wait_s_of
+from raftkv.wire.parsing import check_key, check_value, decoded, lease_of, parse_ttl_ms, parse_wait_s, quoted
 from raftkv.wire.problems import idempotency_mismatch
 from raftkv.wire.responses import Response, json_response, key_lists
 
@@ -64,7 +64,7 @@ class LockBody(msgspec.Struct, forbid_unknown_fields=True):
 async def grant_lease(request: Request) -> Response:
     request.permit(GrantLease(0))  # before the body is read
     body = await read_body(request, LeaseBody, '{"ttl": "30s"}')
-    ttl_ms = ttl_ms_of(body.ttl, "body.ttl")
+    ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
     requested_id = 0 if isinstance(body.id, UnsetType) else lease_of(body.id, "body.id")
     # The id is random, because anyone who guesses the id of an empty lease could revoke it.
     drawn = requested_id or secrets.randbits(63) or 1
@@ -99,10 +99,10 @@ async def get_lease(request: Request) -> Response:
     lease = _lease_id(request)
     request.service.check_leads()
     await read_barrier(request)
-    found = request.service.machine.leases.get(lease)
-    if found is None:
+    entry = request.service.machine.leases.get(lease)
+    if entry is None:
         raise NoSuchLease(f"there is no lease {lease:x}; it may have expired or been revoked")
-    described = _described(request, found)
+    described = _described(request, entry)
     return json_response(200, {**described, **key_lists(await visible_keys(request, lease), "keys")})
 
 
@@ -112,10 +112,10 @@ async def list_leases(request: Request) -> Response:
     await no_body(request)
     request.service.check_leads()
     await read_barrier(request)
-    found = await visible_leases(request, request.query.get("cursor", 0), limit)
-    following = f"{found[-1].id:x}" if len(found) == limit else None
+    leases = await visible_leases(request, request.query.get("cursor", 0), limit)
+    following = f"{leases[-1].id:x}" if len(leases) == limit else None
     return json_response(
-        200, schemas.LeasePage(leases=[_described(request, each) for each in found], next_cursor=following)
+        200, schemas.LeasePage(leases=[_described(request, lease) for lease in leases], next_cursor=following)
     )
 
 
@@ -141,8 +141,8 @@ async def take_lock(current: Request) -> Response:
     prefix = _lock_prefix(current)
     current.permit(Put(prefix, b""))
     body = await read_body(current, LockBody, '{"ttl": "10s", "wait": "30s", "value": "who I am"}')
-    ttl_ms = ttl_ms_of(body.ttl, "body.ttl")
-    wait_s = wait_s_of(body.wait, "body.wait", current.limits)
+    ttl_ms = parse_ttl_ms(body.ttl, "body.ttl")
+    wait_s = parse_wait_s(body.wait, "body.wait", current.limits)
     value = check_value(body.value.encode("utf-8", "surrogateescape"), "body.value", current.limits)
     has_lease = not isinstance(body.lease, UnsetType)
     repeats = has_lease or "Idempotency-Key" in current.headers
@@ -216,12 +216,12 @@ async def get_lock(request: Request) -> Response:
     await no_body(request)
     await read_barrier(request)
     queue = [claim.item for claim in claims(request.service.machine, prefix)]
-    if sum(each.size for each in queue if each.reference is not None) > request.service.list_bytes_max:
+    if sum(entry.size for entry in queue if entry.reference is not None) > request.service.list_bytes_max:
         raise ValueNotInline("the values of this lock's keys are too large to show; list its keys instead")
     order = await request.service.resolver.items(queue, request.timeout_s)
     holder, waiting = (order[0], order[1:]) if order else (None, [])
     body = {"token": None, "value": None, "lease": None} if holder is None else _claim(holder)
-    return json_response(200, {**body, "waiting": [_claim(each) for each in waiting]})
+    return json_response(200, {**body, "waiting": [_claim(entry) for entry in waiting]})
 
 
 async def release_lock(request: Request) -> Response:

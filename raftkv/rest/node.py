@@ -55,14 +55,14 @@ except PackageNotFoundError:  # run from a checkout that is not installed
 async def limits(request: Request) -> Response:
     rows = [
         schemas.Limit(
-            name=each.name,
-            value=getattr(request.limits, each.name),
-            default=each.default,
-            unit=each.unit,
-            flag=each.flag,
-            help=each.help,
+            name=limit.name,
+            value=getattr(request.limits, limit.name),
+            default=limit.default,
+            unit=limit.unit,
+            flag=limit.flag,
+            help=limit.help,
         )
-        for each in LIMITS
+        for limit in LIMITS
     ]
     return json_response(200, schemas.LimitList(limits=rows))
 
@@ -74,13 +74,13 @@ def _security_status(security: Security) -> schemas.Security:
         "auth": security.auth,
         "certificates": [
             {
-                "use": each.use,
-                "names": list(each.names),
-                "not_after": time_text(each.not_after),
-                "seconds_left": int(each.seconds_left()),
+                "use": certificate.use,
+                "names": list(certificate.names),
+                "not_after": time_text(certificate.not_after),
+                "seconds_left": int(certificate.seconds_left()),
             }
             for port in security.ports
-            for each in port.certificates
+            for certificate in port.certificates
         ],
         "reload_problems": security.problems,
     }
@@ -196,7 +196,7 @@ class Operations:
             self.tasks.pop(operation["id"], None)
 
     def _forget_old(self) -> None:
-        ended = [name for name, each in self.by_id.items() if each["state"] != "running"]
+        ended = [name for name, entry in self.by_id.items() if entry["state"] != "running"]
         for old in ended[: max(0, len(ended) - OPERATIONS_MAX + 1)]:
             del self.by_id[old]
 

@@ -103,19 +103,19 @@ def document(version: str, *, tokens: bool = False) -> dict[str, Any]:
 
 
 def paths() -> dict[str, Any]:
-    made: dict[str, Any] = {}
+    by_template: dict[str, Any] = {}
     for route in ROUTES:
-        path_item = made.setdefault(route.template, {})
+        path_item = by_template.setdefault(route.template, {})
         path_item[route.method.lower()] = operation(route, route.name)
         if route.method == "GET":
             path_item["head"] = without_bodies(operation(route, "head_" + route.name))
-    store = made[STORE_TEMPLATE]
+    store = by_template[STORE_TEMPLATE]
     for method, route in BY_QUERY.items():
         _merge(store, method.lower(), operation(route, route.name + "_by_query"))
         if method == "GET":
             head = operation(route, "head_" + route.name + "_by_query")
             _merge(store, "head", without_bodies(head))
-    return made
+    return by_template
 
 
 def without_bodies(described: dict[str, Any]) -> dict[str, Any]:
@@ -132,9 +132,11 @@ def _merge(path_item: dict[str, Any], method: str, second: dict[str, Any]) -> No
         return
     first = path_item[method]
     first["summary"] = f"{first['summary']}; with ?key=: {second['summary'].lower()}"
-    declared = {(each["in"], each["name"]) for each in first["parameters"]}
+    declared = {(parameter["in"], parameter["name"]) for parameter in first["parameters"]}
     first["parameters"] += [
-        each for each in second["parameters"] if (each["in"], each["name"]) not in declared
+        parameter
+        for parameter in second["parameters"]
+        if (parameter["in"], parameter["name"]) not in declared
     ]
     for status, response in second["responses"].items():
         if status not in first["responses"]:
@@ -149,18 +151,18 @@ def _merge(path_item: dict[str, Any], method: str, second: dict[str, Any]) -> No
 
 def _either(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
     """Returns content that matches either of two schemas."""
-    made = {**first, **second}
+    merged = {**first, **second}
     for kind in first.keys() & second.keys():
-        made[kind] = {"schema": {"anyOf": [second[kind]["schema"], first[kind]["schema"]]}}
-        made[kind]["examples"] = {
+        merged[kind] = {"schema": {"anyOf": [second[kind]["schema"], first[kind]["schema"]]}}
+        merged[kind]["examples"] = {
             "many": {"value": second[kind]["example"]},
             "one": {"value": first[kind]["example"]},
         }
-    return made
+    return merged
 
 
 def operation(route: Route, operation_id: str) -> dict[str, Any]:
-    made: dict[str, Any] = {
+    spec: dict[str, Any] = {
         "operationId": operation_id,
         "summary": route.summary,
         "parameters": [
@@ -175,7 +177,7 @@ def operation(route: Route, operation_id: str) -> dict[str, Any]:
         "x-access": route.access,
     }
     if route.access == "open":
-        made["security"] = []
+        spec["security"] = []
     if route.body is not None:
         content: dict[str, Any] = {"schema": {}}
         if route.name in REQUESTS:
@@ -185,8 +187,8 @@ def operation(route: Route, operation_id: str) -> dict[str, Any]:
             elif route.body == NDJSON:  # JSON Schema has no lines, so `x-line` says what each line is
                 content["schema"] = {**TEXT, "contentMediaType": NDJSON}
                 content["x-line"] = REQUEST_SCHEMAS[route.name]
-        made["requestBody"] = {"required": True, "content": {route.body: content}}
-    return made
+        spec["requestBody"] = {"required": True, "content": {route.body: content}}
+    return spec
 
 
 def _path_parameters(route: Route) -> list[dict[str, Any]]:
@@ -210,27 +212,27 @@ def _query_parameters(parameter: Parameter) -> Iterator[dict[str, Any]]:
 def _schema(parameter: Parameter) -> dict[str, Any]:
     match parameter.kind:
         case "integer":
-            made: dict[str, Any] = {"type": "integer", "format": "int64", "minimum": parameter.least}
+            schema: dict[str, Any] = {"type": "integer", "format": "int64", "minimum": parameter.least}
             if parameter.most != INTEGER_MAX:
-                made["maximum"] = parameter.most
+                schema["maximum"] = parameter.most
             if parameter.default is not None:
-                made["default"] = int(parameter.default)
-            return made
+                schema["default"] = int(parameter.default)
+            return schema
         case "boolean":
             return {"type": "boolean", "default": False}
         case "choice":
-            made = {"type": "string", "enum": list(parameter.choices)}
+            schema = {"type": "string", "enum": list(parameter.choices)}
         case "ttl":
-            made = {"type": "string", "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s|m|h|d)?$"}
+            schema = {"type": "string", "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s|m|h|d)?$"}
         case "lease":
-            made = {"type": "string", "pattern": "^[0-9A-Fa-f]{1,16}$"}
+            schema = {"type": "string", "pattern": "^[0-9A-Fa-f]{1,16}$"}
         case "seconds":
-            made = {"type": "string", "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s)?$"}
+            schema = {"type": "string", "pattern": r"^[0-9]+(\.[0-9]+)?(ms|s)?$"}
         case _:
-            made = {"type": "string"}
+            schema = {"type": "string"}
     if parameter.default is not None:
-        made["default"] = parameter.default
-    return made
+        schema["default"] = parameter.default
+    return schema
 
 
 def _header_parameter(name: str) -> dict[str, Any]:
@@ -244,10 +246,10 @@ def _header_parameter(name: str) -> dict[str, Any]:
 
 
 def _respond(route: Route, status: int, text: str) -> dict[str, Any]:
-    made: dict[str, Any] = {"description": text, "headers": _headers(headers_of(route, status))}
+    response: dict[str, Any] = {"description": text, "headers": _headers(headers_of(route, status))}
     if status not in (304, 307):
-        made["content"] = {kind: _content(route, kind) for kind in route.produces}
-    return made
+        response["content"] = {kind: _content(route, kind) for kind in route.produces}
+    return response
 
 
 def _content(route: Route, kind: str) -> dict[str, Any]:
@@ -263,22 +265,22 @@ def _content(route: Route, kind: str) -> dict[str, Any]:
 
 def headers_of(route: Route, status: int) -> tuple[str, ...]:
     """Returns the headers of a response that is not an error, other than the common ones."""
-    found = []
+    names = []
     if status in (202, 307):
-        found.append("Location")
+        names.append("Location")
     if status == 304 or (route.name in _TAGGED and status != 307):
-        found.append("ETag")
+        names.append("ETag")
     if CONSISTENCY in route.parameters:
-        found += ["Raftkv-Consistency", "Raftkv-Applied-Revision"]
+        names += ["Raftkv-Consistency", "Raftkv-Applied-Revision"]
     if "Idempotency-Key" in route.headers and status != 307:
-        found.append("Raftkv-Replayed")
+        names.append("Raftkv-Replayed")
     if route.name == "list_keys":
-        found.append("Raftkv-Next-Cursor")
+        names.append("Raftkv-Next-Cursor")
     if route.name == "get_key" and status != 304:
-        found += ["Accept-Ranges", "Repr-Digest", *(["Content-Range"] if status == 206 else [])]
+        names += ["Accept-Ranges", "Repr-Digest", *(["Content-Range"] if status == 206 else [])]
     if route.name in ("get_key", *_CONSOLE):
-        found += ["Content-Security-Policy", "X-Content-Type-Options"]
-    return tuple(found)
+        names += ["Content-Security-Policy", "X-Content-Type-Options"]
+    return tuple(names)
 
 
 _CONSOLE = ("console", "console_file")
@@ -321,14 +323,14 @@ def _problems(route: Route) -> dict[str, Any]:
 
 def _problem_headers(codes: list[str]) -> tuple[str, ...]:
     rows = [STATUS_BY_CODE[code] for code in codes]
-    found = ["Retry-After"] if any(row.retry_after_seconds is not None for row in rows) else []
-    found += ["WWW-Authenticate"] if "unauthenticated" in codes else []
-    found += ["Allow"] if "method_not_allowed" in codes else []
-    found += ["ETag"] if "precondition_failed" in codes else []
-    found += ["Content-Range"] if "range_not_satisfiable" in codes else []
+    names = ["Retry-After"] if any(row.retry_after_seconds is not None for row in rows) else []
+    names += ["WWW-Authenticate"] if "unauthenticated" in codes else []
+    names += ["Allow"] if "method_not_allowed" in codes else []
+    names += ["ETag"] if "precondition_failed" in codes else []
+    names += ["Content-Range"] if "range_not_satisfiable" in codes else []
     is_read = not {"key_not_found", "lease_not_found", "compacted", "range_not_satisfiable"}.isdisjoint(codes)
-    found += ["Raftkv-Consistency", "Raftkv-Applied-Revision"] if is_read else []
-    return tuple(found)
+    names += ["Raftkv-Consistency", "Raftkv-Applied-Revision"] if is_read else []
+    return tuple(names)
 
 
 def headers() -> dict[str, Any]:
@@ -368,6 +370,6 @@ def responses() -> dict[str, Any]:
 def schemas() -> dict[str, Any]:
     problem = COMPONENTS["Problem"]
     # A field that is None is omitted, never sent as null.
-    fields = {name: each.get("anyOf", [each])[0] for name, each in problem["properties"].items()}
+    fields = {name: field.get("anyOf", [field])[0] for name, field in problem["properties"].items()}
     fields["code"] = {**TEXT, "enum": sorted(STATUS_BY_CODE)}
     return {**COMPONENTS, "Problem": {**problem, "properties": fields}}

@@ -161,7 +161,7 @@ async def get_own_token(request: Request) -> Response:
     await no_body(request)
     caller = request.caller
     grants = described_grants(caller.grants)
-    grants += [each for each in described_ranges(caller.ranges.permissions) if each not in grants]
+    grants += [grant for grant in described_ranges(caller.ranges.permissions) if grant not in grants]
     return json_response(200, {**described(caller.token), "grants": grants})
 
 
@@ -177,7 +177,7 @@ async def revoke_token(request: Request) -> Response:
         if request.admission.guard is not None:
             request.caller.check_token(token)
         tokens = request.service.machine.tokens
-        if token.is_root and sum(each.is_root for each in tokens) == 1:
+        if token.is_root and sum(other.is_root for other in tokens) == 1:
             refused = refusal(TokenRefused("last_admin"))
             assert refused is not None
             raise refused
@@ -188,7 +188,7 @@ async def revoke_token(request: Request) -> Response:
     # These are unusable already. The caller's own token may be among them, so they are revoked last.
     derived = request.service.machine.tokens.made_from(name)
     await asyncio.gather(
-        *(request.service.write(RevokeToken(each.id), timeout_s=request.timeout_s) for each in derived),
+        *(request.service.write(RevokeToken(other.id), timeout_s=request.timeout_s) for other in derived),
         return_exceptions=True,
     )
     return json_response(200, schemas.TokenRevoked(revision=result.revision, revoked=name))

@@ -198,7 +198,7 @@ class WatchStream(asyncio.Protocol):
             self._write(batch.message)
         if self._paused:
             return None
-        caught_up = self._feed.is_whole(batch.position)
+        caught_up = self._feed.is_caught_up(batch.position)
         if last and caught_up:
             self._finish(b"")
             return None

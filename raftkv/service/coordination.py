@@ -43,15 +43,15 @@ def lock_prefix(name: bytes) -> bytes:
 def claims(machine: Machine, prefix: bytes) -> list[Claim]:
     """Returns the holder's claim, then the waiters' claims in order. Raises BadRequest if there are too many
     keys to scan, since the holder's may be among the rest."""
-    made = [Claim(token, record.item(key, found)) for token, key, found in claim_records(machine, prefix)]
-    return sorted(made, key=lambda each: each.token)
+    queue = [Claim(token, record.item(key, data)) for token, key, data in claim_records(machine, prefix)]
+    return sorted(queue, key=lambda each: each.token)
 
 
 def claim_of(machine: Machine, prefix: bytes, token: int | None = None) -> Claim | None:
     """Returns the claim with `token`, or the holder's by default. It costs a seventh of `claims`."""
-    made = claim_records(machine, prefix)
-    found = min((each for each in made if token in (None, each[0])), default=None)
-    return None if found is None else Claim(found[0], record.item(*found[1:]))
+    queue = claim_records(machine, prefix)
+    oldest = min((claim for claim in queue if token in (None, claim[0])), default=None)
+    return None if oldest is None else Claim(oldest[0], record.item(*oldest[1:]))
 
 
 def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Record]]:
@@ -64,23 +64,23 @@ def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Recor
             "keys below it"
         )
     pairs = zip(page.keys, page.records, strict=True)
-    return [(record.revisions(found)[0], key, found) for key, found in pairs if record.lease(found)]
+    return [(record.revisions(data)[0], key, data) for key, data in pairs if record.lease(data)]
 
 
 async def was_released(machine: Machine, prefix: bytes, token: int) -> bool:
     """Returns whether the history shows that the claim was released, rather than ending with its lease."""
     history = machine.history
-    made: Key | None = None
+    claim_key: Key | None = None
     for number, segment in enumerate(history.after(token - 1) if token > history.floor else (), 1):
         if number % STEPS_AT_ONCE == 0:
             await asyncio.sleep(0)
-        if made is not None and not segment.may_have(made, made + b"\0"):
+        if claim_key is not None and not segment.may_have(claim_key, claim_key + b"\0"):
             continue
         for revision, key, new in zip(segment.revisions, segment.keys, segment.news, strict=True):
             if revision == token and key.startswith(prefix) and not is_gone(new) and record.lease(new):
-                made = key
-            elif key == made and is_gone(new):
+                claim_key = key
+            elif key == claim_key and is_gone(new):
                 return new == DELETED
-        if made is None:
+        if claim_key is None:
             return False
     return False

@@ -23,7 +23,7 @@ from raftkv.values.resolver import BATCH_BYTES, cold_references, filled_change
 Range = tuple[Key, Key | None]  # start <= key < end; None: no end
 Revision = tuple[int, list[bytes]]  # a revision, and its changes as `Form.encode` returned them
 
-PIECE_BYTES: Final = 16 << 10  # a piece ends with the revision that reaches this size
+PIECE_BYTES: Final = 16 << 10  # a batch ends with the revision that reaches this size
 PIECES_KEPT: Final = 16  # by a feed with several watchers, which are mostly at the same position
 REVISION_BYTES_MAX: Final = 64 << 20  # with cold values, a revision could otherwise exceed the node's memory
 # The unit of work is one write to a socket: about 10 µs, or 30 on a busy machine.
@@ -48,14 +48,14 @@ class Form(Protocol):
         """Assembles the message for one or more whole revisions."""
 
 
-class Piece(NamedTuple):
+class EventBatch(NamedTuple):
     """All changes after the requested position, up to `position`. A revision is never split."""
 
     position: int
     message: bytes
 
 
-Steps = Generator[list[Reference] | None, None, Piece]  # see `Feed._build`
+Steps = Generator[list[Reference] | None, None, EventBatch]  # see `Feed._build`
 
 
 class Watcher(Protocol):
@@ -64,7 +64,7 @@ class Watcher(Protocol):
     position: int
 
     def take(self, *, last: bool) -> bool | None:
-        """Takes one piece from the feed. Returns True if there may be more, False if the watcher has caught
+        """Takes one batch from the feed. Returns True if there may be more, False if the watcher has caught
         up, and None if it has ended or its client is not reading. With `last`, the watcher must end once it
         has caught up."""
 
@@ -90,24 +90,24 @@ class Feed:
         self.blocked: dict[int, dict[Watcher, None]] = {}
         self.work = 0.0  # spent on encoding and sending, since the start
         self._machine = machine
-        self._pieces: dict[int, Piece] = {}
+        self._batches: dict[int, EventBatch] = {}
         self._unfinished: dict[int, Steps] = {}
-        self._fetched: dict[int, Values] = {}  # for the unfinished piece at a position
+        self._fetched: dict[int, Values] = {}  # for the unfinished batch at a position
         self._read_ahead: Values = {}  # the values that were fetched last
 
-    def after(self, position: int) -> Piece:
-        """Returns the next piece. Raises Compacted if the history no longer has it, or ValueNotInline.
+    def after(self, position: int) -> EventBatch:
+        """Returns the next batch. Raises Compacted if the history no longer has it, or ValueNotInline.
 
-        One call does a bounded amount of work. If a revision needs more, or needs cold values, the piece is
+        One call does a bounded amount of work. If a revision needs more, or needs cold values, the batch is
         empty and stays at `position`, and a later call continues."""
         if position in self.needs:
-            return Piece(position, b"")
-        piece = self._pieces.get(position) or self._continue(position)
-        self.work += len(piece.message) // BYTES_SENT_PER_WORK_UNIT
-        return piece
+            return EventBatch(position, b"")
+        batch = self._batches.get(position) or self._continue(position)
+        self.work += len(batch.message) // BYTES_SENT_PER_WORK_UNIT
+        return batch
 
-    def is_whole(self, position: int) -> bool:
-        """Whether no change follows that position. Check after taking a piece, which may have been encoded
+    def is_caught_up(self, position: int) -> bool:
+        """Whether no change follows that position. Check after taking a batch, which may have been encoded
         for another watcher some revisions ago."""
         return position >= self._machine().revision
 
@@ -122,8 +122,8 @@ class Feed:
         return False
 
     def forget(self) -> None:
-        """Drops the cached pieces. Call it when no watcher has anything to take."""
-        self._pieces.clear()
+        """Drops the cached batches. Call it when no watcher has anything to take."""
+        self._batches.clear()
         self._unfinished = {position: self._unfinished[position] for position in self.needs}
         self._fetched.clear()
         self._read_ahead = {}
@@ -136,22 +136,22 @@ class Feed:
         else:
             self._fetched[position] = self._read_ahead = values
 
-    def _continue(self, position: int) -> Piece:
+    def _continue(self, position: int) -> EventBatch:
         steps = self._unfinished.pop(position, None) or self._build(position)
         try:
             needs = next(steps)
         except StopIteration as finished:
-            piece: Piece = finished.value
+            batch: EventBatch = finished.value
         else:
             self._unfinished[position] = steps
             if needs is not None:
                 self.needs[position] = needs
-            return Piece(position, b"")
-        if self.watchers > 1 and piece.position > position:  # a cached empty piece would hide later changes
-            if len(self._pieces) >= PIECES_KEPT:
-                self._pieces.clear()
-            self._pieces[position] = piece
-        return piece
+            return EventBatch(position, b"")
+        if self.watchers > 1 and batch.position > position:  # a cached empty batch would hide later changes
+            if len(self._batches) >= PIECES_KEPT:
+                self._batches.clear()
+            self._batches[position] = batch
+        return batch
 
     def _build(self, position: int) -> Steps:
         """Yields None where a step's work is used up in the middle of a revision, and references where it
@@ -167,22 +167,22 @@ class Feed:
         for segment in segments:
             if self.work >= work_max or overdue:
                 if segment.revisions[0] != scanned:
-                    return self._piece(scanned, revisions)
+                    return self._make_batch(scanned, revisions)
                 if self.work >= work_max:
                     yield None
                     overdue, work_max = True, self.work + STEP_WORK
             for revision, group in groupby(self._matching(segment), lambda change: change.revision):
                 continues = bool(revisions) and revisions[-1][0] == revision
                 if size >= PIECE_BYTES and not continues:
-                    return self._piece(revisions[-1][0], revisions)
+                    return self._make_batch(revisions[-1][0], revisions)
                 changes = list(group)
                 if machine.objects.count and (cold := self._cold(changes)):
-                    _check_size(revision, size + sum(each.length for each in cold))
+                    _check_size(revision, size + sum(entry.length for entry in cold))
                     values = self._read_ahead
-                    if any(each.digest not in values for each in cold):
+                    if any(entry.digest not in values for entry in cold):
                         yield cold + self._cold_after(segment, revision)
                         values = self._fetched.pop(position)
-                    changes = [filled_change(each, values) for each in changes]
+                    changes = [filled_change(entry, values) for entry in changes]
                 part = self._encode(changes)
                 size += len(part)
                 if part and continues:
@@ -190,22 +190,23 @@ class Feed:
                 elif part:
                     revisions.append((revision, [part]))
             scanned = segment.revisions[-1]
-        return self._piece(max(newest, position), revisions)
+        return self._make_batch(max(newest, position), revisions)
 
     def _cold(self, changes: Iterable[Change]) -> list[Reference]:
-        return cold_references([each for change in changes for each in self.form.records(change)])
+        return cold_references([data for change in changes for data in self.form.records(change)])
 
     def _cold_after(self, segment: Segment, revision: int) -> list[Reference]:
-        """Returns what the next pieces need, so that a watcher does not wait for the store at each change."""
+        """Returns what the next batches need, so that a watcher does not wait for the store at each
+        change."""
         cold = self._cold(change for change in self._matching(segment) if change.revision > revision)
-        return cold[: bisect_right(list(accumulate(each.length for each in cold)), BATCH_BYTES)]
+        return cold[: bisect_right(list(accumulate(reference.length for reference in cold)), BATCH_BYTES)]
 
     def _encode(self, changes: Sequence[Change]) -> bytes:
         self.work += len(changes) / CHANGES_ENCODED_PER_WORK_UNIT
         return self.form.encode(changes)
 
-    def _piece(self, position: int, revisions: Sequence[Revision]) -> Piece:
-        return Piece(position, self.form.changes(revisions) if revisions else b"")
+    def _make_batch(self, position: int, revisions: Sequence[Revision]) -> EventBatch:
+        return EventBatch(position, self.form.changes(revisions) if revisions else b"")
 
     def _matching(self, segment: Segment) -> Iterator[Change]:
         if not any(segment.may_have(start, end) for start, end in self.ranges):
@@ -241,14 +242,14 @@ class FeedIndex:
         self._lengths: dict[int, int] = {}  # the lengths of those prefixes, ascending, with their counts
 
     def add(self, feed: Feed) -> None:
-        for prefix in {beginning(*each) for each in feed.ranges}:
+        for prefix in {beginning(*bounds) for bounds in feed.ranges}:
             if prefix not in self._feeds:
                 self._lengths[len(prefix)] = self._lengths.get(len(prefix), 0) + 1
                 self._lengths = dict(sorted(self._lengths.items()))
             self._feeds.setdefault(prefix, {})[feed] = None
 
     def remove(self, feed: Feed) -> None:
-        for prefix in {beginning(*each) for each in feed.ranges}:
+        for prefix in {beginning(*bounds) for bounds in feed.ranges}:
             feeds = self._feeds[prefix]
             del feeds[feed]
             if not feeds:

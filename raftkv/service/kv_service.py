@@ -179,7 +179,7 @@ class KVService:
             if (
                 isinstance(outcome, RaftkvError)
                 or not self.machine.objects.count
-                or not any(has_cold_value(each.result) for each in outcome)
+                or not any(has_cold_value(entry.result) for entry in outcome)
             ):
                 done(start, count, outcome)
                 return
@@ -194,9 +194,11 @@ class KVService:
     async def _with_needed_values(self, command: Command, timeout_s: float) -> Command:
         """Attaches the cold values that a read compares or sorts by in the current state."""
         values: Values = {}
-        while missing := [each for each in command.needs(self.machine) if each.digest not in values]:
-            size_bytes = sum(map(len, values.values())) + sum(each.length for each in missing)
-            if size_bytes > SORT_BYTES_MAX or any(each.large for each in missing):
+        while missing := [
+            reference for reference in command.needs(self.machine) if reference.digest not in values
+        ]:
+            size_bytes = sum(map(len, values.values())) + sum(reference.length for reference in missing)
+            if size_bytes > SORT_BYTES_MAX or any(reference.large for reference in missing):
                 raise ValueNotInline(
                     f"the transaction orders or sorts by a large value, or by more than {SORT_BYTES_MAX:,} "
                     "bytes of values in the store; use a smaller range, or compare for equality"
@@ -208,12 +210,12 @@ class KVService:
         """Returns the key's record as it is when this returns, with its value if that is cold.
 
         Raises StoreUnavailable or ValueLost."""
-        found = self.machine.lookup(key)
-        while found is not None and (cold := cold_references((found,))):
+        stored = self.machine.lookup(key)
+        while stored is not None and (cold := cold_references((stored,))):
             values = await self.resolver.fetch(cold, timeout_s)
-            found = self.machine.lookup(key)
-            found = found and filled(found, values)
-        return found
+            stored = self.machine.lookup(key)
+            stored = stored and filled(stored, values)
+        return stored
 
     def make_history_last(self) -> None:
         """Asks the cluster, in the background, to keep its history as long as etcd's clients expect."""
@@ -234,14 +236,14 @@ class KVService:
 
     def has_long_value(self, key: Key) -> bool:
         """Whether the value is so large that a read has to wait for its turn."""
-        found = self.machine.lookup(key)
-        return found is not None and len(found) + cold_bytes(found) > LONG_BYTES
+        stored = self.machine.lookup(key)
+        return stored is not None and len(stored) + cold_bytes(stored) > LONG_BYTES
 
     def lease_left_ms(self, lease: int) -> int | None:
         """Returns the lease's remaining time, or None if this node can't tell. Only the leader knows which
         leases were renewed, but a single key's own lease is rarely renewed, so any node reports those."""
-        found = self.machine.leases.get(lease)
-        if found is None or not (found.own or self.leads):
+        entry = self.machine.leases.get(lease)
+        if entry is None or not (entry.own or self.leads):
             return None
         return self.consensus.lease_left_ms(lease)
 
@@ -258,7 +260,7 @@ class KVService:
         if not dry_run:
             after = await self.consensus.change_membership(change, timeout_s=timeout_s)
         return Changed(
-            *(quorum_of(each.voters, each.learners, reachable) for each in (before, after)),
+            *(quorum_of(membership.voters, membership.learners, reachable) for membership in (before, after)),
         )
 
     async def transfer_leadership(self, to: str | None) -> Leadership:

@@ -210,10 +210,10 @@ class _Waiter:
             if old is None or replaces:
                 written = await self._write(LeasedPut(*put, absent, lease=request.lease))
                 result = None if replaces else written
-        found = self._service.machine.leases.get(request.lease)
-        if found is None:
+        lease = self._service.machine.leases.get(request.lease)
+        if lease is None:
             raise self._lease_ended()
-        self._renewed(began if self._id else -math.inf, found.ttl_ms)  # only `ClaimLock` renews
+        self._renewed(began if self._id else -math.inf, lease.ttl_ms)  # only `ClaimLock` renews
         return result.revision if isinstance(result, Written) else revision
 
     async def _write(self, command: Command) -> Result:
@@ -237,16 +237,16 @@ class _Waiter:
     # --- waiting -----------------------------------------------------------------------------------
 
     def _own_record(self) -> Record:
-        found = self._service.machine.lookup(self._request.key)
-        if found is None or self._token not in (0, record.revisions(found)[0]):
+        stored = self._service.machine.lookup(self._request.key)
+        if stored is None or self._token not in (0, record.revisions(stored)[0]):
             raise self._lease_ended()
-        return found
+        return stored
 
     def _predecessor(self, previous: Key | None) -> Key | None:
         """Returns the claim just ahead of ours. Reads the whole queue only if the `previous` one has gone."""
         machine = self._service.machine
-        found = None if previous is None else machine.lookup(previous)
-        if found is not None and record.lease(found) and record.revisions(found)[0] < self._token:
+        stored = None if previous is None else machine.lookup(previous)
+        if stored is not None and record.lease(stored) and record.revisions(stored)[0] < self._token:
             return previous
         earlier = [claim for claim in claim_records(machine, self._request.prefix) if claim[0] < self._token]
         return max(earlier)[1] if earlier else None
@@ -316,8 +316,8 @@ class _Waiter:
 
     async def _lock_held(self) -> LockHeld:
         queue = claim_records(self._service.machine, self._request.prefix)
-        token, key, found = min(queue)
-        holder = record.item(key, found)
+        token, key, stored = min(queue)
+        holder = record.item(key, stored)
         with suppress(StoreUnavailable, ValueLost):  # locks work without the store; the holder is only a hint
             holder = await self._service.resolver.items(holder, HOLDER_FETCH_S)
         return LockHeld(

@@ -63,7 +63,7 @@ class Selection:
             return sizes
         records = self.records[part]
         if self.has_references:
-            sizes = map(add, sizes, (record.cold_bytes(each) if each else 0 for each in records))
+            sizes = map(add, sizes, (record.cold_bytes(data) if data else 0 for data in records))
         return map(add, sizes, map(len, records))
 
     async def resolved(self, resolver: Resolver, timeout_s: float) -> Selection:
@@ -165,7 +165,8 @@ async def read_transaction(machine: Machine, command: Command) -> Applied:
     copy.open_history.set_level(machine.level, 0)
     with ExitStack() as stack:
         views = [
-            stack.enter_context(closing(machine.view(*each))) for each in _merged(_operation_ranges(command))
+            stack.enter_context(closing(machine.view(*bounds)))
+            for bounds in _merged(_operation_ranges(command))
         ]
         for view in views:
             while not view.is_over:
@@ -186,11 +187,11 @@ def _operation_ranges(operation: Operation) -> Iterator[Range]:
             yield lock, prefix_end(lock)
             yield from _operation_ranges(command)
         case Transaction(compare=compares, success=success, failure=failure):
-            yield from ((each.key, each.key + b"\0") for each in compares)
+            yield from ((entry.key, entry.key + b"\0") for entry in compares)
             if isinstance(operation, RangeTransaction):
-                yield from ((each.start, each.end) for each in operation.ranges)
-            for each in (*success, *failure):
-                yield from _operation_ranges(each)
+                yield from ((entry.start, entry.end) for entry in operation.ranges)
+            for entry in (*success, *failure):
+                yield from _operation_ranges(entry)
         case _:
             raise AssertionError(f"{operation} is not a read")
 
@@ -221,10 +222,10 @@ async def _filter_and_sort(query: GetRange, selection: Selection, rank: Rank) ->
     ):
         by_key = msgspec.structs.replace(query, order="key", descending=False)
         unsorted = await run(partial(by_key.matching, rows))
-        ranks = await rank([each for _, each in unsorted])
+        ranks = await rank([data for _, data in unsorted])
         order = await run(partial(sorted, range(len(ranks)), key=ranks.__getitem__, reverse=query.descending))
         pairs = [unsorted[at] for at in order[: query.limit]]
     else:
         pairs = (await run(partial(query.matching, rows)))[: query.limit]
-    keys, records = await run(lambda: ([key for key, _ in pairs], [each for _, each in pairs]))
+    keys, records = await run(lambda: ([key for key, _ in pairs], [data for _, data in pairs]))
     return replace(selection, keys=keys, records=records)

@@ -161,13 +161,13 @@ class Watches:
         self._gaps = history.gaps
 
     def _wake_changed(self, history: History, before: int) -> None:
-        found = history.for_watchers(before)
-        if found is None or history.gaps != self._gaps:
+        retained = history.for_watchers(before)
+        if retained is None or history.gaps != self._gaps:
             # After a snapshot or a restore, each watcher has to check that its position still exists.
             for feed in self._feeds.values():
                 self._wake(feed, before)
             return
-        segments = list(found)
+        segments = list(retained)
         if sum(len(segment.keys) for segment in segments) > LOOKUPS_MAX:
             # Sorting is cheap, because the keys of a large delete are in order already.
             keys = sorted(chain.from_iterable(segment.keys for segment in segments))
@@ -229,7 +229,7 @@ class Watches:
                 f"this node has not been in step with a leader for {STALE_S} s and may be missing changes; "
                 "resume the watch on another node"
             )
-            for watcher in [each for feed in self._feeds.values() for each in feed.waiting]:
+            for watcher in [parked for feed in self._feeds.values() for parked in feed.waiting]:
                 watcher.fail(stale)
 
     # --- turns -------------------------------------------------------------------------------------
@@ -334,7 +334,7 @@ class _Waiter:
             self.fail(error)
             return None
         self.position = batch.position
-        caught_up = self.feed.is_whole(batch.position)
+        caught_up = self.feed.is_caught_up(batch.position)
         if batch.message or (last and caught_up):
             self.changed.set_result(bool(batch.message))
             return None

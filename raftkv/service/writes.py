@@ -127,7 +127,7 @@ class Writes:
         Draining, NoRoom, BadRequest (not applied), or InFlight (unknown)."""
         if origin is None and self._consensus.machine.objects.mode != "off":
             if not pipelined and any(map(may_need_values, commands)):  # Such a command completes alone.
-                commands = list(takewhile(lambda each: not may_need_values(each), commands)) or commands[:1]
+                commands = list(takewhile(lambda item: not may_need_values(item), commands)) or commands[:1]
                 size_bytes = sum(command.size_bytes for command in commands)
                 if may_need_values(commands[0]):
                     submit = partial(self._retry_write, owner, forward)

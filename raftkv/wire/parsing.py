@@ -62,9 +62,9 @@ def decoded(raw: bytes, what: str, *, form: bool = False) -> bytes:
     if b"%" in raw:
         bad = _BAD_PERCENT.search(raw)
         if bad is not None:
-            found = raw[bad.start() : bad.start() + 3]
+            escape = raw[bad.start() : bad.start() + 3]
             raise BadRequest(
-                f"{what}: bad percent-encoding {quoted(found)} at byte {bad.start()}; expected % and two "
+                f"{what}: bad percent-encoding {quoted(escape)} at byte {bad.start()}; expected % and two "
                 "hexadecimal digits (a percent sign itself is %25)"
             )
         raw = unquote_to_bytes(raw)
@@ -143,18 +143,18 @@ def parse_query(query: bytes | None, allowed: Mapping[str, Parameter], limits: L
         if not pair:
             continue
         raw_name, equals, raw_value = pair.partition(b"=")
-        said = decoded(raw_name, "query parameter name", form=True).decode()
-        name = IN_BASE64.get(said, said)
+        field = decoded(raw_name, "query parameter name", form=True).decode()
+        name = IN_BASE64.get(field, field)
         parameter = allowed.get(name)
         if parameter is None:
             names = ", ".join(sorted(allowed)) or "none"
-            raise BadRequest(f"query parameter {quoted(said)}: unknown parameter; allowed: {names}")
+            raise BadRequest(f"query parameter {quoted(field)}: unknown parameter; allowed: {names}")
         if name in values and not parameter.repeated:
             raise BadRequest(f"query parameter {name}: given more than once")
         # Base64 has plus signs, and no spaces.
-        value = decoded(raw_value, f"query parameter {said}", form=said == name) if equals else None
-        if value is not None and said != name:
-            value = decode_base64(value.decode(), f"query parameter {said}")
+        value = decoded(raw_value, f"query parameter {field}", form=field == name) if equals else None
+        if value is not None and field != name:
+            value = decode_base64(value.decode(), f"query parameter {field}")
         parsed = _parse_parameter(parameter, value, limits)
         values[name] = (*values.get(name, ()), parsed) if parameter.repeated else parsed
     return values
@@ -172,7 +172,7 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
         return check_key(value, what, limits) if value else b""
     text = value.decode()
     if parameter.kind == "ttl":
-        return ttl_ms_of(text, what)
+        return parse_ttl_ms(text, what)
     if parameter.kind == "lease":
         return lease_of(text, what)
     parsed: Any = None
@@ -194,7 +194,7 @@ def _parse_parameter(parameter: Parameter, value: bytes | None, limits: Limits) 
     return parsed
 
 
-def timeout_of(query: bytes | None, limits: Limits) -> float:
+def parse_timeout(query: bytes | None, limits: Limits) -> float:
     """Returns the request's timeout in seconds. Safe to call before the request is validated."""
     for pair in query.split(b"&") if query else ():
         name, _, text = pair.partition(b"=")
@@ -251,7 +251,7 @@ def _written(time: str | float) -> str:
     return f"{time:f}" if isinstance(time, float) else str(time)
 
 
-def ttl_ms_of(ttl: str | float, what: str) -> int:
+def parse_ttl_ms(ttl: str | float, what: str) -> int:
     """Parses a TTL, given in seconds or with a unit, into milliseconds."""
     match = _TTL.fullmatch(_written(ttl))
     ttl_ms = round(float(match[1]) * _TTL_UNITS[match[2]]) if match else 0
@@ -262,13 +262,13 @@ def ttl_ms_of(ttl: str | float, what: str) -> int:
     return ttl_ms
 
 
-def wait_s_of(wait: str | float, what: str, limits: Limits) -> float:
+def parse_wait_s(wait: str | float, what: str, limits: Limits) -> float:
     """Parses the longest time to wait into seconds. Zero means not to wait."""
     most = limits.timeout_seconds_max
     seconds = _to_seconds(_written(wait))
     if not 0 <= seconds <= most:
-        said = quoted(str(wait))
-        raise BadRequest(f"{what}: must be a duration from 0 to {most}s, such as 30s, not {said}")
+        text = quoted(str(wait))
+        raise BadRequest(f"{what}: must be a duration from 0 to {most}s, such as 30s, not {text}")
     return seconds
 
 
@@ -317,7 +317,7 @@ LIST_HEADERS = {"Accept", "Accept-Encoding", *TRACE_HEADERS, *RANGE_HEADERS}
 
 def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
     """Returns the headers that the service reads, under their canonical names."""
-    found: dict[str, str] = {}
+    headers: dict[str, str] = {}
     for raw_name, raw_value in raw:
         name = HEADERS.get(raw_name.lower())
         if name is None:
@@ -328,13 +328,13 @@ def collect_headers(raw: Iterable[tuple[bytes, bytes]]) -> dict[str, str]:
             value = "its value" if name == "Authorization" else quoted(raw_value)
             raise BadRequest(f"header {name}: must be printable ASCII, not {value}")
         value = raw_value.decode("ascii", "replace").strip()
-        if name not in found:
-            found[name] = value
+        if name not in headers:
+            headers[name] = value
         elif name in LIST_HEADERS:
-            found[name] += ", " + value
+            headers[name] += ", " + value
         else:
             raise BadRequest(f"header {name}: given more than once")
-    return found
+    return headers
 
 
 _REQUEST_ID = re.compile(r"[\x21-\x7e]{1,128}")
@@ -348,7 +348,7 @@ def usable_request_id(headers: Mapping[str, str]) -> str | None:
     return value if value is not None and _REQUEST_ID.fullmatch(value) else None
 
 
-def request_id_of(headers: Mapping[str, str]) -> str | None:
+def parse_request_id(headers: Mapping[str, str]) -> str | None:
     """Returns the client's request ID, if any. Raises BadRequest if it is invalid."""
     value = headers.get("Request-Id")
     if value is None or _REQUEST_ID.fullmatch(value):
@@ -358,7 +358,7 @@ def request_id_of(headers: Mapping[str, str]) -> str | None:
     )
 
 
-def idempotency_key_of(headers: Mapping[str, str]) -> bytes | None:
+def parse_idempotency_key(headers: Mapping[str, str]) -> bytes | None:
     value = headers.get("Idempotency-Key")
     return None if value is None else check_idempotency_key(value, "header Idempotency-Key")
 

@@ -27,11 +27,11 @@ from raftkv.wire.parsing import (
     WriteConditions,
     check_expect,
     collect_headers,
-    idempotency_key_of,
     over_limit,
+    parse_idempotency_key,
+    parse_request_id,
     quoted,
     read_conditions,
-    request_id_of,
     route_of,
     split_target,
     stored_content_type,
@@ -114,7 +114,7 @@ class Head:
         self.content_type: str | None = or_none(
             lambda: stored_content_type(headers.get("Content-Type"), "header Content-Type", limits)
         )
-        self.idempotency_key = or_none(lambda: idempotency_key_of(headers))
+        self.idempotency_key = or_none(lambda: parse_idempotency_key(headers))
         self.plain = (
             refusal is None
             and ending is PERSISTENT
@@ -206,7 +206,7 @@ def read_headers(lines: bytes, limits: Limits, *, old_version: bool) -> Head:
         headers = collect_headers(pairs)
         if old_version:
             headers.pop("Expect", None)  # HTTP/1.0 has no 100 Continue (RFC 9110 §10.1.1)
-        request_id_of(headers)
+        parse_request_id(headers)
         check_expect(headers)
         route_of(headers, "local")
     except RaftkvError as error:

@@ -144,7 +144,7 @@ class Link:
         """The writes must have consecutive numbers."""
         for (timeout_s, caller, forward), matching in groupby(writes, _same_terms):
             group = list(matching)
-            commands = [each[3] for each in group]
+            commands = [entry[3] for entry in group]
             self._service.writes.write_all(
                 commands,
                 self._service.resolving(partial(self._written_together, group[0][0]), timeout_s),
@@ -153,9 +153,9 @@ class Link:
                 owner=caller,
                 forward=forward,
             )
-        for (timeout_s, staleness_ms, stale), others in groupby(reads, _same_freshness):
+        for (timeout_s, staleness_ms, stale), same in groupby(reads, _same_freshness):
             freshness = Freshness("stale" if stale else "linearizable", None, staleness_ms)
-            self._read(list(others), freshness, timeout_s)
+            self._read(list(same), freshness, timeout_s)
 
     # --- writes ------------------------------------------------------------------------------------
 
@@ -187,8 +187,8 @@ class Link:
                 self._reached += reads
                 self._flush_soon()
             else:
-                for each in reads:
-                    self._fail(each[0], error)
+                for read in reads:
+                    self._fail(read[0], error)
 
         try:
             self._service.read_barrier_soon(freshness, done, timeout_s=timeout_s, count=len(reads))
@@ -198,7 +198,7 @@ class Link:
     def _read_records(self) -> list[tuple[int, bytes | None]]:
         """Looks up as many keys as fit in one message, at the revision that the message reports."""
         lookup = self._service.machine.lookup
-        found: list[tuple[int, bytes | None]] = []
+        records: list[tuple[int, bytes | None]] = []
         size = count = 0
         for number, timeout_s, caller, key, _, _, any_size in self._reached:
             count += 1
@@ -216,16 +216,16 @@ class Link:
                     self._wait_for_turn(caller, (monotonic() + timeout_s, number, key))
                     continue
                 size += len(record)
-            found.append((number, record))
+            records.append((number, record))
             if size > FOUND_BYTES_MAX:
                 break
         del self._reached[:count]
-        return found
+        return records
 
-    def _lease_times(self, found: list[tuple[int, bytes | None]]) -> list[tuple[int, int]]:
+    def _lease_times(self, records: list[tuple[int, bytes | None]]) -> list[tuple[int, int]]:
         """Returns the remaining lease times for `Responses.left`."""
-        leases = [(number, lease(record)) for number, record in found if record]
-        lease_times = [(number, self._service.lease_left_ms(each)) for number, each in leases if each]
+        leases = [(number, lease(record)) for number, record in records if record]
+        lease_times = [(number, self._service.lease_left_ms(future)) for number, future in leases if future]
         return [(number, remaining_ms) for number, remaining_ms in lease_times if remaining_ms is not None]
 
     def _wait_for_turn(self, caller: str, read: tuple[float, int, bytes]) -> None:
@@ -276,8 +276,8 @@ class Link:
             self._fail(number, InternalError("the read hit a bug; the node's log has the details"))
 
     def _send_record(self, number: int, record: bytes | None) -> None:
-        found = [(number, record)]
-        self.send(Responses(self._service.machine.revision, [], [], [], found, self._lease_times(found)))
+        records = [(number, record)]
+        self.send(Responses(self._service.machine.revision, [], [], [], records, self._lease_times(records)))
         self._flush()
 
     # --- watches -----------------------------------------------------------------------------------
@@ -369,11 +369,11 @@ class Link:
             return
         self.send_state()
         if self._written or self._results or self._failed or self._reached:
-            found = self._read_records() if self._reached and not self._paused else []
+            records = self._read_records() if self._reached and not self._paused else []
             revision = self._service.machine.revision
-            lease_times = self._lease_times(found)
+            lease_times = self._lease_times(records)
             self._out.append(
-                Responses(revision, self._written, self._results, self._failed, found, lease_times)
+                Responses(revision, self._written, self._results, self._failed, records, lease_times)
             )
             self._written, self._results, self._failed = [], [], []
         out, self._out = self._out, []
@@ -423,5 +423,5 @@ class Link:
         self._state_timer.cancel()
         self._following.close()
         self._server.connections.discard(self)
-        for waiting in [each for each in self._counts.values() if not each.done()]:
+        for waiting in [future for future in self._counts.values() if not future.done()]:
             waiting.set_exception(ConnectionResetError("the worker is gone"))

@@ -74,7 +74,7 @@ class WorkerWatcher:
             self.fail(InternalError("internal error; see this node's log"))
             return None
         self.position = batch.position
-        caught_up = self.feed.is_whole(batch.position)
+        caught_up = self.feed.is_caught_up(batch.position)
         if batch.message or (last and caught_up):
             self._end(WatchEvents(self._number, batch.position, batch.message, last and caught_up))
             return None

@@ -82,7 +82,7 @@ class Frames:
                 return []
             data = bytes(buffer)
             buffer.clear()
-        found: list[tuple[int, bytes]] = []
+        frames: list[tuple[int, bytes]] = []
         at, self._needed_bytes = 0, _HEAD.size
         while len(data) - at >= _HEAD.size:
             length, kind = _HEAD.unpack_from(data, at)
@@ -90,10 +90,10 @@ class Frames:
             if end > len(data):
                 self._needed_bytes = end - at
                 break
-            found.append((kind, data[at + _HEAD.size : end]))
+            frames.append((kind, data[at + _HEAD.size : end]))
             at = end
         buffer += data[at:]
-        return found
+        return frames
 
 
 # --- messages ----------------------------------------------------------------------------------------------
@@ -286,17 +286,17 @@ def result_of(kind: str, data: bytes) -> Result:
     """The inverse of `encode_result`."""
     if kind == TransactionDone.__name__:
         return decode_outcome(data)
-    found: Result = msgspec.msgpack.decode(data, type=_kinds(Result)[kind])
-    return found
+    result: Result = msgspec.msgpack.decode(data, type=_kinds(Result)[kind])
+    return result
 
 
 def _kinds(base: type[Any]) -> dict[str, type[Any]]:
     """Returns `base` and all of its subclasses, by name."""
-    found = {base.__name__: base}
+    kinds = {base.__name__: base}
     derived: list[type[Any]] = base.__subclasses__()
     for subclass in derived:
-        found |= _kinds(subclass)
-    return found
+        kinds |= _kinds(subclass)
+    return kinds
 
 
 encode = msgspec.msgpack.Encoder().encode

@@ -89,8 +89,8 @@ class Workers:
             next_s = loop.time() + RESTART_S
             if _installed() not in (RELEASE, None):
                 log.error("worker_of_other_release number=%d release=%s", number, _installed())
-                for each in self._sockets[number]:
-                    each.close()  # the kernel gives its connections to the others
+                for listener in self._sockets[number]:
+                    listener.close()  # the kernel gives its connections to the others
                 return
             try:
                 await self._run(number)
@@ -102,7 +102,7 @@ class Workers:
 
     async def _run(self, number: int) -> None:
         """Runs one worker process until it exits."""
-        files = [each.fileno() for each in self._sockets[number]]
+        files = [listener.fileno() for listener in self._sockets[number]]
         process = await asyncio.create_subprocess_exec(
             *(
                 sys.executable,
@@ -138,9 +138,9 @@ class Workers:
     def hang_up(self) -> None:
         """Sends SIGHUP so that the workers reload their files. A worker that is still starting is skipped: it
         will read them anyway, and the signal would kill it."""
-        for each in self._links.processes.values():
+        for worker in self._links.processes.values():
             with contextlib.suppress(KeyError, ProcessLookupError):  # it has just exited
-                self._processes[each].send_signal(signal.SIGHUP)
+                self._processes[worker].send_signal(signal.SIGHUP)
 
     async def close(self) -> None:
         """Returns once all workers have exited."""
@@ -148,8 +148,8 @@ class Workers:
         if self._liveness_task is not None:
             self._liveness_task.cancel()
         for sockets in self._sockets:
-            for each in sockets:
-                each.close()
+            for listener in sockets:
+                listener.close()
         if self._tasks:
             await asyncio.wait(self._tasks, timeout=END_S)
             for process in self._processes.values():
@@ -163,27 +163,27 @@ def listening_sockets(host: str, port: int, count: int) -> list[list[socket.sock
     addresses = socket.getaddrinfo(
         both_families(host), port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )
-    addresses = [each for each in addresses if _knows(each[0])] or addresses
-    made: list[list[socket.socket]] = [[] for _ in range(count)]
+    addresses = [listener for listener in addresses if _knows(listener[0])] or addresses
+    by_worker: list[list[socket.socket]] = [[] for _ in range(count)]
     with contextlib.ExitStack() as stack:
         for family, _, _, _, address in dict.fromkeys(addresses):
-            for sockets in made:
-                each = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
-                each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+            for sockets in by_worker:
+                listener = stack.enter_context(socket.socket(family, socket.SOCK_STREAM))
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
                 if family == socket.AF_INET6:
-                    each.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
-                if sockets is not made[0]:
-                    each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-                each.bind((address[0], port, *address[2:]))
+                    listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
+                if sockets is not by_worker[0]:
+                    listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                listener.bind((address[0], port, *address[2:]))
                 # Only after the first one is bound: otherwise a second node could take the same port.
-                each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
-                port = each.getsockname()[1]
-                sockets.append(each)
-        for each in [each for sockets in made for each in sockets]:
-            each.listen(BACKLOG)
-            each.setblocking(False)
+                listener.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEPORT, 1)
+                port = listener.getsockname()[1]
+                sockets.append(listener)
+        for listener in [listener for sockets in by_worker for listener in sockets]:
+            listener.listen(BACKLOG)
+            listener.setblocking(False)
         stack.pop_all()
-    return made
+    return by_worker
 
 
 def _knows(family: int) -> bool:

@@ -282,15 +282,15 @@ class WorkerServer(ApiServer):
 
     def _count(self, number: int) -> Counted:
         """Reports what this process has served itself. The node counts lent requests and connections."""
-        lent = sum(getattr(each, "state", None) is LENT for each in self.connections)
+        lent = sum(getattr(entry, "state", None) is LENT for entry in self.connections)
         samples = [
-            replace(each, value=each.value - lent) if each.name == "http_connections" else each
-            for each in http_samples(self)
+            replace(entry, value=entry.value - lent) if entry.name == "http_connections" else entry
+            for entry in http_samples(self)
         ]
         # The node already counts each pending `PollWatches` request as a watch.
         held = self._watches.count - len(self._watches.pending)
         samples.append(Sample("watches", "Watches on this node.", held, {}))
-        samples += [each for each in tls_samples(self.security) if each.name == "tls_handshakes_refused"]
+        samples += [entry for entry in tls_samples(self.security) if entry.name == "tls_handshakes_refused"]
         help = "CPU time of the worker processes."
         samples.append(Sample("workers_cpu_seconds", help, time.process_time(), {}, counter=True))
         return counted(number, self.metrics.requests, samples, self.pipeline.causes)
@@ -316,7 +316,7 @@ async def start_worker(
     node.on_lost = lambda: on_lost(server)
     await connected(address, lambda: node)
     await node.ready.wait()
-    for each in sockets:
-        await server.listeners.listen_on(each, server.connect, server.security.api)
+    for listener in sockets:
+        await server.listeners.listen_on(listener, server.connect, server.security.api)
     server.check_timeouts()
     return server

@@ -35,7 +35,7 @@ class HeldFeed:
             raise self.next.error.error()
         return self.next
 
-    def is_whole(self, position: int) -> bool:
+    def is_caught_up(self, position: int) -> bool:
         """Always true, since the node reports when there is more."""
         return True
 
@@ -126,10 +126,10 @@ def recheck_token(admission: Admission, watch: Watch) -> Callable[[], None]:
         if guard is None:
             return
         if caller is None:
-            found = guard.by_id(watch.caller)
-            if (found.grants, found.ranges.permissions) != (watch.grants, watch.permissions):
+            current = guard.by_id(watch.caller)
+            if (current.grants, current.ranges.permissions) != (watch.grants, watch.permissions):
                 raise unknown_token()
-            caller = found.until(watch.expires_s)
+            caller = current.until(watch.expires_s)
         guard.recheck_token(caller)
 
     return check

@@ -285,7 +285,7 @@ class Connection:
         self.position = self._follower.position = piece.position
         if piece.message:
             self._follower.got += map(tuple, msgspec.msgpack.decode(piece.message))
-        return not self._feed.is_whole(piece.position)
+        return not self._feed.is_caught_up(piece.position)
 
     def progress(self, revision: int) -> None:
         self._follower.position = max(self.position, revision)
@@ -438,7 +438,7 @@ MUTANTS = tuple(
         (
             "whole-when-made",
             "a watcher takes a message made for another one for all there is",
-            (feeds.Feed, "is_whole", "position >= self._machine().revision", "True"),
+            (feeds.Feed, "is_caught_up", "position >= self._machine().revision", "True"),
         ),
         (
             "woken-too-late",
@@ -454,7 +454,7 @@ MUTANTS = tuple(
             "half-a-revision",
             "a message ends in the midst of a revision",
             (feeds.Feed, "_build", "if size >= PIECE_BYTES and not continues:", "if size:"),
-            (feeds.Feed, "_build", "self._piece(revisions[-1][0], ", "self._piece(revision, "),
+            (feeds.Feed, "_build", "self._make_batch(revisions[-1][0], ", "self._make_batch(revision, "),
         ),
     )
 )

@@ -130,7 +130,7 @@ class Reader:
         self.position = piece.position
         self.got += piece.message
         self.messages += bool(piece.message)
-        return not self.feed.is_whole(piece.position)
+        return not self.feed.is_caught_up(piece.position)
 
     def progress(self, revision: int) -> None:
         self.progressed.append(revision)

@@ -80,7 +80,7 @@ class KeyGenerator:
     ids are random for each process, and there are only as many as the writes in flight need."""
 
     def __init__(self, node: str) -> None:
-        safe = "".join(each if each.isalnum() and each.isascii() else "-" for each in node)[:32]
+        safe = "".join(char if char.isalnum() and char.isascii() else "-" for char in node)[:32]
         self._prefix = f"via-{safe}-{secrets.token_hex(8)}"
         self._clients: dict[str, KeyNumbers] = {}
 
@@ -302,10 +302,10 @@ def _target(target: bytes) -> str:
     """Returns the path and query as the client sent them. They were validated and must not be normalised.
     Only raw UTF-8 is percent-encoded, which preserves the meaning."""
     path, query = split_target(target)
-    whole = path if query is None else path + b"?" + query
-    if whole.isascii():
-        return whole.decode()
-    return "".join(chr(each) if each < 0x80 else f"%{each:02X}" for each in whole)
+    raw = path if query is None else path + b"?" + query
+    if raw.isascii():
+        return raw.decode()
+    return "".join(chr(byte) if byte < 0x80 else f"%{byte:02X}" for byte in raw)
 
 
 def _received(response: Response) -> Received:

@@ -92,7 +92,9 @@ def parse_head(head: bytes) -> tuple[int, dict[str, str]]:
 def relayed(status: int, fields: dict[str, str], body: bytes = b"") -> Response:
     """Returns the response for the client, without the connection headers."""
     kind = fields.pop("Content-Type", JSON)
-    return Response(status, body, kind, tuple(each for each in fields.items() if each[0] not in _CONNECTIONS))
+    return Response(
+        status, body, kind, tuple(field for field in fields.items() if field[0] not in _CONNECTIONS)
+    )
 
 
 def enable_keepalive(transport: asyncio.BaseTransport) -> None:
@@ -416,7 +418,7 @@ class LeaderConnections:
 
         Raises NoResponse if the leader accepted none of the body, Overloaded, CommitTimeout, and errors from
         reading the body."""
-        self._streams = [each for each in self._streams if each.usable]
+        self._streams = [other for other in self._streams if other.usable]
         slot = self._stream_slots.take(caller, client)
         if slot is None:
             raise Overloaded(
@@ -442,8 +444,8 @@ class LeaderConnections:
             self._opening.cancel()
         if self._timer is not None:
             self._timer.cancel()
-        for each in self._all():
-            each.end("this node is shutting down")
+        for connection in self._all():
+            connection.end("this node is shutting down")
         await asyncio.sleep(0)  # lets the transports close their sockets
 
     def _to(self, url: str) -> Destination:
@@ -518,10 +520,14 @@ class LeaderConnections:
     def _check_timeouts(self) -> None:
         self._timer = None
         now, leader_url = asyncio.get_running_loop().time(), self._leader_url()
-        for each in self._all():
-            each.check_timeouts(now, leader_url)
-        self._shared = [each for each in self._shared if each.usable or each.unanswered]
-        self._single = [each for each in self._single if each.usable or each.unanswered]
-        self._streams = [each for each in self._streams if each.usable]
+        for connection in self._all():
+            connection.check_timeouts(now, leader_url)
+        self._shared = [
+            connection for connection in self._shared if connection.usable or connection.unanswered
+        ]
+        self._single = [
+            connection for connection in self._single if connection.usable or connection.unanswered
+        ]
+        self._streams = [connection for connection in self._streams if connection.usable]
         if self._all():
             self._watch()

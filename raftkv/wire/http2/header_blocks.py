@@ -54,7 +54,7 @@ class Table:
         """Returns the headers and their size. Raises Broken, after which the connection must end, since the
         table may be wrong."""
         fields = self._fields
-        found: list[Field] = []
+        decoded: list[Field] = []
         at, end, size = 0, len(block), 0
         try:
             while at < end:
@@ -63,7 +63,7 @@ class Table:
                     field = fields[first - 0x80]
                     at += 1
                 elif first & 0xE0 == 0x20:  # 001xxxxx: a new size of the table
-                    if found:
+                    if decoded:
                         raise _broken("the table changes its size within a block")
                     most, at = _integer(block, at, 0x1F)
                     self._resize(most)
@@ -75,10 +75,10 @@ class Table:
                     raise Broken(
                         ENHANCE_YOUR_CALM, f"the headers have more than {self._list_bytes_max} bytes"
                     )
-                found.append(field)
+                decoded.append(field)
         except IndexError:
             raise _broken("it ends too early, or names a field that is not in the table") from None
-        return found, size
+        return decoded, size
 
     def _take(self, block: bytes, at: int, first: int) -> tuple[Field, int]:
         """Returns the field at `at` and its end offset."""
@@ -183,9 +183,9 @@ class HeaderBlocks:
 
     def request(self, block: bytes, stream: int) -> RequestHeaders:
         """Raises Broken."""
-        found = self._cache.get(block)
-        if found is not None:
-            return found
+        cached = self._cache.get(block)
+        if cached is not None:
+            return cached
         fields, size = self._table.decode(block)
         small = size <= CACHED_BYTES_MAX
         try:
