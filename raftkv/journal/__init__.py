@@ -14,7 +14,7 @@ failed write is never retried: the node stops and reads the disk again.
     wal.py          what consensus uses: the log in memory, and its way to the disk
     writer.py       what is done with the disk, and in which order
     kernel_sync.py  syncs without a thread, where the kernel can
-    record.py       every byte of the format; `docs/journal-format.md` describes it for people
+    record.py       every byte of the format
     recovery.py     what a start decides, as a table over every case
     reader.py       reads entries that have left memory, for a follower that is behind
     disk.py         the only access to the file system; the tests replace it by one that fails

@@ -30,11 +30,14 @@ PANELS = [panel for panel in DASHBOARD["panels"] if panel["type"] != "row"]
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    store = tmp_path_factory.mktemp("store")
+    store, mirror = tmp_path_factory.mktemp("store"), tmp_path_factory.mktemp("mirror")
     with LocalCluster(
         tmp_path_factory.mktemp("cluster"),
         base_port=find_base_port(),
-        extra_args=("--snapshots", f"file://{store}", "--quota-bytes", "1GiB", "--drill-interval", "5s"),
+        extra_args=(
+            *("--snapshots", f"file://{store}", "--values-in-store", "--mirror", f"file://{mirror}"),
+            *("--quota-bytes", "1GiB", "--drill-interval", "5s"),
+        ),
         tls=True,
     ) as cluster:
         cluster.start_all()
@@ -42,6 +45,9 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
         deadline = time.monotonic() + 120
         while not any((cluster.status(name) or {})["drill"]["successes"] for name in cluster.names):
             assert time.monotonic() < deadline, "no drill succeeded"
+            time.sleep(0.1)
+        while all((cluster.status(name) or {})["mirror"]["lag_s"] is None for name in cluster.names):
+            assert time.monotonic() < deadline, "the mirror was never updated"
             time.sleep(0.1)
         yield cluster
 

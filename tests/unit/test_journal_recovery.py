@@ -13,7 +13,6 @@ import zlib
 from collections.abc import Callable, Iterator
 from copy import deepcopy
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from hypothesis import given, settings
@@ -131,16 +130,18 @@ def test_the_decision_table_is_complete() -> None:
     assert set(DECISIONS) == set(itertools.product(What, Where))
 
 
-def test_documented_decision_table_matches_the_code() -> None:
-    text = (Path(__file__).parents[2] / "docs" / "journal-format.md").read_text()
-    rows = [[cell.strip() for cell in line.strip("|\n ").split("|")] for line in text.splitlines()]
-    documented = {
-        (What[row[0]], where): row[1 + number]
-        for row in rows
-        if len(row) == 4 and row[0] in What.__members__
-        for number, where in enumerate((Where.SETTLED, Where.SEALED, Where.TAIL))
+def test_the_decision_table_cuts_only_a_torn_tail_and_refuses_all_damage() -> None:
+    decided = {
+        what.name: [DECISIONS[what, where].name for where in (Where.SETTLED, Where.SEALED, Where.TAIL)]
+        for what in What
     }
-    assert documented == {case: action.name for case, action in DECISIONS.items()}
+    assert decided == {
+        "FRAME": ["TAKE", "TAKE", "TAKE"],
+        "NOTHING": ["REFUSE", "END", "END"],
+        "TORN": ["REFUSE", "REFUSE", "CUT"],
+        "JUMP": ["REFUSE", "REFUSE", "REFUSE"],
+        "DAMAGE": ["REFUSE", "REFUSE", "REFUSE"],
+    }
 
 
 def test_sample_journals_have_the_expected_shape() -> None:
