@@ -12,7 +12,7 @@ export const VALUE = 'x'.repeat(128);
 
 export function inSeconds(text) {
   const match = /^(\d+)(s|m|h)$/.exec(text);
-  if (!match) throw new Error(`DURATION=${text}: allowed are a number and s, m or h`);
+  if (!match) throw new Error(`DURATION=${text}: expected a number followed by s, m or h`);
   return Number(match[1]) * { s: 1, m: 60, h: 3600 }[match[2]];
 }
 

@@ -411,9 +411,7 @@ class Pipeline:
                 exc_info=error,
             )
             kind = InternalErrorOnWrite if write else InternalError
-            error = kind(
-                f"something went wrong on this node; its log has it under request id {request.request_id}"
-            )
+            error = kind(f"internal error; see request id {request.request_id} in this node's log")
         self.admission.denied(request.caller, request.what, error, request.request_id)
         leader_url = self.service.leadership.leader_url
         body = problem(error, request_id=request.request_id, leader_url=leader_url, write=write)

@@ -107,7 +107,7 @@ async def cluster(request: Request) -> Response:
 
 
 async def livez(request: Request) -> Response:
-    checks = [("loop", "it answers")]
+    checks = [("loop", "it responds")]
     if request.query.get("verbose", False):  # lets other members notice a URL that leads to another cluster
         checks.append(("cluster", request.service.consensus.status().cluster_id))
     return healthy(request, checks)
@@ -216,7 +216,7 @@ def _chunk_address(request: Request) -> tuple[str, int]:
     assert request.rest is not None
     name, _, number = request.rest.partition(b"/")
     if not _NUMBER.fullmatch(number):
-        raise BadRequest(f"path: {quoted(number)} is no number of a chunk; allowed are 0, 1, 2 and so on")
+        raise BadRequest(f"path: the chunk number must be 0, 1, 2 and so on, not {quoted(number)}")
     return decoded(name, "path: id").decode(), int(number)
 
 
@@ -323,7 +323,7 @@ class NodeHandlers:
     async def get_snapshot_chunk(self, request: Request) -> Streamed:
         name, number = _chunk_address(request)
         if self._chunks_sent >= CHUNKS_SENT_MAX:
-            raise Overloaded(f"{self._chunks_sent} chunks of snapshots are on their way; try again shortly")
+            raise Overloaded(f"{self._chunks_sent} snapshot chunks are already being sent; try again shortly")
         chunk, data = await self._service.consensus.snapshots.chunk(name, number)
         return Streamed(_octets(b"", chunk.sha256), self._pieces(data))
 

@@ -60,8 +60,7 @@ def claim_records(machine: Machine, prefix: bytes) -> list[tuple[int, Key, Recor
     if len(page) > LOCK_KEYS_MAX:
         name = prefix.decode(errors="backslashreplace")
         raise BadRequest(
-            f"more than {LOCK_KEYS_MAX} keys begin with {name!r}; allowed is the name of a lock with fewer "
-            "keys below it"
+            f"more than {LOCK_KEYS_MAX} keys begin with {name!r}; use a lock name with fewer keys below it"
         )
     pairs = zip(page.keys, page.records, strict=True)
     return [(record.revisions(data)[0], key, data) for key, data in pairs if record.lease(data)]
