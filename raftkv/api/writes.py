@@ -148,7 +148,7 @@ def permit_lease(request: Request, lease: int, *, ends: bool = False) -> None:
         return  # the leader checks again, with the newest state
     check = request.permit if ends else partial(request.admission.operation, request.caller)
     _check_lease_keys(
-        request.service, request.caller, lease, check, each=ends and request.touched is not None
+        request.service, request.caller, lease, check, per_key=ends and request.touched is not None
     )
 
 
