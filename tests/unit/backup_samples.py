@@ -1,5 +1,4 @@
-"""A cluster's log, the states along it, and a store that it is sent to: what the tests of the backup
-share."""
+"""Shared fixtures of the backup tests: a cluster's log, the states along it, and a store to archive it in."""
 
 from __future__ import annotations
 
@@ -67,7 +66,7 @@ class Source:
         return manifest
 
     def begin(self, index: int, newest: Newest | None = None) -> Newest:
-        """The log goes on behind `index`."""
+        """Starts a new stretch of the log after `index`."""
         return self.archived.begin(newest, index, TERM if index > 1 else 0)
 
     def add(
@@ -91,7 +90,7 @@ class Source:
         )
 
     def archive(self, *lasts: int, newest: Newest | None = None) -> Newest:
-        """From the beginning, or from `newest`; in so many writes."""
+        """Archives the log from its start or from `newest`, with one write up to each of `lasts`."""
         newest = newest or self.begin(1)
         for last in lasts:
             newest = self.add(newest, last)
@@ -102,7 +101,7 @@ class Source:
 
 
 def opened(bucket: Bucket, clock: Callable[[], float] = time.time) -> PublishedSnapshots:
-    """Those of `CLUSTER`, in a store that is begun where there is none."""
+    """Opens the backups of `CLUSTER`, initializing the store if necessary."""
     store = BackupStore(bucket, clock)
     store.identify(CLUSTER, None)
     return PublishedSnapshots(store, CLUSTER)

@@ -1,7 +1,7 @@
-"""A bench for one Raft core, or a few: virtual time, a log in memory, messages delivered by hand.
+"""A test bench for Raft cores, with virtual time, an in-memory log and manual message delivery.
 
-`Bench` is our core; `StockNode` is PySyncObj's class as released, on a transport that records. The tests of
-`test_core_against_stock.py` put the same situation to both.
+`Bench` is our core; `StockNode` is PySyncObj's unmodified class on a recording transport.
+`test_core_against_stock.py` runs the same scenarios against both.
 """
 
 from __future__ import annotations
@@ -29,9 +29,9 @@ class Clock:
 
 
 class MemoryLog(MemoryJournal):  # type: ignore[misc]
-    """PySyncObj's journal in memory, with the positions that the core's gate goes by.
+    """An in-memory PySyncObj journal, with the positions that the core's durability gate uses.
 
-    `sync()` makes all that was staged durable; `automatic` does so at once.
+    `sync()` makes everything staged durable; `automatic` does so immediately.
     """
 
     def __init__(self, *, automatic: bool = True) -> None:
@@ -149,14 +149,14 @@ class Bench:
             self.core.broadcast_commit()
 
     def receive(self, peer: str, message: Message, *, instance: str = "") -> list[Message]:
-        """What it sends to `peer` in answer. `instance`: another disk than the one that the log names."""
+        """Returns the replies to `peer`. `instance` simulates a disk other than the one named in the log."""
         before = len(self.sent)
         self.core.receive(peer, instance or instance_of(peer), message)
         self.settle()
         return [m for to, m, _ in self.sent[before:] if to == peer]
 
     def lead(self, voter: str = "n2") -> None:
-        """Makes it leader with the vote of one peer."""
+        """Makes the core the leader with the vote of one peer."""
         from raftkv.raft.messages import PreVoteReply, VoteReply
 
         self.wait(1.1)

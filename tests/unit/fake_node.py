@@ -1,7 +1,7 @@
-"""A scripted HTTP server on a real socket: each request is answered by the next word of a script.
+"""A scripted HTTP server on a real socket: the next step of the script handles each request.
 
-It stands in for a node that misbehaves on demand, which a real one does not: a connection dropped after
-the request was read, an answer that never comes.
+It simulates a node that misbehaves on demand, for example by dropping the connection after reading a request,
+or by never responding.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class Request:
     target: str
     headers: Mapping[str, str]
     body: bytes
-    connection: int  # counts the connections that the node has taken
+    connection: int  # counts the connections that the node has accepted
 
     @property
     def idempotency_key(self) -> str | None:
@@ -37,17 +37,17 @@ class Reply:
 
 @dataclass(frozen=True)
 class Drop:
-    """Reads the request and closes the connection without an answer."""
+    """Reads the request and closes the connection without responding."""
 
 
 @dataclass(frozen=True)
 class Silence:
-    """Reads the request and never answers."""
+    """Reads the request and never responds."""
 
 
 @dataclass(frozen=True)
 class Raw:
-    """Writes these bytes as its answer, and closes the connection; or says nothing more."""
+    """Writes these bytes as the response, then closes the connection or stays silent."""
 
     data: bytes
     silent: bool = False
@@ -88,7 +88,7 @@ def redirect(url: str, status: int = 307) -> Reply:
 
 
 def refused_port() -> str:
-    """A URL where nothing listens. Its socket stays open, or another test could get the port."""
+    """Returns a URL where nothing listens. The socket stays open so that no other test gets the port."""
     with socket.socket() as kept:
         kept.bind(("127.0.0.1", 0))
         port = kept.getsockname()[1]
@@ -100,7 +100,7 @@ CONTINUE = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class FakeNode:
-    """`requests` are those it has read, in order. The script's last word repeats."""
+    """Records the requests in order in `requests`. The last step of the script repeats."""
 
     def __init__(self, *script: Word | Callable[[Request], Word]) -> None:
         self.script: Script = list(script)
@@ -119,7 +119,7 @@ class FakeNode:
         return f"http://127.0.0.1:{self._port}"
 
     async def __aenter__(self) -> Self:
-        # With asyncio's own backlog, the kernel drops some of many connections at once, for a second or more.
+        # With asyncio's default backlog, the kernel drops part of a connection burst for a second or more.
         self._server = await asyncio.start_server(self._serve, "127.0.0.1", 0, backlog=1024)
         self._port = self._server.sockets[0].getsockname()[1]
         return self
@@ -130,14 +130,14 @@ class FakeNode:
         await self.stop()
 
     async def stop(self) -> None:
-        """Connections are refused from here on."""
+        """Refuses connections from now on."""
         if self._server is None:
             return
         server, self._server = self._server, None
-        # asyncio can't serve connections that it takes while the server closes, and leaves them open.
+        # asyncio can't serve connections accepted while the server closes, and leaves them open.
         for listening in server.sockets:
             asyncio.get_running_loop().remove_reader(listening.fileno())
-        for _ in range(5):  # after so many turns of the loop, `_serve` has the last one
+        for _ in range(5):  # enough loop iterations for `_serve` to get the last one
             await asyncio.sleep(0)
         server.close()
         for writer in list(self._open):

@@ -1,5 +1,6 @@
-"""Real raft ports on the loopback, for tests: nodes that record what they are told, and a bare peer that
-holds the secret and may misbehave. Waits are for conditions, with a deadline."""
+"""Real Raft ports on loopback: nodes that record what they receive, and a bare peer that has the secret and
+may misbehave. Waits are on conditions, with a deadline.
+"""
 
 from __future__ import annotations
 
@@ -21,7 +22,7 @@ from raftkv.peers.transport import RELEASE, Callbacks, Limits, Transport
 from raftkv.raft.messages import Message
 
 SECRET = b"a secret of the cluster, 32 bytes"
-DEADLINE_SECONDS = 60.0  # against a hang alone
+DEADLINE_SECONDS = 60.0  # only guards against hangs
 
 LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
     "asyncio": asyncio.new_event_loop,
@@ -30,12 +31,12 @@ LOOPS: dict[str, Callable[[], asyncio.AbstractEventLoop]] = {
 
 
 def run(loop: str, main: Coroutine[Any, Any, None]) -> None:
-    """Runs `main` on a loop of that kind; no test takes longer than the deadline."""
+    """Runs `main` on the given kind of event loop, with a deadline."""
 
     async def bounded() -> None:
         async with asyncio.timeout(DEADLINE_SECONDS):
             await main
-        for _ in range(3):  # what was aborted closes its socket at the loop's next turns
+        for _ in range(3):  # aborted transports close their sockets in the next iterations
             await asyncio.sleep(0)
 
     with asyncio.Runner(loop_factory=LOOPS[loop]) as runner:
@@ -43,7 +44,7 @@ def run(loop: str, main: Coroutine[Any, Any, None]) -> None:
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Polls; the deadline is `run`'s."""
+    """Polls until the condition holds. `run` enforces the deadline."""
     while not condition():  # noqa: ASYNC110 what it waits for is spread over many callbacks
         await asyncio.sleep(0.002)
 
@@ -54,7 +55,7 @@ def instance_of(name: str) -> str:
 
 @dataclass
 class Node:
-    """One raft port and what it was told, in order."""
+    """One Raft port and what it received, in order."""
 
     name: str
     secrets: tuple[bytes, ...] = (SECRET,)
@@ -65,7 +66,7 @@ class Node:
     credentials: Credentials | None = None
     messages: list[tuple[str, Message]] = field(default_factory=list)
     controls: list[tuple[str, Control]] = field(default_factory=list)
-    parts: set[str] = field(default_factory=set)  # whose long messages came in parts
+    parts: set[str] = field(default_factory=set)  # peers whose long messages came in parts
     links: list[str] = field(default_factory=list)  # "+n2" connected, "-n2" disconnected
     refusals: list[tuple[str, Refusal]] = field(default_factory=list)
 
@@ -111,7 +112,7 @@ class Node:
 
 
 def introduce(*nodes: Node, dial: bool = True) -> tuple[Member, ...]:
-    """Each is told of all, as the initial members."""
+    """Gives every node the list of all nodes as its initial members."""
     members = tuple(node.member for node in nodes)
     for node in nodes:
         assert node.admission_state is not None
@@ -129,7 +130,7 @@ async def connected(*nodes: Node) -> None:
 
 
 class BarePeer:
-    """A connection to a raft port made by hand. `shake_hands` uses the secret; then `frame` makes frames."""
+    """A manual connection to a Raft port. `shake_hands` authenticates; then `frame` builds frames."""
 
     def __init__(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self.reader = reader
@@ -169,7 +170,7 @@ class BarePeer:
         return self.sealer.seal(payload) + payload
 
     async def closed_by_the_port(self) -> None:
-        """Waits for the end; whatever the port still sends is read and dropped."""
+        """Waits for the connection to close, discarding anything that the port sends."""
         try:
             while await self.reader.read(65536):
                 pass
@@ -182,7 +183,7 @@ class BarePeer:
 
 
 class FormingNode(Node):
-    """A port with forming on it, as a node has; its disk is two attributes."""
+    """A port that runs cluster formation like a node. Two attributes stand in for its disk."""
 
     founding: Membership | None = None
 

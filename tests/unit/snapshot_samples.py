@@ -1,4 +1,4 @@
-"""Machines and snapshots that the tests of the stores share."""
+"""Sample machines and snapshots for the store tests."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def a_machine(seed: int, keys: int = 40) -> Machine:
 def publish(
     store: Store, machine: Machine, term: int = 3, page_records: int = 5, level: int = PROTOCOL
 ) -> Manifest:
-    """As a node does it, in small pages. `level`: the cluster's, of the protocol."""
+    """Publishes as a node does, in small pages. `level` is the cluster's protocol level."""
     image = machine.image()
     writer = SnapshotWriter(
         store,

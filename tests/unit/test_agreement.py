@@ -1,4 +1,4 @@
-"""Replicas compare the hash of their states while they run; a difference is an alarm that stays."""
+"""Running replicas compare their state hashes; a mismatch raises a persistent alarm."""
 
 from __future__ import annotations
 

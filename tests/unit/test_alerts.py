@@ -1,5 +1,7 @@
-"""The alert rules: each fires where it should and stays silent where it should, by promtool's own evaluation,
-and each has a page of what to do. That their metrics exist is tests/cluster/test_monitoring.py's."""
+"""promtool checks that each alert rule fires when it should, and only then. Each alert has a runbook.
+
+tests/cluster/test_monitoring.py checks that their metrics exist.
+"""
 
 from __future__ import annotations
 
@@ -33,9 +35,9 @@ Series = Mapping[str, str]
 
 
 class Case(NamedTuple):
-    """Series that must raise the alert within `minutes`, and others that must not at any moment of them.
+    """Series that must raise the alert within `minutes`, and others that must never raise it in that time.
 
-    Values are promtool's: `a+bxn` is a, then n more times b added; one sample in thirty seconds.
+    Values use promtool's notation: `a+bxn` is a, then b added n times. Samples are 30 seconds apart.
     """
 
     alert: str
@@ -58,12 +60,12 @@ def steady(value: float) -> str:
 
 
 def histogram(metric: str, slow: str, fast: str, **labels: str) -> Series:
-    """A hundred a step below the bound that is fast, or above it."""
+    """A histogram with 100 observations per step, below or above the fast bound."""
     return {node(metric + "_bucket", le=bound, **labels): "0+100x400" for bound in (fast, slow, "+Inf")}
 
 
 def shifted(series: Series, fast: str) -> Series:
-    """The same with nothing in the fast bucket."""
+    """The same histogram with nothing in the fast bucket."""
     return {name: steady(0) if f'le="{fast}"' in name else values for name, values in series.items()}
 
 
@@ -100,13 +102,13 @@ CASES = [
         minutes=3,
     ),
     Case(
-        "RaftkvUnavailable",  # nobody answers
+        "RaftkvUnavailable",  # no node responds
         bad=on_all("up", *[steady(0)] * 3),
         good={**on_all("up", "1x9 0x2 1x400", "1x5 0x2 1x400", "1x1 0x2 1x400"), **VOTERS},  # one by one
         minutes=6,
     ),
     Case(
-        "RaftkvUnavailable",  # nobody is there, or a minority
+        "RaftkvUnavailable",  # no nodes exist, or only a minority
         bad={node("up", job="another"): steady(1)},
         good={**on_all("up", steady(1), steady(1)), **VOTERS},
         minutes=3,
@@ -123,7 +125,7 @@ CASES = [
             **on_all("raftkv_failures_tolerated", *[steady(0)] * 3, "-1+0x400"),  # one can't reach the others
             **on_all("raftkv_members", steady(5), role="voter"),
         },
-        good={  # one away is no reason to wake up
+        good={  # one node down must not page
             **on_all("raftkv_failures_tolerated", steady(0), steady(0)),
             **VOTERS,
         },
@@ -135,7 +137,7 @@ CASES = [
             **on_all("raftkv_peer_reachable", steady(0), steady(0), peer="n3"),
             **on_all("raftkv_peer_reachable", steady(1), peer="n2"),
         },
-        good={  # one of the two reaches it, or it comes back
+        good={  # one of the two reaches it, or it recovers
             **on_all("raftkv_peer_reachable", steady(0), steady(1), peer="n3"),
             **on_all("raftkv_peer_reachable", "0x20 1x400", peer="n2"),
         },
@@ -148,7 +150,7 @@ CASES = [
         minutes=30,
     ),
     Case(
-        "RaftkvNodeNotReady",  # where none can be, that is another alert's
+        "RaftkvNodeNotReady",  # another alert fires if no node can be ready
         bad={**on_all("raftkv_ready", steady(1), steady(0)), **LEADS},
         good={
             **on_all("raftkv_ready", *[steady(0)] * 3),
@@ -170,7 +172,7 @@ CASES = [
     Case(
         "RaftkvPeerUnreachable",
         bad=on_all("raftkv_peer_reachable", steady(0), steady(1), peer="n3"),
-        good=on_all("raftkv_peer_reachable", steady(0), steady(0), peer="n3"),  # it is away, for all
+        good=on_all("raftkv_peer_reachable", steady(0), steady(0), peer="n3"),  # it is down for all peers
     ),
     Case(
         "RaftkvClientUrlFailing",
@@ -180,7 +182,7 @@ CASES = [
     Case(
         "RaftkvFollowerLagging",
         bad={**on_all("raftkv_peer_lag", "2000+10x400", peer="n2"), **REACHED},
-        good={**on_all("raftkv_peer_lag", "0+0x20 50000+0x3 0+0x400", peer="n2"), **REACHED},  # for a moment
+        good={**on_all("raftkv_peer_lag", "0+0x20 50000+0x3 0+0x400", peer="n2"), **REACHED},  # briefly
     ),
     Case(
         "RaftkvFollowerLagging",
@@ -188,7 +190,7 @@ CASES = [
         good={**on_all("raftkv_peer_lag", "_x10 50000 0x400", peer="n2"), **REACHED},  # for its new leader
     ),
     Case(
-        "RaftkvFollowerLagging",  # a member that is away is another alert's
+        "RaftkvFollowerLagging",  # another alert covers a member that is down
         bad={**on_all("raftkv_peer_lag", "0+500x400", peer="n2"), **REACHED},
         good={
             **on_all("raftkv_peer_lag", "0+500x400", peer="n2"),
@@ -233,7 +235,7 @@ CASES = [
         },
     ),
     Case(
-        "RaftkvBackupFailing",  # the leader alone has no store
+        "RaftkvBackupFailing",  # only the leader has no store
         bad={**LEADS, node("raftkv_archive_failing", "n2:8402"): steady(0)},
         good={**LEADS, node("raftkv_archive_failing"): steady(0)},
     ),
@@ -255,7 +257,7 @@ CASES = [
         good=on_all("raftkv_alarm", steady(0), steady(0), alarm="drill_failing"),
     ),
     Case(
-        "RaftkvDrillFailing",  # the member that did them is away
+        "RaftkvDrillFailing",  # the member that ran them is down
         bad={
             **on_all("raftkv_drill_succeeded_timestamp_seconds", "60x4"),
             **on_all("raftkv_drill_interval_seconds", steady(300), steady(300)),
@@ -266,7 +268,7 @@ CASES = [
         },
     ),
     Case(
-        "RaftkvDrillFailing",  # none has ever succeeded, or so long ago that Prometheus has forgotten it
+        "RaftkvDrillFailing",  # none ever succeeded, or the last success is past Prometheus's retention
         bad={
             **on_all("raftkv_process_start_time_seconds", steady(0), "0+30x400"),
             **on_all("raftkv_drill_interval_seconds", steady(300), steady(300)),
@@ -296,7 +298,7 @@ CASES = [
             **on_all("raftkv_room_refusing", steady(0), steady(1), what="disk"),
             **on_all("raftkv_is_leader", steady(0), steady(1)),
         },
-        good={  # a follower's own matter
+        good={  # concerns only a follower
             **on_all("raftkv_room_refusing", steady(0), steady(1), what="disk"),
             **on_all("raftkv_is_leader", steady(1), steady(0)),
         },
@@ -363,7 +365,7 @@ CASES = [
             **on_all("raftkv_tls_certificate_expiry_seconds", "1209700-10x400", use="api"),
             **on_all("raftkv_alarm", steady(1), alarm="certificate_expiring"),
         },
-        good={  # it lasts for a day, and is renewed in time
+        good={  # valid for a day, and renewed in time
             **on_all("raftkv_tls_certificate_expiry_seconds", "86400-30x60 86400-30x340", use="api"),
             **on_all("raftkv_alarm", steady(0), alarm="certificate_expiring"),
         },
@@ -416,7 +418,7 @@ def promtool_test(alert: str, series: Series, minutes: int, *, fires: bool) -> d
 
 @needs_promtool
 def test_every_alert_fires_and_stays_silent(tmp_path: Path) -> None:
-    """Each with its own rule alone, which is all that is evaluated for it."""
+    """Each case evaluates only its own rule."""
     files = []
     for rule in RULES:
         alone = tmp_path / f"{rule['alert']}.yml"
@@ -429,19 +431,20 @@ def test_every_alert_fires_and_stays_silent(tmp_path: Path) -> None:
         ]
         document = {"rule_files": [alone.name], "evaluation_interval": f"{STEP_S}s", "tests": tests}
         files.append(tmp_path / f"{rule['alert']}_test.yml")
-        files[-1].write_text(json.dumps(document))  # which is YAML
+        files[-1].write_text(json.dumps(document))  # JSON is valid YAML
     done = subprocess.run(["promtool", "test", "rules", *files], capture_output=True, text=True)
     assert done.returncode == 0, done.stdout + done.stderr
 
 
 class Recorded(NamedTuple):
-    """What has to fire, each with the minutes after the beginning within which it does, and nothing else."""
+    """The only alerts that must fire, each with its deadline in minutes from the start."""
 
     minutes: int
     alerts: Mapping[str, int]
 
 
-# By tests/campaigns/record_metrics.py, which says what happens in each. It begins after five quiet minutes.
+# Recorded by tests/campaigns/record_metrics.py, which describes each scenario. Each starts after five quiet
+# minutes.
 RECORDINGS = {
     "outage": Recorded(15, {"RaftkvUnavailable": 8}),
     "lost_quorum": Recorded(15, {"RaftkvUnavailable": 8}),

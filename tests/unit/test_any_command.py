@@ -1,7 +1,7 @@
-"""Whatever a log may hold can be applied: an exception there stops all nodes, and again after each start.
+"""Any command in a log can be applied: an exception would stop every node, again on each restart.
 
-Requests are checked before they reach the log. But a check can be missing, and an older release may have had
-fewer. So these commands have any value that their types allow.
+Requests are validated before they reach the log, but a check may be missing, and an older release may have
+had fewer. These commands therefore take any value that their types allow.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from tests.seeds import seeds
 INTEGERS = (-(1 << 63), -1, 0, 1, 2, 7, 1000, 1 << 31, 1 << 32, (1 << 63) - 1, 1 << 63, (1 << 64) - 1)
 KEYS = (b"", b"a", b"a\0", b"a/1", b"b", b"\xff", b"\xff\xff", b"k" * 300)
 VALUES = (b"", b"1", b"-5", b"9223372036854775807", b"x", b"\0" * 40)
-COMMANDS = 300  # of one seed
+COMMANDS = 300  # per seed
 OF_LEADERS = (Adopt, BeginTerm, KeepHistory)
 OF_CLIENTS = [kind for kind in get_args(Command) if kind not in OF_LEADERS]
 
 
 class Maker:
-    """Makes values of a type."""
+    """Generates values of a type."""
 
     def __init__(self, seed: int) -> None:
         self._rng = random.Random(seed)
@@ -85,7 +85,7 @@ def test_a_command_with_any_values_can_be_applied(seed: int, begin: Any) -> None
         try:
             time_ms, (command,) = decode_entry(entry)
         except ValueError:
-            continue  # no log has it: it can't be read
+            continue  # undecodable, so no log contains it
         machine.apply(index, time_ms, command)
         machine.history  # noqa: B018  # ends the entry
         time_ms += 10

@@ -19,7 +19,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 
-# What each part of the house may import from the rest of it. A part is a folder or file of raftkv/.
+# The imports allowed to each part. A part is a folder or file of raftkv/.
 WORDS = {"errors", "model", "system"}
 SERVING = WORDS | {
     "access",
@@ -79,7 +79,7 @@ PARTS = {
 }
 COMPOSITION_ROOTS = {"server"}
 
-# Where a library may be imported. Everything that starts with one of the prefixes is such a place.
+# The module prefixes in which each library may be imported.
 LIBRARIES = {
     "pysyncobj": ("raftkv.raft.pysyncobj_adapter", "raftkv.objects.consumers"),
     "aiohttp": ("raftkv.client", "cluster"),
@@ -111,7 +111,7 @@ NOT_A_PLACE = {"util", "utils", "helper", "helpers", "common", "misc"}
 
 
 def imports(module: str, tree: ast.AST, *, package: bool = False) -> Iterator[tuple[int, str]]:
-    """(line, absolute dotted name) of every import, also those inside functions and of a literal name.
+    """Finds (line, absolute dotted name) of every import, including local and literal dynamic ones.
 
     `from raftkv import kv` gives `raftkv.kv`: each imported name could be a module.
     """
@@ -138,7 +138,7 @@ def inside(name: str, place: str) -> bool:
 
 
 def violations(module: str, source: str, *, package: bool = False) -> list[str]:
-    """What is wrong with one module, named `raftkv.kv.machine`: a sentence for each import out of line."""
+    """Describes each forbidden import of a module such as `raftkv.kv.machine`."""
     found = []
     if not NOT_A_PLACE.isdisjoint(module.split(".")):
         found.append(f"{module}: a thing lives where it belongs, not in a module of this name")
@@ -182,11 +182,11 @@ def test_imports_point_one_way() -> None:
 
 
 def circles(sources: Mapping[str, str]) -> set[str]:
-    """Of these modules, by name: those that import each other in a circle, or stand between two circles."""
+    """Returns the modules that are on an import cycle or between two cycles."""
     wants: dict[str, set[str]] = {}
     for module, source in sources.items():
         names = {name for _, name in imports(module, ast.parse(source))}
-        homes = {name.rpartition(".")[0] for name in names}  # of what is a name in a module
+        homes = {name.rpartition(".")[0] for name in names}  # the modules that define imported names
         wants[module] = sources.keys() & (names | homes) - {module}
     while True:
         wanted = set().union(*wants.values())
@@ -197,7 +197,7 @@ def circles(sources: Mapping[str, str]) -> set[str]:
 
 
 def test_no_import_cycles() -> None:
-    """The table of a package's own modules is not counted: it is there wherever one of them is."""
+    """A package's `__init__` does not count: it is imported with any of its modules."""
     sources = {name: path.read_text() for name, path in modules() if path.name != "__init__.py"}
     found = circles(sources)
     assert not found, f"a circle of imports: {sorted(found)}"
@@ -215,7 +215,7 @@ def test_type_only_import_cycle_is_detected() -> None:
 
 
 def test_every_part_has_an_import_rule() -> None:
-    """A new folder or file of raftkv/ is a decision: it gets a row above, or the test above can't see it."""
+    """A new folder or file of raftkv/ needs a row above, or the import test can't see it."""
     parts = {name.split(".")[1] for name, _ in modules() if name.startswith("raftkv.")}
     assert parts <= PARTS.keys() | COMPOSITION_ROOTS
 
@@ -301,6 +301,6 @@ def test_relative_imports_of_a_package_start_at_the_package() -> None:
 
 
 def test_a_node_starts_without_its_client() -> None:
-    """aiohttp took a quarter of each start."""
+    """Importing aiohttp took a quarter of the startup time."""
     code = "import sys, raftkv.server.main; print('aiohttp' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], capture_output=True, check=True).stdout == b"False\n"

@@ -1,4 +1,4 @@
-"""The archived log in a store: one history whoever writes, sealed, found again, removed behind snapshots."""
+"""The archived log: one history across writers, sealing, lookup, and pruning behind snapshots."""
 
 from __future__ import annotations
 
@@ -25,8 +25,7 @@ def an_entry(index: int) -> Entry:
 
 
 class Log:
-    """An archived log in memory. Entries have 26 bytes and more; four make a range, and four ranges a
-    section."""
+    """An in-memory archived log. Entries have at least 26 bytes; four make a range, four ranges a section."""
 
     def __init__(self) -> None:
         self.bucket = MemoryBucket()
@@ -60,7 +59,7 @@ class Log:
         ]
 
     def sealed(self) -> list[int]:
-        """First indexes of the ranges that are there."""
+        """Returns the first indexes of the sealed ranges."""
         return [int(name.split(".")[1]) for name in self.bucket.names("") if name.endswith(".range")]
 
 
@@ -156,7 +155,7 @@ def test_concurrent_leaders_write_one_history(log: Log) -> None:
 def test_log_continues_from_a_range_sealed_by_a_crashed_leader(
     log: Log, more: int, by_the_next_leader: bool
 ) -> None:
-    """It died before the register went on. The next one has as many entries, more, or fewer."""
+    """It crashed before advancing the register. The next leader has as many entries, more, or fewer."""
     newest = log.fill(30)
     register = f"{CLUSTER}.log"
     before = log.bucket.objects[register]
@@ -195,7 +194,7 @@ def test_both_sides_of_a_gap_are_kept(log: Log) -> None:
 
 
 def test_stretch_started_twice_is_listed_once(log: Log) -> None:
-    """Whoever began it died before anything was written."""
+    """The leader that started it crashed before writing anything."""
     newest = log.fill(7)
     log.begin(100, newest)
     log.bucket.objects[f"{CLUSTER}.log"] = encode_range(newest.range.head, newest.range.entries)[1]

@@ -1,4 +1,4 @@
-"""When snapshots are published, and by whom: decisions, on a clock of the test's own."""
+"""When snapshots are published and by which node, on a virtual clock."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ POLICY = ArchivePolicy(interval_s=600, spacing_s=60, keep=Window(300))
 
 
 class Node:
-    """An archiver, whose jobs run when the test says. `advance` is what a node's tick does."""
+    """An archiver whose jobs run on demand. `advance` simulates a node's tick."""
 
     def __init__(
         self, path: Path, name: str = "n1", policy: ArchivePolicy = POLICY, bucket: MemoryBucket | None = None
@@ -72,14 +72,14 @@ class Node:
         return [each.manifest for each in self.remote.list()]
 
     def snapshot(self, keys: int) -> Manifest:
-        """Made now, in log time too."""
+        """Takes a snapshot at the current time, which is also its log time."""
         machine = a_machine(1, keys)
         machine.log_time_ms = int(self.now_s * 1000)
         self.newest, self.revision = publish(self.local, machine), machine.revision
         return self.newest
 
     def archive_log(self, payload_bytes: int) -> None:
-        """The store has the log up to the newest snapshot."""
+        """Simulates a log that is archived up to the newest snapshot."""
         assert self.newest is not None
         newest = self.log.newest() or self.log.begin(None, 1, 0)
         entries = [(1, b"\1" * payload_bytes)] * max(self.newest.index - newest.last, 1)
@@ -92,7 +92,7 @@ class Node:
         )
 
     def work(self) -> int:
-        """Runs what was given out; how many jobs that was."""
+        """Runs the submitted jobs and returns their number."""
         jobs, self.jobs = self.jobs, []
         for job, done in jobs:
             try:
@@ -206,7 +206,7 @@ def test_large_snapshot_is_deferred_while_the_log_covers_the_changes(
     monkeypatch.setattr(catalogue, "SMALL_BYTES", 0)
     monkeypatch.setattr(stored_log, "SEAL_BYTES", 1)
     monkeypatch.setattr(stored_log, "SECTION_RANGES", 1)
-    for keys in (5, 6):  # the second one without a log that leads there
+    for keys in (5, 6):  # no archived log leads to the second one
         node.snapshot(keys)
         node.step(100)
         assert node.published == node.newest.id  # type: ignore[union-attr]
@@ -293,7 +293,7 @@ def test_requested_snapshot_is_published_immediately(node: Node, monkeypatch: py
         node.archiver.request(node.snapshot(7), answers.append)
         node.step()
         assert isinstance(answers[-1], StoreUnavailable)
-        # The pause after a failure is not for those who ask.
+        # Explicit requests bypass the backoff after a failure.
         node.archiver.request(node.snapshot(7), answers.append)
         assert node.step() == 1
     node.archiver.request(node.snapshot(8), answers.append)
@@ -328,7 +328,7 @@ def test_deposed_leader_publishes_nothing_and_counts_no_failure(tmp_path: Path) 
     new.term = 2
     made = new.snapshot(6)
     new.step()
-    # It doesn't know yet that it was deposed: the store does.
+    # The old leader doesn't know yet that it was deposed, but the store does.
     old.term = 1
     old.snapshot(20)
     old.step(100)
@@ -383,7 +383,7 @@ def test_log_gap_triggers_an_immediate_snapshot(node: Node) -> None:
     node.step()
     assert not node.archiver.open_gap
     node.gap = 100
-    assert node.step(1) == 1  # looks what the store has
+    assert node.step(1) == 1  # lists the store
     assert node.archiver.open_gap
     assert node.advance(1)
     node.snapshot(110)
@@ -415,7 +415,7 @@ def test_hung_store_is_reported_but_slow_store_is_not(node: Node, monkeypatch: p
     node.advance()
     for _ in range(5):
         node.now_s += HANGING_S - 1
-        node.archiver._going_on(1)  # a chunk got there
+        node.archiver._going_on(1)  # a chunk was uploaded
         assert node.archiver.status().state == "publishing"
     node.now_s += HANGING_S + 1
     status = node.archiver.status()

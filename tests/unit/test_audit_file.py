@@ -1,4 +1,4 @@
-"""The audit file: nothing is lost while it can't be written, and it may be moved away."""
+"""The audit file loses nothing while it is unwritable, and it can be rotated."""
 
 from __future__ import annotations
 
@@ -44,14 +44,14 @@ def test_lines_are_buffered_until_the_disk_accepts_them(full_disk: AuditFile) ->
     wait_for(lambda: full_disk.failure != "")
     full_disk.emit(event("two"))
     assert full_disk.failure == "No space left on device"
-    full_disk.path.unlink()  # as if there were room again
+    full_disk.path.unlink()  # simulates freed space
     wait_for(lambda: full_disk.path.exists() and full_disk.path.read_text() == "one\ntwo\n")
     wait_for(lambda: not full_disk.failure)
     assert full_disk.path.stat().st_mode & 0o777 == 0o600
 
 
 def test_failed_open_is_retried_without_a_new_event(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """There may be none: a node that must record its requests refuses them until then."""
+    """No event may come: a node that must audit its requests rejects them until the file is open."""
     monkeypatch.setattr(audit_file, "RETRY_S", 0.01)
     folder = tmp_path / "log"
     folder.mkdir()

@@ -1,4 +1,4 @@
-"""What a node does for its store as a whole: which store it trusts, and what it keeps for it."""
+"""How a node manages its backup store: which store it trusts, and what it retains for it."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ TERM = 1
 
 
 class Member:
-    """Leads a cluster that remembers the store a moment after it was told of it."""
+    """Leads a cluster that registers the store shortly after that is proposed."""
 
     def __init__(self, mount: Path, local: Path) -> None:
         self.now = 100.0
@@ -138,7 +138,7 @@ def test_substituted_store_is_not_written(member: Member, mount: Path, tmp_path:
 
 
 def test_lost_store_can_be_reinitialized_manually(member: Member, mount: Path) -> None:
-    """The journal no longer has the first entries, so a snapshot is asked for at once."""
+    """The journal no longer has the first entries, so a snapshot is requested immediately."""
     member.write(b"a", b"b")
     member.pass_time(3)
     shutil.rmtree(mount / "raftkv")
@@ -156,7 +156,7 @@ def test_lost_store_can_be_reinitialized_manually(member: Member, mount: Path) -
 
 
 def test_rolled_back_disks_upload_nothing(member: Member, mount: Path, tmp_path: Path) -> None:
-    """Else a restore would put the old log behind a snapshot of the new history."""
+    """Otherwise a restore would replay the old log on a snapshot of the new history."""
     member.write(b"a", b"b", b"c", b"d", b"e")
     member.pass_time(3)
     older = Member(mount, tmp_path / "older")

@@ -1,4 +1,4 @@
-"""The pure parts of the benchmarks: what is asked, and what is made of the answers."""
+"""The pure parts of the benchmarks: building requests and evaluating results."""
 
 from __future__ import annotations
 
@@ -38,7 +38,7 @@ GET = Case("get", 128, 64)
 
 
 def parsed(request: bytes) -> tuple[str, str, bytes]:
-    """(method, target, body), the body exactly as long as its header says."""
+    """Returns (method, target, body); the body must have the length in its header."""
     head, _, body = request.partition(b"\r\n\r\n")
     lines = head.decode().split("\r\n")
     method, target, version = lines[0].split()
@@ -49,7 +49,7 @@ def parsed(request: bytes) -> tuple[str, str, bytes]:
 
 
 def stored(dialect: Dialect, request: bytes) -> tuple[str, str] | None:
-    """The key and value that a request puts; None for a read."""
+    """Returns the key and value that a request puts, or None for a read."""
     method, target, body = parsed(request)
     if dialect == "etcd":
         document = json.loads(body)
@@ -117,7 +117,7 @@ def test_packed_requests_can_be_separated() -> None:
     assert found == items
 
 
-# --- what is made of the answers -------------------------------------------------------------------------
+# --- results ---------------------------------------------------------------------------------------------
 
 
 def sample(system: str, number: int, rate: float, case: Case = PUT, problem: str = "") -> Sample:
@@ -244,7 +244,7 @@ def test_watch_table_favors_higher_rates_and_lower_costs() -> None:
 
 
 class Pretender(Raftkv):
-    """Says what it is told to; `check` must see through it."""
+    """Returns canned responses, which `check` must detect as wrong."""
 
     def __init__(self, made: int, found: str) -> None:
         super().__init__(Path("/nonexistent"))

@@ -1,4 +1,4 @@
-"""Who gives way once a budget is full."""
+"""Eviction from a full budget."""
 
 from __future__ import annotations
 

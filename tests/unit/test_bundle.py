@@ -1,4 +1,4 @@
-"""What a bundle must never hold, and what it must."""
+"""What a support bundle must and must not contain."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Room for more: what grows by how much, what is refused and what passes, and how it clears."""
+"""Capacity: how much commands grow the state, which are rejected, and how the alarms clear."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def numbers_of(command: Command) -> int:
 @settings(max_examples=400)
 @given(st.lists(Commands, max_size=20), Commands)
 def test_estimated_growth_is_an_upper_bound(before: list[Command], command: Command) -> None:
-    """But for the digits of a number that is there already, one a command at most."""
+    """The exception is the extra digit of an existing number, at most one per command."""
     machine = Machine()
     for index, each in enumerate(before, 1):
         machine.apply(index, index, each)
@@ -88,7 +88,7 @@ def test_growth(command: Command, by: int) -> None:
 
 
 def test_nested_transaction_growth_starts_from_the_outer_state() -> None:
-    """Else a key that was deleted before would make room twice."""
+    """Otherwise a key deleted earlier would free its space twice."""
     again = RangeTransaction((), (Put(b"a", b"v" * 10),), ())
     assert growth(Transaction((), (Delete(b"a"), again, Put(b"c", b"v" * 10)), ()), holding(a=10)) == 11
 
@@ -113,7 +113,7 @@ def test_quota_is_enforced_to_the_byte() -> None:
 @settings(max_examples=200)
 @given(st.lists(Commands, max_size=60), st.integers(1, 60))
 def test_admitted_writes_stay_within_the_quota(commands: list[Command], quota: int) -> None:
-    """One at a time, so with nothing in flight. Numbers that get longer are the one exception."""
+    """Writes run one at a time, so none is in flight. Numbers that get longer are the only exception."""
     machine, room = Machine(), Capacity(quota_bytes=quota)
     longer = 0
     for index, command in enumerate(commands, 1):
@@ -164,7 +164,7 @@ def test_floor_rejects_growth_and_its_alarm_clears_itself(
     assert room.bounded, "a floor that is just passed is not clear yet"
     room.read(Reading(disk_free=113, memory_available=57))
     assert not room.bounded
-    assert len(caplog.records) == 1  # the other is of level info
+    assert len(caplog.records) == 1  # the other is logged at INFO
 
 
 @pytest.mark.parametrize(
@@ -248,7 +248,7 @@ def test_available_memory_under_cgroup_v1(tmp_path: Path) -> None:
 
 
 def test_tightest_cgroup_sets_the_limit(tmp_path: Path) -> None:
-    """Such as MemoryMax of a systemd unit, which is not at the root."""
+    """For example a systemd unit's MemoryMax, which is not at the root."""
     machine = resources.memory_limit(tmp_path)
     assert machine > 100_000_000
     write(tmp_path, "proc/self/cgroup", "0::/system.slice/raftkv.service\n")

@@ -24,7 +24,7 @@ MINUTE_MS = 60_000
 
 
 def a_snapshot(minute: int, **more: object) -> Upload:
-    """Of log entry 10 * minute + 1."""
+    """Returns a snapshot at log entry 10 * minute + 1."""
     name = snapshot_id(index=10 * minute + 1, term=1, revision=minute, time_ms=0, cluster=CLUSTER)
     return Upload(
         name=name,
@@ -76,7 +76,7 @@ def test_snapshots_next_to_a_log_gap_are_retained() -> None:
     """From 900 on, everything up to 1000 is close enough together."""
     minutes = (0, 400, 500, 600, 1000)
     assert gone(a_catalogue(*minutes), 100_000, 20_000) == [400, 500, 600]
-    # Without the entries of minutes 410 to 450 only 500 leads to what follows.
+    # Without the entries of minutes 410 to 450, later states are reachable only from 500.
     log = (Stretch(2, last=4101), Stretch(4502))
     assert gone(a_catalogue(*minutes, log=log), 100_000, 20_000) == [400, 600]
 

@@ -1,4 +1,4 @@
-"""Who causes the load, estimated from a few requests."""
+"""Attribution of load to its causes, estimated from sampled requests."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_large_cause_survives_churn_of_small_ones() -> None:
 
 @dataclass(eq=False)
 class Front:
-    """Another process that answers requests. Its clients use a prefix each, apart from a large one."""
+    """A worker process. Half of its requests share one prefix; the rest use one prefix per user."""
 
     random: Random
     causes: Causes = field(init=False)

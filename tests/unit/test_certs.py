@@ -1,4 +1,4 @@
-"""`raftkv certs dev`: what it writes, for whom, and what it leaves alone."""
+"""`raftkv certs dev`: which files it writes, their permissions, and what it leaves alone."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ def test_no_file_is_overwritten_and_the_ca_is_reused(tmp_path: Path) -> None:
 
 
 def test_certificates_are_renewed_before_they_expire(tmp_path: Path) -> None:
-    """By `raftkv up --tls`, whose cluster may be older than they last."""
+    """`raftkv up --tls` renews them, because its cluster may outlive them."""
     assert renew(tmp_path) == []
     make_all(tmp_path, [("n1", ())], days=29)
     make_all(tmp_path, [("n2", ())])

@@ -1,4 +1,4 @@
-"""What `raftkv doctor` says of a machine and of nodes, from numbers that a sound one does not have."""
+"""What `raftkv doctor` reports about a machine and its nodes, given unhealthy readings."""
 
 from __future__ import annotations
 
@@ -36,8 +36,8 @@ SOUND: Mapping[str, float] = {
     "sync": 0.002,
     "late": 0.001,
     "count": 100,  # of both
-    "slow": 0,  # more syncs
-    "certificate": 86_400.0,  # which may be the usual
+    "slow": 0,  # additional syncs
+    "certificate": 86_400.0,  # which may be normal
     "expiring": 0.0,
 }
 
@@ -94,7 +94,7 @@ def test_each_bad_reading_fails_its_own_check(changed: dict[str, float], name: s
 
 
 def test_recently_slow_disk_is_reported() -> None:
-    """However many quick syncs there were before."""
+    """It is reported no matter how many fast syncs came before."""
     earlier, now = readings(count=1_000_000), readings(count=1_000_000, slow=10)
     assert [check for check in readings_checks(now, LIMITS) if check.state != "ok"] == []
     wrong = [check for check in readings_checks(now, LIMITS, earlier) if check.state != "ok"]

@@ -1,4 +1,4 @@
-"""The command line: what it sends, what it prints, and the exit code for each way that a request can end."""
+"""The CLI: what it sends, what it prints, and the exit code for each outcome."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from tests.unit.fake_node import Drop, FakeNode, Reply, Request, Word, problem, 
 
 @contextmanager
 def node(*script: Word | Callable[[Request], Word]) -> Iterator[FakeNode]:
-    """A fake node on a loop of its own: the command line under test blocks this thread."""
+    """Runs a fake node on its own event loop, because the CLI under test blocks this thread."""
     loop = asyncio.new_event_loop()
     thread = threading.Thread(target=loop.run_forever)
     thread.start()
@@ -129,7 +129,7 @@ def test_wrong_port_is_reported_during_retries() -> None:
 
 @pytest.mark.parametrize("code", [each.code for each, row in TABLE.items() if row.status == 404])
 def test_not_found_exits_3(code: str) -> None:
-    if code in ("no_such_route", "no_such_operation"):  # no command asks for these
+    if code in ("no_such_route", "no_such_operation"):  # no command causes these
         return
     with node(problem(404, code)) as fake:
         assert on(fake, "role", "delete", "on-call").exit_code == 3
@@ -142,7 +142,7 @@ def test_not_found_exits_3(code: str) -> None:
         ("certificate verify failed: certificate has expired", "give the node a new certificate"),
         ("certificate verify failed: IP address mismatch, certificate is not valid for '::1'", "use a name"),
         ("wrong version number", "http://"),
-        ("no answer before the deadline", "--timeout"),  # of a snapshot, perhaps, which is made all the same
+        ("no answer before the deadline", "--timeout"),  # perhaps for a snapshot, which is taken anyway
     ],
 )
 def test_each_reason_has_its_own_advice(reason: str, advice: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -159,7 +159,7 @@ def test_missing_token_error_says_what_to_set() -> None:
 def test_only_prolonged_retries_are_reported(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """An election is not. Within a second of the first failure, a wrong address is."""
+    """An election is not reported. A wrong address is, within a second of the first failure."""
     now = [100.0]
     monkeypatch.setattr(connection.time, "monotonic", lambda: now[0])
     log = logging.getLogger("raftkv.client")
@@ -187,7 +187,7 @@ def test_malformed_endpoints_in_the_environment_are_named(
 
 @pytest.fixture
 def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
-    """stdin and stdout are one, for commands that ask or draw."""
+    """Makes stdin and stdout a terminal, for commands that prompt or draw."""
     monkeypatch.setattr(connection.sys.stdin.__class__, "isatty", lambda _: True, raising=False)
     monkeypatch.setattr("click.testing._NamedTextIOWrapper.isatty", lambda _: True, raising=False)
 
@@ -519,7 +519,7 @@ def test_import_reports_the_malformed_line() -> None:
 
 
 def test_failed_import_exits_while_its_source_is_idle() -> None:
-    """The other end of the pipe stays open and says nothing more."""
+    """The other end of the pipe stays open and sends nothing more."""
     with node(problem(401, "unauthenticated")) as fake:
         importing = subprocess.Popen(
             [sys.executable, "-m", "raftkv", "kv", "import", "-", "--endpoints", fake.url],

@@ -93,7 +93,7 @@ async def test_every_key_reaches_the_node_unchanged(key: str, target: str) -> No
 
 @pytest.mark.parametrize("status", [301, 302, 303, 307, 308])
 async def test_redirects_are_not_followed(status: int) -> None:
-    """Neither another host nor plain HTTP: whoever answers must not choose who gets the token."""
+    """The responder must not choose who gets the token, whether another host or plain HTTP."""
     async with FakeNode(written()) as elsewhere, FakeNode(redirect(elsewhere.url, status)) as node:
         async with Client(node.url, token="t0ken") as client:
             calls = (
@@ -110,7 +110,7 @@ async def test_redirects_are_not_followed(status: int) -> None:
 
 
 async def test_leader_outside_the_endpoints_gets_no_request() -> None:
-    """Also where only the scheme differs. The nodes forward writes to it."""
+    """This holds even if only the scheme differs. The nodes forward writes to the leader."""
     async with FakeNode(written(2)) as leader:
         for url in (leader.url, "https://n1.invalid:8400"):
             answer = written(1, **{"Raftkv-Leader": url})
@@ -181,7 +181,7 @@ WRITES: dict[str, Writing] = {
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES.keys())
 async def test_write_without_an_idempotency_key_is_never_sent_twice(write: Writing) -> None:
-    """Also not on a kept-alive connection that drops, where aiohttp itself would repeat PUT and DELETE."""
+    """Not even when a keep-alive connection drops, where aiohttp would retry PUT and DELETE."""
     fine = Reply(200, b'{"revision": 1, "deleted": 1, "length": 1, "value": 1, "responses": []}')
     async with FakeNode(fine, Drop(), fine) as node, Client(node.url, idempotent=False) as client:
         await write(client)
@@ -194,7 +194,7 @@ async def test_write_without_an_idempotency_key_is_never_sent_twice(write: Writi
 
 @pytest.mark.parametrize("method", ["PUT", "DELETE"])
 async def test_session_level_retry_is_disabled(method: str) -> None:
-    """The shared session, kept-alive connections and all: a drop is an error there, not a second request."""
+    """On the shared session, a dropped keep-alive connection is an error, not a second request."""
     async with FakeNode(Reply(), Drop(), Reply()) as node, Client(node.url) as client:
         session = client._requests.connections.session()
         for attempt in range(2):
@@ -237,7 +237,7 @@ async def test_unreachable_cluster_is_unavailable_and_not_applied() -> None:
 
 
 async def test_connect_timeout_means_not_applied() -> None:
-    """A listener whose queue is full neither takes nor refuses: the deadline comes before the sending."""
+    """A listener with a full backlog neither accepts nor refuses, so the request is never sent."""
     with socket.socket() as listener, socket.socket() as filler, socket.socket() as more:
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
@@ -328,7 +328,7 @@ async def test_all_leases_are_listed_however_many_pages_they_fill() -> None:
 async def test_idempotency_keys_increase_and_at_most_256_writes_are_in_flight(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """The 257th waits until one of the first is answered."""
+    """The 257th write waits for a response to an earlier one."""
     monkeypatch.setattr("raftkv.client.requests.ATTEMPT_SECONDS_FIRST", HANG_S)  # none is sent twice
     gate = asyncio.Event()
     connected = 0
@@ -361,8 +361,9 @@ async def test_idempotency_keys_increase_and_at_most_256_writes_are_in_flight(
 
 
 async def test_at_most_one_connection_opens_per_loop_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a slow machine, 256 writes at once got no connection at all: each waited for the work of all others,
-    for longer than a connection may take. So all failed, and began again together."""
+    """On a slow machine, 256 concurrent writes got no connection: each waited for the others' work until its
+    connect timeout. All failed, and retried together.
+    """
     create, begun, turns = aiohttp.TCPConnector._create_connection, [], itertools.count(1)
 
     async def begin(*arguments: Any) -> Any:
@@ -412,7 +413,7 @@ async def test_explicit_idempotency_key_is_used_unchanged() -> None:
 
 
 def test_closing_does_not_wait_for_a_node_to_end_tls_and_leaves_no_socket_open(tmp_path: Path) -> None:
-    """The node answers, and then takes no part in TLS's closing handshake."""
+    """The node responds and then ignores the TLS shutdown handshake."""
     context, trusting = _both_ends(tmp_path)
     with (
         socket.create_server(("127.0.0.1", 0)) as listener,
@@ -423,7 +424,7 @@ def test_closing_does_not_wait_for_a_node_to_end_tls_and_leaves_no_socket_open(t
         listener.settimeout(20)
         connected = thread.submit(_answer_over_tls, listener, context)
         url = f"https://127.0.0.1:{listener.getsockname()[1]}"
-        with SyncClient(url, tls=trusting, idempotent=False) as client:  # so on a connection of its own
+        with SyncClient(url, tls=trusting, idempotent=False) as client:  # uses its own connection
             assert client.put("k", "v").revision == 5
         gc.collect()
         with connected.result() as connection:
@@ -434,7 +435,7 @@ def test_closing_does_not_wait_for_a_node_to_end_tls_and_leaves_no_socket_open(t
 async def test_closing_a_lost_connection_does_not_block_client_close(
     tmp_path: Path,
 ) -> None:
-    """So aiohttp may do with one whose answer is still read when the node ends it."""
+    """aiohttp may do this if the node closes a connection whose response is still being read."""
     context, trusting = _both_ends(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as thread:
         listener.settimeout(20)
@@ -449,12 +450,12 @@ async def test_closing_a_lost_connection_does_not_block_client_close(
             connected.result().close()
             await asyncio.wait_for(lost, 20)
             transport.close()
-            with suppress(AttributeError):  # Python 3.13 has nothing to guard against any more
+            with suppress(AttributeError):  # Python 3.13 no longer needs the guard
                 transport.abort()
 
 
 def _both_ends(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
-    """Contexts of a server and of a client that trusts it."""
+    """Returns TLS contexts for a server and for a client that trusts it."""
     certificates = Certificates(directory)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     context.load_cert_chain(*certificates.node("n1"))
@@ -462,7 +463,7 @@ def _both_ends(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
 
 
 def _answer_over_tls(listener: socket.socket, context: ssl.SSLContext) -> socket.socket:
-    """Answers one request; gives back the connection below TLS."""
+    """Serves one request and returns the underlying connection."""
     connection, _ = listener.accept()
     secured = context.wrap_socket(connection, server_side=True)
     secured.settimeout(20)
@@ -517,7 +518,7 @@ def test_synchronous_client_behaves_the_same() -> None:
 
 @pytest.mark.parametrize("ttl_s", [5.0, 1000.0])
 async def test_lock_with_any_ttl_is_acquired_and_released(ttl_s: float) -> None:
-    """If a request for it waited for the whole time, nothing of it would be left when the answer comes."""
+    """If the acquire request waited for the whole TTL, none of it would be left on success."""
     node = FakeNode(Reply(200, b'{"token": 5}'), Reply(200, b'{"deleted": 1}'))
     async with node, Client(node.url) as client, client.lock("jobs", ttl_s=ttl_s):
         pass
@@ -541,7 +542,7 @@ async def test_lock_is_lost_at_expiry_even_if_the_loop_was_busy() -> None:
 
 
 async def test_lock_waiters_do_not_block_writes() -> None:
-    """At most 256 writes of one client are under way."""
+    """A client has at most 256 writes in flight."""
 
     def answer(request: Request) -> Reply | Silence:
         return Silence() if "/locks/" in request.target else written()
@@ -550,7 +551,7 @@ async def test_lock_waiters_do_not_block_writes() -> None:
         waiting = [asyncio.create_task(client.lock("jobs").__aenter__()) for _ in range(300)]
         try:
             await until(lambda: len(node.requests) >= 256)
-            await client.put("k", "v", timeout_s=20)  # long before any of the others gives up
+            await client.put("k", "v", timeout_s=20)  # long before any waiter times out
         finally:
             for task in waiting:
                 task.cancel()
@@ -558,7 +559,7 @@ async def test_lock_waiters_do_not_block_writes() -> None:
 
 
 async def test_a_lock_is_released_wherever_its_task_is_cancelled() -> None:
-    """And the task does end. It did not if this came while the lock was being released."""
+    """The task must also end. It used to hang if it was cancelled during the release."""
     held: set[str] = set()
 
     def answer(request: Request) -> Reply:
@@ -599,7 +600,7 @@ async def test_closing_the_client_notifies_lock_holders() -> None:
 
 
 async def test_lock_with_a_short_ttl_survives_a_paused_leader() -> None:
-    """Waiting for its answer took all the time that was left."""
+    """Waiting for the paused leader's response used up the remaining TTL."""
 
     def answer(request: Request) -> Reply | Silence:
         return Silence() if "keepalive" in request.target else Reply(200, b'{"token": 5}')
@@ -621,16 +622,16 @@ async def test_lock_with_an_invalid_ttl_reports_only_that_error(caplog: pytest.L
             with pytest.raises(BadRequest):
                 async with client.lock("jobs", ttl_s=ttl_s):
                     pass
-    gc.collect()  # asyncio logs errors that nobody has read
+    gc.collect()  # asyncio logs unretrieved exceptions
     assert caplog.records == []
 
 
 async def test_two_tasks_cannot_share_a_lock_object() -> None:
-    """The second one took over the first one's lease and token, and both believed that they held the lock."""
+    """The second task took over the first one's lease and token, and both believed they held the lock."""
     node = FakeNode(Reply(200, b'{"token": 5}'))
     async with node, Client(node.url) as client:
         jobs = client.lock("jobs")
-        for _ in range(2):  # one after the other is fine
+        for _ in range(2):  # sequential use is fine
             async with jobs as lock:
                 with pytest.raises(RuntimeError, match="in use"):
                     async with jobs:
@@ -639,7 +640,7 @@ async def test_two_tasks_cannot_share_a_lock_object() -> None:
 
 
 async def test_cancelled_holder_exits_even_if_its_lock_is_lost() -> None:
-    """Whoever catches LockLost to ask for the lock again would never end."""
+    """A task that catches LockLost to reacquire the lock would otherwise never end."""
     inside = asyncio.Event()
 
     async def work(client: Client) -> None:
@@ -724,7 +725,7 @@ used.close()
 
 
 def test_a_forked_process_shares_neither_keys_nor_the_thread_of_a_client() -> None:
-    """With the same idempotency keys, the cluster would do only one of two increments."""
+    """With the same idempotency keys, the cluster would apply only one of two increments."""
     done = subprocess.run([sys.executable, "-c", FORKING], capture_output=True, text=True, timeout=HANG_S)
     parent, child, refusal = done.stdout.splitlines()
     assert parent != child
@@ -788,7 +789,7 @@ except RuntimeError as error:
 
 
 def run_connected(script: str) -> str:
-    """What it prints."""
+    """Runs the program and returns its output."""
     # From 3.12 on, Python warns of a fork while there are threads.
     command = [sys.executable, "-W", "ignore::DeprecationWarning", "-c", CONNECTED + script]
     done = subprocess.run(command, capture_output=True, text=True, timeout=HANG_S, check=True)
@@ -797,12 +798,12 @@ def run_connected(script: str) -> str:
 
 
 def test_exit_of_a_forked_child_leaves_parent_connections_open() -> None:
-    """The parent heard no more answers on them, and asked again on others after some seconds."""
+    """The parent got no more responses on them, and retried on new ones after several seconds."""
     assert run_connected(FORKED) == "1\n"
 
 
 def test_signal_handler_can_use_and_close_the_interrupted_client() -> None:
-    """Both waited for each other for ever."""
+    """The handler and the interrupted call used to deadlock."""
     assert "closed" in run_connected(INTERRUPTED)
 
 
@@ -827,7 +828,7 @@ def test_the_synchronous_client_has_every_call_with_the_same_arguments() -> None
 def test_a_synchronous_client_fetches_many_items_at_a_time(
     together_s: float, fetches: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On a busy machine, each time costs more than the item. What came before an error is not lost."""
+    """On a busy machine, each fetch costs more than an item. Items before an error are not lost."""
 
     async def items() -> AsyncIterator[int]:
         for number in range(3):

@@ -1,4 +1,4 @@
-"""Batches are done exactly once and in order whatever the nodes do; an export that was cut is said to be."""
+"""Batches are applied exactly once and in order despite node faults; truncated exports are reported."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.waiting import HANG_S
 
 @dataclass
 class Store:
-    """What two nodes of one cluster share: lines done, in order, each once per idempotency key."""
+    """The state shared by two nodes: the applied lines, in order, once per idempotency key."""
 
     done: list[str] = field(default_factory=list)
     outcomes: dict[str, int] = field(default_factory=dict)
@@ -47,19 +47,20 @@ TOO_LARGE = {
 
 @dataclass(frozen=True)
 class Stream:
-    """How one stream goes: it is cut after `answers`, when `extra` more lines were done; or line number
-    `at` is answered with `answer`, having been done where `done` is set."""
+    """The script of one stream. It is cut after `answers` results and `extra` more applied lines; or line
+    number `at` gets the response `answer`, and is applied if `done` is set.
+    """
 
     cut_after: int | None = None
     extra: int = 0
     at: int | None = None
     answer: dict[str, object] = field(default_factory=dict)
     done: bool = False
-    ends: bool = True  # else all is answered, and the end of the stream is lost
+    ends: bool = True  # if False, all results are sent but the end of the stream is lost
 
 
 class BatchNode:
-    """Streams of a batch, each gone through as scripted; the last word repeats."""
+    """Serves batch streams as scripted. The last step repeats."""
 
     def __init__(self, store: Store, *script: Stream) -> None:
         self.store = store
@@ -121,7 +122,7 @@ class BatchNode:
 
 
 async def _lines(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
-    """The lines of a chunked request body, as they come."""
+    """Yields the lines of a chunked request body as they arrive."""
     rest = b""
     while size := int(await reader.readline(), 16):
         *lines, rest = (rest + await reader.readexactly(size)).split(b"\n")
@@ -132,7 +133,7 @@ async def _lines(reader: asyncio.StreamReader) -> AsyncIterator[bytes]:
 
 
 def operations(count: int, *, keys: int | None = None) -> list[dict[str, str]]:
-    """`value` is the line's number; `keys` different keys, as many as lines by default."""
+    """`value` is the line number. There are `keys` distinct keys, by default one per line."""
     return [{"op": "put", "key": f"k{n % (keys or count)}", "value": str(n)} for n in range(count)]
 
 
@@ -155,7 +156,7 @@ async def test_every_line_gets_its_result_in_order() -> None:
 
 @pytest.mark.parametrize("extra", [0, 7, 200])
 async def test_broken_stream_resumes_without_duplicates(extra: int) -> None:
-    """`extra` lines were done and their answers lost."""
+    """`extra` lines were applied and their responses lost."""
     store = Store()
     script = [Stream(cut_after=50, extra=extra), Stream(cut_after=1, extra=3), Stream()]
     async with BatchNode(store, *script) as node:
@@ -177,14 +178,14 @@ async def test_retryable_line_is_retried(answer: dict[str, object], done: bool) 
 
 
 async def test_batch_completes_if_the_end_of_its_stream_is_lost(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A firewall forgot the connection after the last answer: nobody will ever say so."""
+    """A firewall silently dropped the connection after the last result."""
     monkeypatch.setattr("raftkv.client.batch.SILENCE_SECONDS_MAX", 0.05)
     async with BatchNode(Store(), Stream(ends=False)) as node:
         assert len(await run(node.url, operations(10))) == 10
 
 
 async def test_batch_continues_if_a_stream_fails_while_closing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The node ended its answer and the connection while the end of the body was on its way."""
+    """The node finished its response and closed the connection while the end of the body was in flight."""
     wait_for_close = aiohttp.ClientResponse.wait_for_close
 
     async def fail(response: aiohttp.ClientResponse) -> None:
@@ -197,7 +198,7 @@ async def test_batch_continues_if_a_stream_fails_while_closing(monkeypatch: pyte
 
 
 async def test_writes_to_one_key_keep_their_order_across_retries() -> None:
-    """Line 10 is refused while the lines behind it are done: those of its key must not be among them."""
+    """Line 10 is rejected while later lines are applied. None of those may have its key."""
     store = Store()
     async with BatchNode(store, Stream(at=10, answer=NO_LEADER), Stream()) as node:
         await run(node.url, operations(400, keys=8))
@@ -218,7 +219,7 @@ async def test_rejected_line_is_reported_and_the_rest_continue() -> None:
 
 
 async def test_rejected_line_with_a_lost_response_blocks_no_other() -> None:
-    """Its outcome is unknown, and would be after a hundred seconds as well."""
+    """Its outcome is unknown, and would still be after 100 seconds."""
     store = Store()
     async with BatchNode(store, Stream(cut_after=9), Stream(at=1, answer=TOO_LARGE)) as node:
         results = await run(node.url, operations(100))

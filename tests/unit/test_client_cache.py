@@ -1,4 +1,4 @@
-"""The client's cache: how old its answers are, what it asks of nodes, and that own writes are seen."""
+"""The client's cache: the age of its results, the requests that it sends, and read-your-writes."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ MEGABYTE = 1 << 20
 
 
 class Clock:
-    """Seconds, moved by hand."""
+    """A manual clock, in seconds."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -46,7 +46,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    """The real HTTP side over a real state machine."""
+    """The real HTTP layer over a real state machine."""
     made = await start_node(Limits())
     yield made
     await made.api.close()
@@ -64,7 +64,7 @@ def value(revision: int = 7, data: bytes = b"v") -> Reply:
     return Reply(200, data, {"ETag": f'"{revision}"', "Content-Type": "text/plain"})
 
 
-# --- asking a node -----------------------------------------------------------------------------------------
+# --- requests to a node ------------------------------------------------------------------------------------
 
 
 async def test_cached_value_is_revalidated_without_transferring_it() -> None:
@@ -212,7 +212,7 @@ async def test_write_with_unknown_outcome_invalidates_the_entry() -> None:
 
 
 async def test_read_overtaken_by_a_write_is_not_cached(node: Node) -> None:
-    """It may have been answered before the write, and the write before it came back."""
+    """The read may have been served before the write, although its response arrived after the write's."""
     async with client_of(node) as client:
         await client.put("k", b"1")
         cache = client._requests.cache
@@ -316,14 +316,15 @@ STEPS = st.lists(
 def test_cache_hits_respect_max_age_and_read_your_writes(
     steps: list[tuple[str, int]],
 ) -> None:
-    """Against the history of one key: reads that take a value anywhere between request and answer, own writes
-    that happen anywhere between request and end or not at all, and writes of others."""
+    """Checks against the history of one key. A read takes its value at any time between request and response,
+    an own write takes effect at any time during its call or never, and other clients write too.
+    """
     clock = Clock()
     cache = Cache(MEGABYTE, clock)
     history: list[tuple[float, int]] = [(clock.now, 0)]  # (since, revision)
     reads: list[list[object]] = []  # [context, read, value taken]
     writes: list[list[object]] = []  # [context, done]
-    own_at = 0  # the least revision that a read may show: the last own write that ended
+    own_at = 0  # the lowest revision that a read may return: the last completed own write
 
     def happen() -> None:
         history.append((clock.now, history[-1][1] + 1))

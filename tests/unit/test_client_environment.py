@@ -1,4 +1,4 @@
-"""What a client takes from its environment, and what importing it brings in."""
+"""What a client reads from its environment, and what importing it loads."""
 
 from __future__ import annotations
 
@@ -106,14 +106,14 @@ def test_a_key_without_its_certificate_is_refused(environment: pytest.MonkeyPatc
         Client()
 
 
-# --- what it brings in -------------------------------------------------------------------------------------
+# --- imports -----------------------------------------------------------------------------------------------
 
 OWN = {
     *("raftkv", "raftkv.errors", "raftkv.model", "raftkv.net.resolver"),
     *("raftkv.system", "raftkv.system.clock", "raftkv.system.text_files"),
     *("raftkv.net", "raftkv.net.tls", "raftkv.net.tls.contexts"),
 }
-# aiohttp with what it needs or uses if it is there, and msgspec.
+# aiohttp with its required and optional dependencies, and msgspec.
 LIBRARIES = {
     *(
         "aiohttp",

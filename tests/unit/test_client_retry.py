@@ -1,4 +1,4 @@
-"""The attempts of a request: what is tried again, what is not, and what is said at the end."""
+"""The retry policy: what is retried, what is not, and which outcome is reported."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_possibly_applied_write_is_retried_only_with_a_key() -> None:
 
 
 def test_unknown_outcome_survives_a_later_rejection() -> None:
-    """One attempt was lost; that the next was not applied says nothing about the first."""
+    """One attempt was lost. That the next was not applied says nothing about the first."""
     doubtful = attempts()
     doubtful.lost("reset")
     doubtful.responded(NO_LEADER)
@@ -89,7 +89,7 @@ def test_forgotten_idempotency_key_leaves_the_outcome_unknown() -> None:
 
 @pytest.mark.parametrize("code", ["value_too_large", "idempotency_mismatch", "unauthenticated"])
 def test_rejection_after_a_lost_attempt_leaves_the_outcome_unknown(code: str) -> None:
-    """The node that refused may have other limits, or not know the token yet; it tells of its own attempt."""
+    """The rejecting node may have other limits or not know the token yet. It speaks only for its attempt."""
     fresh = attempts().responded(refusal(413, code))
     assert isinstance(fresh, Fail)
     assert isinstance(fresh.error, BadRequest)
@@ -147,7 +147,7 @@ def test_proxy_5xx_is_ambiguous_but_4xx_is_not() -> None:
     ("body", "told"), [(b"\n<!DOCTYPE html>", ""), (b"", ""), (b"no route\n", ": no route")]
 )
 def test_response_from_a_foreign_server_is_reported(body: bytes, told: str) -> None:
-    """Somebody may have mistaken the port. A page for browsers would hide that."""
+    """The port may be wrong, and an HTML page would hide that."""
     step = attempts().responded(Response(404, {}, body))
     assert isinstance(step, Fail)
     assert step.error.problem.detail == (
@@ -190,7 +190,7 @@ def test_sequence_numbers_start_at_one_and_bound_writes_in_flight() -> None:
 
 
 def test_no_number_lags_behind_by_more_than_the_window() -> None:
-    """The cluster forgets what is 1,024 behind: an old write still on its way holds the new ones back."""
+    """The cluster forgets numbers that are 1,024 behind, so an old write in flight blocks new ones."""
     numbers = KeyNumbers()
     oldest = numbers.take()
     highest = oldest

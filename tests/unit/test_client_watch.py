@@ -1,4 +1,4 @@
-"""A client's watch goes on where its stream was cut, with streams that are written here."""
+"""A client's watch resumes where its stream was cut. The streams are scripted."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from raftkv.wire.responses import envelope
 
 
 class Stream:
-    """The answer to one request: some messages, and then the connection is lost."""
+    """The response to one request: some messages, and then the connection is lost."""
 
     def __init__(self, revision: int, *messages: dict[str, Any]) -> None:
         self.headers = {"Raftkv-Revision": str(revision)}
@@ -35,7 +35,7 @@ class Stream:
 
 
 class Streams(Watching):
-    """A client, of which a watch sees only these streams."""
+    """A fake client that serves these streams to a watch."""
 
     def __init__(self, *streams: Stream) -> None:
         self._left = list(streams)
@@ -72,7 +72,7 @@ async def test_watch_lost_before_its_first_message_resumes_from_its_start() -> N
 
 
 async def test_watch_continues_after_a_reader_timeout() -> None:
-    """It looked like the end of the watch, and later changes were missed."""
+    """The timeout used to look like the end of the watch, so later changes were missed."""
     quiet = Stream(7)
     quiet.readany = asyncio.Event().wait  # type: ignore[method-assign, assignment]
     streams = Streams(quiet, Stream(9, deleted(8, "a")))
@@ -100,7 +100,7 @@ async def test_keys_removed_during_an_interrupted_list_are_reported_as_deleted()
 
 
 async def test_a_long_wait_for_a_change_is_made_of_short_requests() -> None:
-    """A client takes a node for paused that doesn't answer for longer, and asks another one."""
+    """A client considers a node paused if it takes longer to respond, and tries another."""
     asked: list[dict[str, Any]] = []
     statuses = [304, 304, 200]
 

@@ -1,4 +1,4 @@
-"""The encoding of log entries: what goes in comes out, and damage never passes for a command."""
+"""Log entries round-trip, and corrupt data is never decoded as a command."""
 
 from __future__ import annotations
 

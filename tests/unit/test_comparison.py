@@ -1,4 +1,4 @@
-"""What differs between two moments, and how single keys come back: compared with a model that is a dict."""
+"""Diffs between two points in time and rollback of single keys, checked against a dict model."""
 
 from __future__ import annotations
 
@@ -82,13 +82,13 @@ prefixes = st.sampled_from([b"", b"a", b"a/", b"b"])
 
 
 class Past:
-    """A store whose log has one command an entry, and what a dict says after each one."""
+    """A store with one command per log entry, and the model's state after each."""
 
     def __init__(self, directory: Path, log: list[Command], snapshots: set[int]) -> None:
         self.source = Source(directory, count=0)
         self.last = len(log) + 1
         self.models: list[Model] = [{}, {}]
-        self.touched: list[set[bytes]] = [set(), set()]  # by each entry
+        self.touched: list[set[bytes]] = [set(), set()]  # per entry
         self.revisions = [0, 0]
         for index, command in enumerate(log, 2):
             self.source.log[index] = (TERM, b"\0" + encode_entry(log_time_ms(index), [encode(command)]))
@@ -104,7 +104,7 @@ class Past:
                 self.source.publish(index)
 
     def last_change(self, prefix: bytes, index: int) -> int:
-        """The revision of the last entry up to `index` that touched such a key; 0 if there is none."""
+        """Returns the revision of the last entry up to `index` that touched such a key, or 0."""
         for at in range(index, 1, -1):
             if any(key.startswith(prefix) for key in self.touched[at]):
                 return self.revisions[at]
@@ -194,7 +194,7 @@ def made_plan(running: Machine, then: Machine, prefix: bytes = b"") -> Plan:
 
 
 def write(running: Machine, made: Plan, then: Machine) -> int:
-    """As a node does with the lines of a batch. Returns how many were refused."""
+    """Applies the lines of a batch as a node does. Returns how many were rejected."""
     refused = 0
     for line in operations(made.writes, then.get):
         operation = parse_line(encode_json(to_json(line)), Limits()).operation
@@ -208,7 +208,7 @@ def values(machine: Machine) -> set[tuple[bytes, bytes]]:
     return {(item.key, item.value) for item in items_of(machine.view(b"", None))}
 
 
-# --- writes of others, and gaps ----------------------------------------------------------------------------
+# --- concurrent writes and gaps ----------------------------------------------------------------------------
 
 
 def test_keys_written_after_planning_are_left_alone(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""Settings come from flags, environment and TOML in this order, through one parser, and errors help."""
+"""Settings come from flags, environment and TOML in this order, through one parser with helpful errors."""
 
 from __future__ import annotations
 

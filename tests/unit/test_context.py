@@ -1,4 +1,4 @@
-"""Clusters stored by name: what is written down, and that every command follows it."""
+"""Named cluster contexts: what is stored, and that every command uses it."""
 
 from __future__ import annotations
 

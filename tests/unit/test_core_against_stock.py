@@ -64,7 +64,7 @@ def stock_append(
 
 
 def test_upstream_source_is_the_one_that_was_audited() -> None:
-    """An upgrade must be read line by line before this hash changes: our overrides go by its names."""
+    """Review an upgrade line by line before changing this hash: our overrides depend on upstream names."""
     assert pysyncobj.syncobj.VERSION == "0.3.17"
     source = Path(inspect.getfile(pysyncobj.syncobj)).read_bytes()
     assert (
@@ -160,7 +160,7 @@ def test_mismatch_is_rejected_with_an_index_to_probe() -> None:
 def test_stock_installs_a_snapshot_that_is_older_than_its_state(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Row 4. Our half is test_engine.py::test_snapshot_at_or_below_commit_is_not_installed."""
+    """Row 4. Our core is tested by test_engine.py::test_snapshot_at_or_below_commit_is_not_installed."""
     no_ops = [(b"\x01", index, 1) for index in range(2, 10)]
     stock = StockNode(
         monkeypatch,
@@ -226,8 +226,9 @@ def test_a_voter_counts_once(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_responses_from_non_members_and_learners_do_not_count(
     name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Row 6: stock counts the votes of any node that connected as read-only. Who may speak at all is the
-    transport's to say (`handshake.judge`): a leader may be newer than what this node's log says."""
+    """Row 6: stock counts the votes of any node that connected as read-only. The transport decides who may
+    connect (`check_admission`), because a leader may be newer than this node's log.
+    """
     stock = StockNode(monkeypatch)
     stock.clock.now += 2.0
     stock.tick()
@@ -320,8 +321,9 @@ def test_leader_counts_itself_only_after_its_own_sync(monkeypatch: pytest.Monkey
 
 
 def test_the_leaders_own_disk_is_among_the_majority() -> None:
-    """Two followers would be a majority; the promise is stronger, so that the node which responded can
-    always show what it acknowledged."""
+    """Two followers would be a majority. The guarantee is stronger, so that the responding node can always
+    serve what it acknowledged.
+    """
     ours = Bench(log=MemoryLog(automatic=False))
     ours.lead()
     ours.receive("n2", AppendReply(1, 1, True, 2))
@@ -355,7 +357,7 @@ def test_single_voter_commits_only_what_its_disk_has(monkeypatch: pytest.MonkeyP
 # --- 8: persisted commit index ---------------------------------------------------------------------
 
 
-# Stock opens its .meta file and leaves it to the collector; its warning is not about us.
+# Stock leaves its .meta file to the garbage collector, which warns.
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning", "ignore::ResourceWarning")
 def test_commit_index_beyond_the_log_is_not_trusted(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Row 8: with a commit index ahead of its journal, an isolated stock leader acknowledges alone."""
@@ -402,11 +404,11 @@ def test_membership_is_not_changed_behind_the_cluster(monkeypatch: pytest.Monkey
 
 
 def test_raising_apply_stops_instead_of_repeating(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Row 10: stock tries the same entry at every tick for ever, and tells nobody."""
+    """Row 10: stock silently retries the same entry on every tick."""
     stock = StockNode(monkeypatch)
     stock.receive("n2", stock_append(1, (1, 0), (b"\x00not a pickle", 2, 1), commit=2))
     for _ in range(3):
-        with pytest.raises(KeyError):  # the pure Python unpickler's way to say so
+        with pytest.raises(KeyError):  # how the pure Python unpickler reports it
             stock.tick()
     assert stock.node.raftLastApplied == 1
 
@@ -488,7 +490,7 @@ def test_entries_near_a_multiple_of_64_kib_arrive(monkeypatch: pytest.MonkeyPatc
 
 
 def test_entries_and_commits_are_sent_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Row 13: stock waits up to a heartbeat to send, and as long again to tell the commit."""
+    """Row 13: stock waits up to a heartbeat to send, and as long again to announce the commit."""
     stock = StockNode(monkeypatch)
     stock.lead()
     stock.tick()
@@ -568,7 +570,7 @@ def test_a_silent_follower_is_not_sent_more_than_the_window() -> None:
 def test_leader_without_majority_steps_down_within_an_election_timeout(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Row 14: stock leads on for 30 s."""
+    """Row 14: stock keeps leading for 30 s."""
     stock = StockNode(monkeypatch)
     stock.lead()
     stock.clock.now += 20
@@ -631,7 +633,7 @@ def test_transfer_campaigns_at_once_and_only_for_the_leader() -> None:
     assert ours.core.role == "candidate"
 
 
-# --- the paper's rules that stock has right: they must stay so -------------------------------------
+# --- Raft rules that stock implements correctly ----------------------------------------------------
 
 
 def test_entries_of_an_older_term_are_not_committed_by_counting() -> None:

@@ -1,4 +1,4 @@
-"""Certificates and keys from files: what is refused at start, and what is taken when they change."""
+"""Certificate and key files: what is rejected at startup, and what is reloaded on change."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def files(certificates: Certificates) -> PeerFiles:
 
 
 def look(credentials: Credentials) -> Loaded | ConfigError | None:
-    """The two looks that a change needs."""
+    """Polls twice, as a change requires."""
     first = credentials.look()
     assert first is None
     return credentials.look()
@@ -43,7 +43,7 @@ def look(credentials: Credentials) -> Loaded | ConfigError | None:
 
 
 def broken(what: str, files: PeerFiles, certificates: Certificates) -> None:
-    """Makes the files wrong in one way."""
+    """Makes the files invalid in one way."""
     match what:
         case "no certificate":
             files.cert.unlink()
@@ -125,13 +125,13 @@ def test_old_files_stay_in_use_while_the_new_ones_are_invalid(
     assert any(
         record.levelname == "ERROR" and "tls_reload_failed" in record.message for record in caplog.records
     )
-    assert credentials.look() is None  # said once, not each second
+    assert credentials.look() is None  # reported once, not every second
 
 
 def test_expired_certificate_is_reported_but_does_not_prevent_startup(
     certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """The clock may be what is wrong."""
+    """The clock may be wrong rather than the certificate."""
     cert, key = certificates.write("old", certificates.authority.node(NAME, days=-1))
     credentials = Credentials("peer", PeerFiles(NAME, cert, key, certificates.ca))
     credentials.remind(0.0)
@@ -149,7 +149,7 @@ def test_slow_clock_does_not_prevent_startup(
 
 
 def early(certificates: Certificates, monkeypatch: pytest.MonkeyPatch) -> Pair:
-    """A node's pair whose time begins in two days."""
+    """Returns a node's key pair that becomes valid in two days."""
     with monkeypatch.context() as patched:
         patched.setattr(certificate_authority, "SKEW", -timedelta(days=2))
         return certificates.authority.node(NAME)
@@ -162,7 +162,7 @@ def early(certificates: Certificates, monkeypatch: pytest.MonkeyPatch) -> Pair:
 def test_expiry_warning_starts_at_two_weeks_or_a_quarter_of_the_lifetime(
     lasts: float, left: float, soon: bool
 ) -> None:
-    """Certificates that last for some days are renewed by programs: the usual is no alarm."""
+    """Short-lived certificates are renewed automatically; their normal state must not raise an alarm."""
     ends = datetime.now(UTC) + timedelta(days=left)
     assert Certificate("api", "", (), ends - timedelta(days=lasts), ends).ends_soon() == soon
 
@@ -210,7 +210,7 @@ def test_expired_certificate_does_not_replace_a_valid_one(
 def test_not_yet_valid_certificate_is_loaded_once_it_is_valid(
     files: PeerFiles, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its CA's clock may be ahead of this node's. Nobody touches the files again."""
+    """The CA's clock may be ahead of this node's. The files do not change again."""
     credentials = Credentials("peer", files)
     put(files, early(certificates, monkeypatch))
     outcome = look(credentials)
@@ -229,7 +229,7 @@ def test_not_yet_valid_certificate_is_loaded_once_it_is_valid(
 
 
 def test_corrected_permissions_count_as_a_change(files: PeerFiles) -> None:
-    """A key that only root could read stays as it was when it gets another owner."""
+    """Changing the owner of a key that only root could read leaves its content unchanged."""
     credentials = Credentials("peer", files)
     files.key.chmod(0o640)
     assert isinstance(look(credentials), Loaded)
@@ -238,7 +238,7 @@ def test_corrected_permissions_count_as_a_change(files: PeerFiles) -> None:
 def test_expired_ca_next_to_a_valid_one_does_not_block_renewal(
     files: PeerFiles, certificates: Certificates
 ) -> None:
-    """Nor does it let an expired certificate take the place of a good one."""
+    """Nor does it let an expired certificate replace a valid one."""
     credentials = Credentials("peer", files)
     old = Authority.made("the old CA", days=-1).pair.certificate
     files.ca.write_bytes(old + certificates.ca.read_bytes())
@@ -253,8 +253,9 @@ def test_expired_ca_next_to_a_valid_one_does_not_block_renewal(
 def test_certificate_that_peers_reject_does_not_replace_an_accepted_one(
     what: str, files: PeerFiles, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Requests could not be passed on. But a single node may have such a certificate: public CAs sign for
-    servers alone."""
+    """Forwarding would fail. A single node may have such a certificate, because public CAs sign for server
+    use only.
+    """
     api = ApiFiles(files.cert, files.key, certificates.ca, certificates.ca, "127.0.0.1")
     credentials = Credentials("api", api)
     assert not caplog.records
@@ -280,7 +281,7 @@ def test_repaired_file_is_loaded_and_clears_the_problem(files: PeerFiles, certif
 
 
 def test_replaced_symlink_counts_as_a_change(tmp_path: Path, certificates: Certificates) -> None:
-    """As Kubernetes renews what it mounts: a link to a directory is replaced."""
+    """Kubernetes updates a mount by replacing a symlink to a directory."""
     for number in (1, 2):
         directory = tmp_path / f"data{number}"
         directory.mkdir()
@@ -298,7 +299,7 @@ def test_watcher_reloads_changes_and_checks_immediately_on_request(
 ) -> None:
     async def main() -> None:
         credentials = Credentials("peer", files)
-        watcher = Watcher([credentials], look_seconds=3600)  # so that only being told can be what it was
+        watcher = Watcher([credentials], look_seconds=3600)  # only the explicit request can trigger it
         watcher.start()
         try:
             put(files, certificates.authority.node(NAME))
@@ -312,7 +313,7 @@ def test_watcher_reloads_changes_and_checks_immediately_on_request(
     asyncio.run(main())
 
 
-# --- whose it is ------------------------------------------------------------------------------------------
+# --- identity ---------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(

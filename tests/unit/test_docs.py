@@ -1,4 +1,4 @@
-"""The documentation says what the code says: settings, refusals, status fields, named tests, links."""
+"""The documentation matches the code: settings, rejections, status fields, cited tests and links."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ READING = (ROOT / "docs" / "reading-a-node.md").read_text()
 
 
 def handshake_refusals() -> set[str]:
-    """The codes that one member may give another for not talking to it, read from the source."""
+    """Returns the codes with which a member may reject a handshake, read from the source."""
     tree = ast.parse((ROOT / "raftkv" / "peers" / "handshake.py").read_text())
     return {
         node.args[0].value
@@ -74,7 +74,7 @@ def test_every_metric_has_one_description() -> None:
 
 
 def log_events() -> set[str]:
-    """The first word of every message that the node logs at info or above."""
+    """Returns the first word of every message that the node logs at INFO or above."""
     levels = {"info", "warning", "error", "exception", "critical"}
     found = set[str]()
     for path in (ROOT / "raftkv").rglob("*.py"):
@@ -96,7 +96,7 @@ def test_reading_a_node_explains_every_event_in_the_log() -> None:
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_each_package_has_a_page_that_names_its_files(package: str) -> None:
-    """Purpose, the problem that forced the design, and where to start: in at most 40 lines."""
+    """Each gives the purpose, the problem behind the design and where to start, in at most 40 lines."""
     folder = ROOT / "raftkv" / package
     page = ast.get_docstring(ast.parse((folder / "__init__.py").read_text()))
     assert page is not None

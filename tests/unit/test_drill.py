@@ -1,4 +1,4 @@
-"""A practice restore: what it notices, and that its process is no burden."""
+"""Restore drills: what they detect, and the resource limits of their process."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ ENOUGH_BYTES = 1 << 30
 
 
 def a_backup(directory: Path) -> tuple[Source, Manifest]:
-    """A store with a snapshot and the log behind it, and what a follower has at its end."""
+    """Returns a store with a snapshot and the log after it, and a follower's state at the log's end."""
     source = Source(directory, bucket=DirectoryBucket(directory / "store"))
     source.publish(20)
     source.archive(10, 25, LAST)
@@ -108,7 +108,7 @@ def test_process_respects_its_memory_limit(tmp_path: Path) -> None:
 
 def test_process_runs_at_low_priority_and_exits_with_the_node(tmp_path: Path) -> None:
     source, expected = a_backup(tmp_path)
-    later = msgspec.structs.replace(expected, index=LAST + 1)  # which never comes
+    later = msgspec.structs.replace(expected, index=LAST + 1)  # never reached
     with start(Request(source.store.url, later, ENOUGH_BYTES)) as process:
         stat = Path(f"/proc/{process.pid}/stat")
         while int(stat.read_text().rpartition(")")[2].split()[16]) != NICENESS:

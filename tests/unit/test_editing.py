@@ -1,4 +1,4 @@
-"""`kv edit`, `kv diff` and `kv tree`, and what a terminal is shown of keys and values."""
+"""`kv edit`, `kv diff` and `kv tree`, and how keys and values are displayed on a terminal."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ __all__ = ["terminal"]
 
 
 def stored(value: str, **more: object) -> Reply:
-    """The answer to a transaction that reads the key."""
+    """Returns the response to a transaction that reads the key."""
     item = {"key": "k", "value": value, "content_type": "text/plain", "mod_revision": 7, **more}
     return Reply(200, json.dumps({"succeeded": True, "revision": 9, "responses": [item]}).encode())
 
@@ -40,7 +40,7 @@ def edit_with(monkeypatch: pytest.MonkeyPatch, command: str) -> None:
 def test_edited_value_is_saved_if_not_concurrently_modified(
     monkeypatch: pytest.MonkeyPatch, drafts: Path
 ) -> None:
-    """With the content type and the lease that the key had, and without the newline that editors add."""
+    """It keeps the key's content type and lease, and drops the newline that editors add."""
     edit_with(monkeypatch, "sed -i -e 's/old/new/' -e '$a\\'")
     with node(stored("old", lease="6d2f"), written(10, 200)) as fake:
         assert on(fake, "kv", "edit", "k").exit_code == 0
@@ -132,7 +132,7 @@ def test_terminal_escapes_in_keys_and_values_are_neutralized() -> None:
         with node(answer) as fake:
             shown = on(fake, *words).output
         assert "owned" in shown, words
-        plain = re.sub(r"\x1b\[[0-9]*m", "", shown)  # colors of our own
+        plain = re.sub(r"\x1b\[[0-9]*m", "", shown)  # our own colors
         assert not set(plain) & set(HOSTILE) - set("]0;owned2J"), (words, shown)
 
 

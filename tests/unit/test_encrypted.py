@@ -1,4 +1,4 @@
-"""A store that need not be trusted: whatever it does, a restore gives the right state or refuses."""
+"""Whatever an untrusted store does, a restore returns the correct state or fails."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def _swap_frames(stored: bytes) -> bytes:
     [
         _swap_frames,
         lambda stored: stored[:-1],
-        lambda stored: stored[: HEADER_BYTES + STORED_PIECE_BYTES],  # a whole frame, and nothing behind it
+        lambda stored: stored[: HEADER_BYTES + STORED_PIECE_BYTES],  # cut at a frame boundary
         lambda stored: stored[:HEADER_BYTES],
         lambda stored: b"",
         lambda stored: stored[:32] + bytes([stored[32] - 1]) + stored[33:],  # the size
@@ -71,7 +71,7 @@ def test_truncated_or_reordered_object_is_rejected(alter: Callable[[bytes], byte
     memory.objects["a"] = alter(memory.objects["a"])
     with pytest.raises(SnapshotDamaged):
         encrypted(memory).read("a")
-    for offset in range(0, 4 * PIECE_BYTES, PIECE_BYTES):  # a part is right if its own frames are
+    for offset in range(0, 4 * PIECE_BYTES, PIECE_BYTES):  # a part is valid if its own frames are
         with suppress(SnapshotDamaged):
             assert encrypted(memory).read("a", offset, 10) == data[offset : offset + 10]
 
@@ -104,7 +104,7 @@ def test_tampered_register_reads_as_empty_and_can_be_replaced() -> None:
 
 
 def refusal(bucket: UnencryptedBucket) -> StoreUnavailable:
-    """Why a node and a restore refuse the store. Nothing is written."""
+    """Returns why a node and a restore reject the store. Nothing is written."""
     before = dict(bucket._bucket.objects)  # type: ignore[attr-defined]
     with pytest.raises(StoreUnavailable) as caught:
         recover(BackupStore(bucket), Target())
@@ -135,7 +135,7 @@ def test_unencrypted_store_receives_no_encrypted_objects(tmp_path: Path) -> None
 
 
 def test_the_command_for_a_new_store_names_the_key() -> None:
-    """Without it, the new store would not be encrypted, and the nodes could send nothing there."""
+    """Without it, the new store would be unencrypted, and the nodes could not upload to it."""
     for bucket, key in ((encrypted(MemoryBucket()), True), (UnencryptedBucket(MemoryBucket()), False)):
         with pytest.raises(StoreUnavailable) as refused:
             BackupStore(bucket).check("c" * 32, StoreIdentity(bucket.url, "5" * 32))
@@ -163,7 +163,7 @@ def test_keys_rotate(tmp_path: Path) -> None:
 
 
 class _Versions(dict[str, bytes]):
-    """Remembers every content that a name has had, and every state of the whole."""
+    """Records every version of each object, and every state of the bucket."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -184,7 +184,7 @@ LAST = 30
 
 @pytest.fixture(scope="module")
 def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[Source, _Versions]:
-    """A store with snapshots, complete ranges and a gap, and all that it ever held."""
+    """Builds a store with snapshots, complete ranges and a gap, and records all its versions."""
     memory = MemoryBucket()
     memory.objects = versions = _Versions()
     with pytest.MonkeyPatch.context() as patch:
@@ -211,8 +211,9 @@ place = st.integers(0, 1 << 20)
 def test_hostile_store_yields_the_correct_state_or_none(
     written: tuple[Source, _Versions], attacks: list[tuple[str, int, int]]
 ) -> None:
-    """The newest state may be an older one: a store can hide what came later. A state that was asked for by
-    its log entry or its time is that one."""
+    """The newest state may be stale, because a store can hide later objects. A state requested by index or
+    time is exact.
+    """
     source, versions = written
     memory = MemoryBucket()
     memory.objects = objects = dict(versions)
@@ -258,5 +259,5 @@ def test_nothing_can_be_read_without_a_key(written: tuple[Source, _Versions]) ->
     _, versions = written
     stored = b"".join(data for each in versions.of.values() for data in each)
     assert len(stored) > 10_000
-    for word in (b"key/", b"last", b"cluster", b"\x28\xb5\x2f\xfd"):  # the last one begins zstd's frames
+    for word in (b"key/", b"last", b"cluster", b"\x28\xb5\x2f\xfd"):  # the last is zstd's magic number
         assert word not in stored

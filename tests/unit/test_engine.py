@@ -1,6 +1,6 @@
-"""The engine by hand: the gate, batches, reads, catch-up. Three engines on a bench without time or threads.
+"""The engine, step by step: durability gate, batches, reads and catch-up, without clocks or threads.
 
-What only many schedules can show is the simulation's (tests/sim); here each rule has its one situation.
+Each rule has one scenario here. The simulation (tests/sim) covers what needs many schedules.
 """
 
 from __future__ import annotations
@@ -105,7 +105,7 @@ class Node:
         self.fatals.append(error)
 
     def work(self) -> bool:
-        """Everything that is due here but for held lanes; True if there was anything."""
+        """Runs everything that is due, except in held lanes. Returns whether there was anything."""
         worked = False
         while self.later:
             self.later.popleft()()
@@ -122,7 +122,7 @@ class Node:
         return worked
 
     def put(self, key: bytes) -> list[Any]:
-        """A proposal; the list gets its outcome."""
+        """Proposes a put and returns a list that receives its outcome."""
         outcome: list[Any] = []
         self.engine.propose([encode(Put(key, b"v"))], outcome.append)
         return outcome
@@ -134,7 +134,7 @@ class Node:
 
 
 class SharedStore:
-    """What a store that the cluster shares answers; `chunks` by (snapshot, number)."""
+    """A fake shared store. `chunks` is keyed by (snapshot, number)."""
 
     def __init__(self) -> None:
         self.chunks: dict[tuple[str, int], bytes] = {}
@@ -172,14 +172,14 @@ class Trio:
         return not {sender, receiver} & self.cut
 
     def reconnect(self) -> None:
-        """All reach all, over new connections: what was sent over the old ones is lost."""
+        """Reconnects all nodes. Messages sent over the old connections are lost."""
         self.cut: set[str] = set()
         for node in self.nodes.values():
             for peer in node.engine.core.peers:
                 node.engine.peer_connected(peer)
 
     def settle(self) -> None:
-        """Delivers messages and runs jobs until nothing moves."""
+        """Delivers messages and runs jobs until none is left."""
         for _ in range(10_000):
             worked = False
             for node in self.nodes.values():
@@ -235,7 +235,7 @@ def test_write_is_acknowledged_and_replicated(trio: Trio) -> None:
 
 
 def test_write_waits_for_a_majority_of_disks(trio: Trio) -> None:
-    """Row 7: of the leader's own, and of a follower's."""
+    """Row 7: it waits for the leader's disk and for a follower's."""
     leader = trio.elect()
     followers = [node for node in trio.nodes.values() if node is not leader]
     for late in ([leader], followers):
@@ -311,7 +311,7 @@ def test_batched_commands_count_individually_toward_limits(
 
 
 def test_log_time_continues_across_leaders(trio: Trio) -> None:
-    """It keeps idempotency keys alive, and no machine's uptime is in it."""
+    """Log time keeps idempotency keys alive and does not depend on any machine's uptime."""
     began = trio.clock.now
     for _ in range(3):
         leader = trio.elect()
@@ -329,7 +329,7 @@ def test_log_time_continues_across_leaders(trio: Trio) -> None:
 def test_a_restored_cluster_whose_clock_is_wrong_repeats_no_revision(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The old cluster gave more than the restored state has. Here it is 1970."""
+    """The old cluster issued revisions beyond the restored state. The new one's clock says 1970."""
     monkeypatch.setattr(engine_module, "WITH_HISTORY", 1)
     for node in trio.nodes.values():
         machine = node.engine.machine
@@ -354,7 +354,7 @@ def test_expired_queued_command_is_never_applied(trio: Trio) -> None:
     leader = trio.elect()
     leader.held_lanes.add("journal")
     leader.put(b"first")
-    trio.settle()  # it is on its way to the disk, so what follows is queued
+    trio.settle()  # its sync is in progress, so later commands are queued
     outcome: list[Any] = []
     leader.engine.propose([encode(Put(b"a", b"v"))], outcome.append, 0.2)
     trio.clock.now += 0.1
@@ -426,7 +426,7 @@ def test_follower_refuses_writes_and_names_the_leader(trio: Trio) -> None:
 
 
 def test_no_leader_refuses_at_once(trio: Trio) -> None:
-    """Row 14: stock queues writes for a leader to come."""
+    """Row 14: stock queues writes for a future leader."""
     with pytest.raises(NoLeader):
         trio.nodes["n1"].put(b"a")
     with pytest.raises(NoLeader):
@@ -434,7 +434,7 @@ def test_no_leader_refuses_at_once(trio: Trio) -> None:
 
 
 def test_overwritten_entry_is_reported_as_not_applied(trio: Trio) -> None:
-    """The cut-off leader's write is refused when another entry was committed in its place, not before."""
+    """The partitioned leader's write fails only once another entry is committed at its index."""
     old = trio.elect()
     trio.cut = {old.name}
     lost = old.put(b"lost")
@@ -454,13 +454,13 @@ def test_overwritten_entry_is_reported_as_not_applied(trio: Trio) -> None:
 
 
 def test_reelected_leader_completes_its_earlier_proposals(trio: Trio) -> None:
-    """Another one led in between and truncated their entries: new ones stand at the same indexes."""
+    """An intermediate leader truncated their entries, so new entries have the same indexes."""
     leader = trio.elect()
     trio.cut = {leader.name}
     lost = []
     for number in range(5):
         lost.append(leader.put(b"lost %d" % number))
-        trio.settle()  # so that each is an entry of its own
+        trio.settle()  # so that each gets its own entry
     trio.wait(3)
     between = next(node for node in trio.nodes.values() if node.engine.core.leading and node is not leader)
     trio.cut = set()
@@ -480,7 +480,7 @@ def test_reelected_leader_completes_its_earlier_proposals(trio: Trio) -> None:
 
 
 def test_timed_out_proposal_is_no_longer_outstanding(trio: Trio) -> None:
-    """A node that leaves waits for those who have no answer, and for nobody else."""
+    """A node that shuts down waits only for proposals without a response."""
     leader = trio.elect()
     leader.held_lanes.add("journal")
     leader.engine.propose([encode(Put(b"a", b"v"))], lambda _: None, 0.2)
@@ -517,7 +517,7 @@ def test_partitioned_leader_confirms_no_read(trio: Trio) -> None:
 
 
 def test_follower_read_index_request_confirms_leadership(trio: Trio) -> None:
-    """The two are a majority of three, so nobody else has to be asked."""
+    """The two are a majority of three, so no other member is contacted."""
     leader = trio.elect()
     trio.seen.clear()
     outcome = trio.follower_of(leader).read()
@@ -527,7 +527,7 @@ def test_follower_read_index_request_confirms_leadership(trio: Trio) -> None:
 
 
 def test_a_follower_on_another_disk_confirms_nothing(trio: Trio) -> None:
-    """It may have voted for a newer leader, and lost that with its disk."""
+    """It may have voted for a newer leader and lost that vote with its disk."""
     old = trio.elect()
     follower = trio.follower_of(old)
     trio.cut = {old.name}
@@ -542,7 +542,7 @@ class Five(Trio):
 
 
 def test_partitioned_leader_confirms_no_follower_read() -> None:
-    """Who asks may be cut off with it, while the others have elected another leader."""
+    """The follower may be in the same partition, while the others have elected another leader."""
     trio = Five()
     old = trio.elect()
     follower = trio.follower_of(old)
@@ -581,7 +581,7 @@ def test_read_waits_for_its_index_to_be_applied(trio: Trio) -> None:
 
 
 def test_reply_to_an_earlier_request_confirms_nothing(trio: Trio) -> None:
-    """Row 10: numbers start at random, so that a late answer to the process before this one matches none."""
+    """Row 10: request numbers start at random, so that a late reply to a previous process matches none."""
     leader = trio.elect()
     follower = trio.follower_of(leader)
     outcome = follower.read()
@@ -597,7 +597,7 @@ def test_reply_to_an_earlier_request_confirms_nothing(trio: Trio) -> None:
 
 
 def test_entry_that_cannot_be_applied_stops_the_node(trio: Trio) -> None:
-    """Row 10: not retried for ever with its callers in the dark."""
+    """Row 10: it is not retried forever while its callers wait."""
     leader = trio.elect()
     follower = trio.follower_of(leader)
     core = follower.engine.core
@@ -632,8 +632,9 @@ def test_failed_sync_stops_the_node_before_anything_is_sent(trio: Trio) -> None:
 
 
 def test_follower_that_lost_acknowledged_entries_stops(trio: Trio) -> None:
-    """An older copy of the data directory, or a disk that lied. It would otherwise count as caught up, and
-    help to elect a leader that lacks acknowledged writes."""
+    """The cause is an old copy of the data directory or a disk that lied. The follower would otherwise count
+    as caught up, and help elect a leader that lacks acknowledged writes.
+    """
     leader = trio.elect()
     follower = trio.follower_of(leader)
     outcome = leader.put(b"a")
@@ -676,8 +677,9 @@ def test_follower_reports_a_hung_disk(trio: Trio) -> None:
 
 
 def test_leader_keeps_leading_while_a_large_message_is_in_transit(trio: Trio) -> None:
-    """All that it says waits behind it. Else nobody could write a value that a slow line needs long for, and
-    each attempt would depose a leader."""
+    """All its other messages queue behind that one. Otherwise a large value could never be written over a
+    slow link, and each attempt would depose a leader.
+    """
     leader = trio.elect()
     term = leader.engine.core.term
     trio.reaches = lambda sender, _: sender != leader.name  # type: ignore[method-assign]  # one way only
@@ -725,7 +727,7 @@ def test_draining_leader_takes_nothing_new_and_hands_over(trio: Trio) -> None:
 
 
 def grown_past_a_follower(shared: SharedStore | None = None) -> tuple[Trio, Node, Node]:
-    """A leader whose log no longer reaches back to where a cut-off follower stands."""
+    """Sets up a leader whose log is compacted past a partitioned follower's position."""
     trio = Trio(CompactionLimits(log_entries_max=10), shared)
     leader = trio.elect()
     behind = trio.follower_of(leader)
@@ -733,7 +735,7 @@ def grown_past_a_follower(shared: SharedStore | None = None) -> tuple[Trio, Node
     for number in range(40):
         leader.put(b"%d" % number)
         trio.wait(0.02)
-    trio.wait(2)  # while it may still answer, the leader keeps what it lacks
+    trio.wait(2)  # the leader keeps its entries while it may still respond
     assert leader.engine.core.first_index > behind.engine.core.last_index
     return trio, leader, behind
 
@@ -745,7 +747,7 @@ def test_log_stays_bounded_behind_snapshots() -> None:
 
 
 def test_members_stagger_their_snapshots() -> None:
-    """All at once, every write would wait for a machine that is busy."""
+    """If all took them at once, every write would wait for a busy machine."""
     trio = Trio(CompactionLimits(log_entries_max=60))
     leader = trio.elect()
     when: list[set[int]] = [set() for _ in trio.nodes]
@@ -776,7 +778,7 @@ def test_unarchived_entries_stay_in_the_log_up_to_a_bound() -> None:
     assert made > 1
     assert wal[0][1] == 5
     write(3)
-    assert compaction.made <= made + 1  # what waits for the archive is no reason for another snapshot
+    assert compaction.made <= made + 1  # unarchived entries trigger no further snapshot
     archived = 20
     trio.wait(2)
     assert wal[0][1] == 20
@@ -798,7 +800,7 @@ def test_far_behind_follower_takes_the_snapshot() -> None:
 
 
 def test_corrupt_part_is_rejected_and_fetched_again() -> None:
-    """Row 5: what does not match its manifest is neither installed nor acknowledged."""
+    """Row 5: data that does not match its manifest is neither installed nor acknowledged."""
     trio, _, behind = grown_past_a_follower()
     genuine = behind.engine.receive
     damaged = 0
@@ -821,8 +823,9 @@ def test_corrupt_part_is_rejected_and_fetched_again() -> None:
 
 
 def test_slow_follower_catches_up_under_continuous_writes() -> None:
-    """While it fetches a snapshot, the leader makes several others. It needs the whole first one, and then
-    the log after that."""
+    """The leader takes several snapshots while the follower fetches one. The follower needs all of the first,
+    and then the log after it.
+    """
     trio, leader, behind = grown_past_a_follower()
     leader.held_lanes = {"snapshot-read"}
     trio.reconnect()
@@ -842,8 +845,9 @@ def test_slow_follower_catches_up_under_continuous_writes() -> None:
 
 
 def test_corrupt_snapshot_on_the_leaders_disk_is_replaced() -> None:
-    """The leader needs it only at its next start. Until then nobody else would notice, and the follower would
-    ask for the same bytes for ever."""
+    """The leader reads it only at its next start. Until then the corruption would go unnoticed, and the
+    follower would request the same bytes forever.
+    """
     trio, leader, behind = grown_past_a_follower()
     rotten = leader.engine.compaction.manifest
     assert rotten is not None
@@ -875,12 +879,12 @@ def test_snapshot_at_or_below_commit_is_not_installed() -> None:
 
 
 def test_a_snapshot_that_is_no_longer_needed_is_no_longer_fetched() -> None:
-    """Whoever offered it may never come back, and a node that still fetches a snapshot is not ready."""
+    """Its sender may never return, and a node that is fetching a snapshot is not ready."""
     trio = Trio(CompactionLimits(log_entries_max=10))
     leader = trio.elect()
     behind = trio.follower_of(leader)
     (other,) = (node for node in trio.nodes.values() if node not in (leader, behind))
-    other.engine.compaction.archived = lambda: 1  # so its log stays whole
+    other.engine.compaction.archived = lambda: 1  # so its log is not compacted
     trio.cut = {behind.name}
     for number in range(40):
         leader.put(b"%d" % number)
@@ -913,7 +917,7 @@ def test_snapshot_is_fetched_from_the_shared_store_if_available() -> None:
 
 
 def test_hung_shared_store_does_not_block_catch_up() -> None:
-    """As a hard mount does whose server is gone: the job never ends."""
+    """The job never ends, as on a hard mount whose server is gone."""
     shared = SharedStore()
     trio, leader, behind = grown_past_a_follower(shared)
     shared.publish(leader)
@@ -923,13 +927,13 @@ def test_hung_shared_store_does_not_block_catch_up() -> None:
     assert behind.engine.machine.keys == 0
     trio.wait(2)
     assert behind.engine.machine.keys == 40
-    behind.held_lanes = set()  # the answer comes after all
+    behind.held_lanes = set()  # the response finally arrives
     trio.wait(1)
     assert applied_key(trio, leader, behind)
 
 
 def test_snapshot_offers_are_less_frequent_than_heartbeats() -> None:
-    """Else long manifests alone would fill a slow line."""
+    """Otherwise long manifests alone would saturate a slow link."""
     shared = SharedStore()
     trio, leader, behind = grown_past_a_follower(shared)
     shared.publish(leader)
@@ -961,7 +965,7 @@ def test_leader_sends_what_the_shared_store_lacks(spoil: str) -> None:
 
 
 def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Between two ticks only so many records are read, so that a large state holds nobody up."""
+    """Each tick reads a bounded number of records, so that a large state blocks nothing."""
     monkeypatch.setattr("raftkv.raft.compaction.PAGE_RECORDS", 2)
     monkeypatch.setattr("raftkv.raft.compaction.RECORDS_PER_TICK", 4)
     leader = trio.elect()
@@ -980,7 +984,7 @@ def test_snapshot_is_built_incrementally_across_ticks(trio: Trio, monkeypatch: p
 def test_large_values_are_applied_over_several_iterations(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """So that the loop is never held for long, and watchers are told before the history has moved on."""
+    """The loop is never blocked for long, and watchers are notified before the history moves on."""
     monkeypatch.setattr(engine_module, "APPLY_BYTES_MAX", 1)
     leader = trio.elect()
     follower = trio.follower_of(leader)
@@ -997,7 +1001,7 @@ def test_large_values_are_applied_over_several_iterations(
 
 
 def test_followers_know_which_members_the_leader_cannot_reach(trio: Trio) -> None:
-    """They hear nothing of one another. So without the leader's word they would count a frozen one."""
+    """Followers don't talk to each other, so they would count a frozen one unless the leader told them."""
     leader = trio.elect()
     frozen, follower = (name for name in sorted(trio.nodes) if name != leader.name)
     trio.wait(5)
@@ -1012,7 +1016,7 @@ def test_followers_know_which_members_the_leader_cannot_reach(trio: Trio) -> Non
 
 
 def test_lost_majority_is_reported_with_its_duration(trio: Trio, caplog: pytest.LogCaptureFixture) -> None:
-    """After a calm hour, in which the followers said nothing to each other."""
+    """It follows a quiet hour, in which the followers exchanged no messages."""
     caplog.set_level(logging.INFO)
     leader = trio.elect()
     left = trio.follower_of(leader)

@@ -139,7 +139,7 @@ def test_an_idle_cluster_without_leases_logs_nothing(trio: Trio) -> None:
 
 
 def test_leases_start_again_when_the_cluster_reaches_level_5(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The log does not know of the renewals before that."""
+    """Earlier renewals are not in the log."""
     trio = cluster(monkeypatch, level=4)
     leader = trio.elect()
     write(trio, leader, GrantLease(5_000, 7))

@@ -1,4 +1,4 @@
-"""What the copy from an etcd believes of it. `tests/etcd/test_moving.py` copies from a real one."""
+"""How far the copy trusts its etcd source. `tests/etcd/test_moving.py` copies from a real one."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from raftkv.client import Client, Item
 
 @pytest.mark.parametrize(("cluster", "revision"), [("1", 6), ("2", 8)])
 async def test_etcd_data_loss_does_not_erase_the_copy(cluster: str, revision: int) -> None:
-    """Every key would be deleted in raftkv, too."""
+    """Otherwise every key would be deleted in raftkv too."""
     headers = iter([("1", 7), ("1", 7), (cluster, revision)])
     async with TestServer(_etcd(headers)) as server:
         etcd = Etcd([str(server.make_url("")).rstrip("/")], tls=None, user=None, timeout_s=5)
@@ -29,7 +29,7 @@ async def test_etcd_data_loss_does_not_erase_the_copy(cluster: str, revision: in
 
 
 async def test_copy_restarts_if_etcd_compacts_during_the_read() -> None:
-    """It ended, and missed what followed."""
+    """The copy used to stop and miss later changes."""
     header = {"cluster_id": "1", "revision": "9"}
     compacted = {"error": "etcdserver: mvcc: required revision has been compacted", "code": 11}
     page = {"header": header, "kvs": [{"key": "YQ==", "value": "MQ=="}]}

@@ -1,4 +1,4 @@
-"""What is read out of a page, and what counts as the output that the page promises."""
+"""How examples are extracted from a page, and how their output is matched."""
 
 from __future__ import annotations
 

@@ -1,8 +1,8 @@
-"""Forming: one cluster or none, whatever is lost, late, restarted or wiped meanwhile.
+"""Formation yields at most one cluster, despite losses, delays, restarts and wiped disks.
 
-`World` runs whole nodes' worth of forming from one seed: connections that are first in, first out, whose
-two ends learn of their beginning and end at different times, and whose bytes may wait at the receiver
-after their sender has died; disks whose writes take time and may not happen before a crash.
+`World` simulates the formation of several nodes from one seed. Connections are FIFO, their two ends see them
+open and close at different times, and their bytes may be read after the sender has died. Disk writes take
+time and may be lost in a crash.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def members(count: int) -> tuple[Member, ...]:
 
 @dataclass(eq=False)
 class Connection:
-    """From one process to another, and what waits in it. `up`: the dialer has finished its handshake."""
+    """A one-way connection and its queued messages. `up` means that the dialer finished its handshake."""
 
     dialer: Process
     acceptor: Process
@@ -50,7 +50,7 @@ class Connection:
 
 
 class Process:
-    """One life of a node: gone with a restart, unlike its disk."""
+    """One run of a node. Unlike the disk, it does not survive a restart."""
 
     def __init__(self, world: World, name: str) -> None:
         self.name = name
@@ -95,7 +95,7 @@ class World:
         self.instances += 1
         return Disk(Identity(name, f"{self.instances:032x}", ""))
 
-    # --- what can happen ---
+    # --- events ---
 
     def start(self, name: str) -> None:
         process = Process(self, name)
@@ -103,7 +103,7 @@ class World:
         self.do(process, process.forming.start())
 
     def kill(self, name: str) -> None:
-        """What it has sent may still be read by the others, what it was writing is lost."""
+        """Messages already sent may still be read. A disk write in progress is lost."""
         old = self.processes[name]
         old.alive = False
         for connection in old.dialed.values():
@@ -119,7 +119,7 @@ class World:
         self.start(name)
 
     def call(self, source: str, target: str) -> None:
-        """The handshake as the acceptor sees it; the dialer comes to know of it in `finish`."""
+        """Completes the acceptor's side of the handshake. The dialer's side follows in `finish`."""
         dialer, acceptor = self.processes[source], self.processes[target]
         if source in dialer.dialed or target in dialer.dialed:
             return
@@ -130,7 +130,7 @@ class World:
             self.refusals.add((source, refusal.code, hello.instance))
             return
         connection = Connection(dialer, acceptor, hello, answer)
-        acceptor.accepted[source] = connection  # a newer one replaces the older, with all that it held
+        acceptor.accepted[source] = connection  # replaces the older one and its queue
         dialer.dialed[target] = connection
 
     def finish(self, connection: Connection) -> None:
@@ -145,7 +145,7 @@ class World:
         self.do(dialer, dialer.forming.peer_connected(connection.acceptor_hello))
 
     def hang_up(self, connection: Connection) -> None:
-        """The dialer notices an end; what it sent may be read or not, as the acceptor's turn comes."""
+        """The dialer sees the connection close. What it sent may or may not be read."""
         dialer = connection.dialer
         if dialer.alive and dialer.dialed.get(connection.acceptor.name) is connection:
             del dialer.dialed[connection.acceptor.name]
@@ -190,7 +190,7 @@ class World:
                     self.judge_again(process)
 
     def judge_again(self, process: Process) -> None:
-        """A node that has formed drops whom it would no longer let in, as `Transport.set_members` does."""
+        """A formed node drops peers that it would no longer admit, as `Transport.set_members` does."""
         mine = process.admission_state(self.members)
         for name, connection in list(process.accepted.items()):
             if admit(connection.dialer_hello, mine.identity, mine.membership, self.members) is not None:
@@ -229,7 +229,7 @@ class World:
             self.check()
 
     def settle(self, done: Callable[[World], bool]) -> None:
-        """Without faults from here on, for as many steps as it takes within a bound."""
+        """Runs without faults for a bounded number of steps."""
         for _ in range(1500):
             if done(self):
                 return
@@ -238,7 +238,7 @@ class World:
         raise AssertionError(f"never settled: {waits}")
 
     def check(self) -> None:
-        """Among the disks there are, one cluster at most, and one membership for it."""
+        """Asserts that the existing disks hold at most one cluster, with one membership."""
         held = {disk.founding.cluster for disk in self.disks.values() if disk.founding is not None}
         assert len(held) <= 1, held
         memberships = {disk.founding for disk in self.disks.values() if disk.founding is not None}
@@ -248,7 +248,9 @@ class World:
         return {name for name in self.names if self.processes[name].formed is None}
 
     def shut_out(self) -> set[str]:
-        """Who was told that the cluster knows another disk under its name, and has that disk still."""
+        """Returns the nodes that were rejected because the cluster knows another disk under their name, and
+        that still have the rejected disk.
+        """
         return {
             name
             for name, code, instance in self.refusals
@@ -275,7 +277,7 @@ def test_restarts_and_lost_connections_leave_nobody_behind(count: int) -> None:
 
 @pytest.mark.parametrize("count", [2, 3, 4, 5])
 def test_a_wiped_disk_never_founds_a_second_cluster(count: int) -> None:
-    """Whoever lost a disk that the cluster knew is told so; all the others are one cluster."""
+    """A node that lost a disk known to the cluster is told so. All others form one cluster."""
     shut_out = 0
     for seed in range(60):
         world = World(seed, count)
@@ -285,12 +287,12 @@ def test_a_wiped_disk_never_founds_a_second_cluster(count: int) -> None:
         world.settle(lambda world: world.unformed() == world.shut_out())
         assert len(world.unformed()) <= 1, seed
         shut_out += len(world.unformed())
-    assert 0 < shut_out < 60  # the seeds reach both ends
+    assert 0 < shut_out < 60  # the seeds cover both outcomes
 
 
 @pytest.mark.parametrize("count", [3, 4, 5])
 def test_a_coordinator_wiped_just_after_founding_founds_nothing_new(count: int) -> None:
-    """What it founded may have reached nobody (then it is forgotten), or someone: then it stands."""
+    """Its cluster is forgotten if it reached no other node, and persists otherwise."""
     shut_out = 0
     for seed in range(100):
         world = World(seed, count)
@@ -300,7 +302,7 @@ def test_a_coordinator_wiped_just_after_founding_founds_nothing_new(count: int) 
         world.settle(lambda world: world.unformed() == world.shut_out())
         assert world.unformed() <= {"n1"}, seed
         shut_out += len(world.unformed())
-    assert 0 < shut_out < 100  # the seeds reach both ends
+    assert 0 < shut_out < 100  # the seeds cover both outcomes
 
 
 # --- step by step ---------------------------------------------------------------------------------------

@@ -78,7 +78,7 @@ class Cluster(Trio):
         return self.write(Append(b"log", value, 1000), **options)
 
     def deliver(self, sender: Node, receiver: Node) -> None:
-        """Delivers what `sender` has for `receiver`, and loses the rest."""
+        """Delivers the messages from `sender` to `receiver`, and drops the rest."""
         sender.work()
         while sender.outbox:
             peer, message = sender.outbox.popleft()

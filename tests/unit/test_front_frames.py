@@ -1,4 +1,4 @@
-"""What a node and its fronts send each other comes out as it went in."""
+"""Frames between a node and its worker processes round-trip."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Tokens without a server: what they permit, how they are verified and remembered, and what is told of it."""
+"""Tokens without a server: permissions, verification, caching and auditing."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ from tests.unit.test_machine_model import Commands
 # --- text and hashes -------------------------------------------------------------------------------------
 
 
-def test_a_new_token_is_one_and_says_its_id() -> None:
+def test_new_token_is_well_formed_and_contains_its_id() -> None:
     name, text = new_token()
     parts = split(text)
     assert parts is not None
@@ -53,7 +53,7 @@ def test_a_new_token_is_one_and_says_its_id() -> None:
         "rkv_0123456789abcdef_" + "é" * 40,
     ],
 )
-def test_what_is_no_token(text: str) -> None:
+def test_malformed_tokens(text: str) -> None:
     assert split(text) is None
 
 
@@ -67,7 +67,7 @@ def test_the_hash_is_scrypt_at_its_full_cost() -> None:
 @pytest.mark.parametrize(
     "cost", [(0, 0, 0), (3, 8, 1), (1 << 30, 8, 1), (-1, 1, 1), (2, 1, 1 << 40), (1 << 70, 1, 1)]
 )
-def test_a_cost_that_is_none_lets_nobody_in(cost: tuple[int, int, int]) -> None:
+def test_invalid_scrypt_cost_matches_no_secret(cost: tuple[int, int, int]) -> None:
     assert not is_secret_of(b"secret", Token("id", "n", (), b"salt", b"", cost, 0))
 
 
@@ -83,8 +83,10 @@ Grants = st.lists(st.tuples(st.sampled_from(["read", "write", "admin"]), Prefixe
 
 
 @given(Commands, Grants)
-def test_a_transaction_needs_what_its_parts_need(command: Command, grants: list[tuple[str, bytes]]) -> None:
-    """Whatever branch they stand in, and the compared keys to be read."""
+def test_transaction_needs_the_permissions_of_its_parts(
+    command: Command, grants: list[tuple[str, bytes]]
+) -> None:
+    """This covers both branches, and read permission for the compared keys."""
     if not isinstance(command, Transaction):
         return
     asked = caller(*grants)
@@ -122,7 +124,7 @@ def permitted(asked: Caller, command: Command | Get) -> bool:
     return True
 
 
-def test_a_refusal_says_what_is_permitted() -> None:
+def test_denial_lists_what_is_permitted() -> None:
     with pytest.raises(
         Forbidden, match=r"has no write for the key or prefix 'other'; it has write for .* 'a/' and 'b/'"
     ):
@@ -131,7 +133,7 @@ def test_a_refusal_says_what_is_permitted() -> None:
         caller(("write", b"a/")).check_key("read", b"a/b")
 
 
-def test_a_bucket_holds_a_second_and_fills_with_time() -> None:
+def test_bucket_holds_one_second_of_tokens_and_refills() -> None:
     bucket = Bucket(10)
     for _ in range(10):
         bucket.take(100.0)
@@ -144,14 +146,14 @@ def test_a_bucket_holds_a_second_and_fills_with_time() -> None:
     for _ in range(10):
         bucket.take(999.0)
     with pytest.raises(RateLimited):
-        bucket.take(998.0)  # a clock that goes back gives nothing
+        bucket.take(998.0)  # a clock that goes back adds nothing
 
 
 # --- the guard -------------------------------------------------------------------------------------------
 
 
 class World:
-    """A state, and the clock of a guard on it. `refresh` is what asking the leader does."""
+    """A state machine and a guard with a virtual clock. `refresh` simulates catching up with the leader."""
 
     def __init__(self) -> None:
         self.machine = Machine()
@@ -192,7 +194,7 @@ def bearer(made: Made) -> str:
     return made.headers["Authorization"]
 
 
-async def test_a_token_is_verified_once_for_all_who_come_meanwhile(world: World) -> None:
+async def test_concurrent_requests_share_one_token_verification(world: World) -> None:
     made = world.has(("read", b""))
     with pytest.raises(Unverified):
         world.guard.caller(bearer(made))
@@ -219,7 +221,7 @@ async def test_a_change_of_other_tokens_costs_no_verification_and_resets_no_rate
     assert world.verified == 1
 
 
-async def test_a_change_of_a_role_counts_at_once_and_costs_no_verification(world: World) -> None:
+async def test_role_change_applies_immediately_without_reverification(world: World) -> None:
     world.has(("admin", b""))
     made = world.has(("deployer", b""), ("read", b"own/"))
     caller = await world.guard.identify(bearer(made), timeout_s=60)
@@ -231,14 +233,14 @@ async def test_a_change_of_a_role_counts_at_once_and_costs_no_verification(world
     ):
         world.run(SetRole(Role("deployer", grants)))
         with pytest.raises(Unauthenticated):
-            world.guard.recheck_token(caller)  # of a request that has waited: it is asked again
+            world.guard.recheck_token(caller)  # a request that has waited is checked again
         caller = world.guard.caller(bearer(made))
         assert caller.may("read", b"app/x") is reads
         assert caller.may("read", b"own/x")
     assert world.verified == 1
 
 
-def test_who_may_operate_reads_and_writes_nothing_and_lets_nobody_in() -> None:
+def test_operator_cannot_access_keys_or_grant_access() -> None:
     caller = Caller(make(("operator", b"")).record)
     caller.check_operator()
     for check in (
@@ -253,15 +255,15 @@ def test_who_may_operate_reads_and_writes_nothing_and_lets_nobody_in() -> None:
             check()
 
 
-def test_only_an_administrator_of_every_key_gives_roles() -> None:
-    """A role can permit more tomorrow, and then beyond the prefix of whoever gave it."""
+def test_only_an_administrator_of_all_keys_assigns_roles() -> None:
+    """A role can be widened later, beyond the prefix of the administrator who assigned it."""
     for role in ("operator", "deployer"):
         given = make((role, b"")).record
         assert Caller(make(("admin", b"")).record).rules(given)
         assert not Caller(make(("admin", b"a/")).record).rules(given)
 
 
-async def test_what_was_remembered_goes_with_the_token(world: World) -> None:
+async def test_cached_state_is_dropped_with_the_token(world: World) -> None:
     world.has(("admin", b""))
     made = world.has(("read", b""))
     caller = await world.guard.identify(bearer(made), timeout_s=60)
@@ -274,12 +276,12 @@ async def test_what_was_remembered_goes_with_the_token(world: World) -> None:
 
 
 def made_by(maker: Made, *grants: tuple[str, bytes], **more: int) -> Made:
-    """As a limited administrator makes it."""
+    """Creates a token as a limited administrator does."""
     made = make(*grants, **more)
     return Made(made.text, replace(made.record, created_by=maker.record.id + ENDS_WITH_MAKER))
 
 
-async def test_a_token_ends_with_its_maker_and_shares_its_rate(world: World) -> None:
+async def test_token_ends_with_its_creator_and_shares_its_rate(world: World) -> None:
     world.has(("admin", b""))
     maker = world.has(("admin", b"a/"), rate=3, expires_ms=1_002_000)
     child = made_by(maker, ("admin", b"a/"))
@@ -306,8 +308,8 @@ async def test_a_token_ends_with_its_maker_and_shares_its_rate(world: World) -> 
             await world.guard.identify(bearer(each), timeout_s=60)
 
 
-async def test_a_token_permits_no_more_than_its_maker_could_give_now(world: World) -> None:
-    """A role of its maker may have changed."""
+async def test_token_permits_no_more_than_its_creator_can_currently_grant(world: World) -> None:
+    """One of its creator's roles may have changed."""
     world.has(("admin", b""))
     world.run(SetRole(Role("deputy", (Grant("admin", b""),))))
     maker = world.has(("deputy", b""))
@@ -324,7 +326,7 @@ async def test_a_token_permits_no_more_than_its_maker_could_give_now(world: Worl
     assert world.guard.caller(bearer(child)).grants == world.guard.caller(bearer(grandchild)).grants == ()
 
 
-async def test_a_token_under_the_same_id_with_another_secret_is_another(world: World) -> None:
+async def test_same_id_with_another_secret_is_a_different_token(world: World) -> None:
     world.has(("admin", b""))
     made = world.has(("read", b""))
     await world.guard.identify(bearer(made), timeout_s=60)
@@ -349,8 +351,8 @@ async def test_a_token_under_the_same_id_with_another_secret_is_another(world: W
     assert (await world.guard.identify(f"Bearer {text}", timeout_s=60)).name == "n"
 
 
-async def test_another_state_machine_takes_the_old_ones_place(world: World) -> None:
-    """As after a snapshot was installed."""
+async def test_replacing_the_state_machine_invalidates_cached_tokens(world: World) -> None:
+    """This happens when a snapshot is installed."""
     made = world.has(("read", b""))
     await world.guard.identify(bearer(made), timeout_s=60)
     world.machine = Machine()
@@ -358,7 +360,7 @@ async def test_another_state_machine_takes_the_old_ones_place(world: World) -> N
         await world.guard.identify(bearer(made), timeout_s=60)
 
 
-async def test_an_unknown_token_is_asked_for_once_and_never_hashed(world: World) -> None:
+async def test_unknown_token_is_looked_up_once_and_never_hashed(world: World) -> None:
     made = make(("read", b""))
     for _ in range(5):
         with pytest.raises(Unauthenticated):
@@ -366,14 +368,14 @@ async def test_an_unknown_token_is_asked_for_once_and_never_hashed(world: World)
     assert (world.refreshed, world.verified) == (1, 0)
 
 
-async def test_a_node_that_is_behind_learns_of_a_new_token_by_asking(world: World) -> None:
+async def test_lagging_node_catches_up_to_find_a_new_token(world: World) -> None:
     made = make(("read", b""))
     world.on_refresh = lambda: world.run(CreateToken(made.record))
     assert (await world.guard.identify(bearer(made), timeout_s=60)).id == made.record.id
 
 
-async def test_a_node_that_can_not_ask_turns_nobody_away_for_good(world: World) -> None:
-    """It may be the only one that has not heard of the token yet."""
+async def test_node_that_cannot_catch_up_rejects_no_token_permanently(world: World) -> None:
+    """It may be the only node that has not learned of the token yet."""
 
     def fails() -> None:
         raise NoLeader("none")
@@ -387,7 +389,7 @@ async def test_a_node_that_can_not_ask_turns_nobody_away_for_good(world: World) 
     assert (await world.guard.identify(bearer(new), timeout_s=60)).id == new.record.id
 
 
-async def test_a_token_that_was_refused_counts_once_it_is_made(world: World) -> None:
+async def test_rejected_token_is_accepted_once_it_is_created(world: World) -> None:
     made = make(("read", b""))
     with pytest.raises(Unauthenticated):
         await world.guard.identify(bearer(made), timeout_s=60)
@@ -395,7 +397,7 @@ async def test_a_token_that_was_refused_counts_once_it_is_made(world: World) -> 
     assert await world.guard.identify(bearer(made), timeout_s=60)
 
 
-async def test_expiry_is_by_the_wall_clock(world: World) -> None:
+async def test_expiry_uses_the_wall_clock(world: World) -> None:
     made = world.has(("read", b""), expires_ms=1_001_000)
     caller = await world.guard.identify(bearer(made), timeout_s=60)
     world.now = 1000.999
@@ -409,15 +411,13 @@ async def test_expiry_is_by_the_wall_clock(world: World) -> None:
 @pytest.mark.parametrize(
     "header", [None, "", "Bearer", "Bearer ", "Basic eA==", "rkv_x", "Bearer x", "Bearer  x y"]
 )
-async def test_what_is_no_bearer_token_is_refused_at_once(world: World, header: str | None) -> None:
+async def test_non_bearer_credentials_are_rejected_immediately(world: World, header: str | None) -> None:
     with pytest.raises(Unauthenticated):
         await world.guard.identify(header, timeout_s=60)
     assert (world.refreshed, world.verified) == (0, 0)
 
 
-async def test_what_waits_and_what_is_remembered_is_bounded(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_waiters_and_caches_are_bounded(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(guards, "REMEMBERED_MAX", 10)
     made = world.has(("read", b""))
     await world.guard.identify(bearer(made), timeout_s=60)
@@ -436,8 +436,8 @@ async def test_what_waits_and_what_is_remembered_is_bounded(
     assert sum(isinstance(each, Unauthenticated) for each in outcomes) == 5
 
 
-async def test_made_up_secrets_keep_no_other_token_out(world: World) -> None:
-    """Who has least in the queue is next, and has a place in it though it is full."""
+async def test_guessed_secrets_do_not_lock_out_other_tokens(world: World) -> None:
+    """The token with the fewest queued attempts goes next, and gets a slot even if the queue is full."""
     attacked, good = world.has(("read", b"")), world.has(("read", b""))
     made_up = [f"Bearer rkv_{attacked.record.id}_{n:040d}" for n in range(200)]
     checks = [
@@ -451,10 +451,10 @@ async def test_made_up_secrets_keep_no_other_token_out(world: World) -> None:
     assert {type(each) for each in outcomes} == {Unauthenticated, Overloaded}
 
 
-async def test_made_up_secrets_cost_a_node_a_tenth_of_a_core(
+async def test_guessed_secrets_cost_a_node_a_tenth_of_a_core(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Others don't wait for that."""
+    """Other tokens are not delayed."""
     attacked, good = world.has(("read", b"")), world.has(("read", b""))
     took = 0.0
 
@@ -471,7 +471,7 @@ async def test_made_up_secrets_cost_a_node_a_tenth_of_a_core(
     for n in range(4):
         with pytest.raises(Unauthenticated):
             await world.guard.identify(f"Bearer rkv_{attacked.record.id}_{n:040d}", timeout_s=60)
-    assert time.monotonic() - began > 10 * took * 3 / 4  # no rest counts after the last one
+    assert time.monotonic() - began > 10 * took * 3 / 4  # the pause after the last one doesn't count
     waiting = asyncio.create_task(
         world.guard.identify(f"Bearer rkv_{attacked.record.id}_{4:040d}", timeout_s=60)
     )
@@ -482,7 +482,7 @@ async def test_made_up_secrets_cost_a_node_a_tenth_of_a_core(
         await waiting
 
 
-async def test_nothing_that_is_kept_holds_the_token(world: World) -> None:
+async def test_no_retained_state_contains_the_token(world: World) -> None:
     made = world.has(("read", b""))
     await world.guard.identify(bearer(made), timeout_s=60)
     secret = made.text.rpartition("_")[2]
@@ -493,7 +493,7 @@ async def test_nothing_that_is_kept_holds_the_token(world: World) -> None:
 # --- the first token -------------------------------------------------------------------------------------
 
 
-async def test_the_first_token_is_made_once_whoever_leads(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytest.MonkeyPatch) -> None:
     machine, text = Machine(), new_token()[1]
     proposals: list[CreateToken] = []
     failures = [NoLeader("lost"), None]
@@ -539,7 +539,7 @@ async def test_the_first_token_is_made_once_whoever_leads(monkeypatch: pytest.Mo
     parts = split(text)
     assert parts is not None
     assert is_secret_of(parts[1], token)
-    await make_it(lambda: True, propose)  # there is one: nothing is proposed
+    await make_it(lambda: True, propose)  # one exists, so nothing is proposed
     assert len(proposals) == 2
 
 
@@ -575,7 +575,7 @@ def test_actions_are_always_written(caplog: pytest.LogCaptureFixture) -> None:
     assert caplog.records[0].getMessage() == (
         'admin_action who=id:n what="POST /v1/tokens" status=201 revision=7 request_id=r target=t'
     )
-    assert values_of(caplog.records[0])["target"] == "t"  # which JSON has as members of its own
+    assert values_of(caplog.records[0])["target"] == "t"  # separate fields in JSON
 
 
 SECRET = b"0123456789abcdef0123456789abcdef"
@@ -595,7 +595,7 @@ KEY = "-----BEGIN PRIVATE KEY-----\nMIGHAgEA\n-----END PRIVATE KEY-----"
         f"key {KEY} end",
     ],
 )
-def test_a_line_with_a_secret_loses_it(text: str) -> None:
+def test_secrets_are_redacted_from_log_lines(text: str) -> None:
     formatter = Redacting(logging.Formatter("%(message)s"), [SECRET])
     record = logging.LogRecord("x", logging.INFO, "", 0, "%s", (text,), None)
     line = formatter.format(record)
@@ -604,7 +604,7 @@ def test_a_line_with_a_secret_loses_it(text: str) -> None:
         assert secret not in line
 
 
-def test_a_traceback_loses_it_too() -> None:
+def test_secrets_are_redacted_from_tracebacks() -> None:
     formatter = Redacting(logging.Formatter("%(message)s"), [])
     try:
         raise ValueError(f"bad header: {TOKEN}")
@@ -616,7 +616,7 @@ def test_a_traceback_loses_it_too() -> None:
     assert "Traceback" in line
 
 
-def test_other_lines_are_left_as_they_are() -> None:
+def test_other_lines_are_unchanged() -> None:
     text = 'role_changed node=n1 term=7 role=leader what="PUT /v1/kv/{key}" rkv_x bearer'
     assert redacted(text, [SECRET.decode()]) == text
 
@@ -641,7 +641,7 @@ async def test_an_attempt_after_a_wrong_secret_runs_even_if_the_timer_fires_earl
 
 
 class LoopWith:
-    """The event loop, with another `call_later`."""
+    """Wraps the event loop with a different `call_later`."""
 
     def __init__(self, loop, call_later) -> None:
         self._loop, self.call_later = loop, call_later

@@ -57,7 +57,7 @@ GUARDS = {
     ),
 }
 
-# The remedies that are not in guards.py. Those for rows 3, 4, 5 and 9 are planted bugs of the simulation.
+# The fixes outside guards.py. Those for rows 3, 4, 5 and 9 are covered by the simulation's mutants.
 OTHER_REMEDIES = {
     (Engine, "fail"): (nothing, test_engine.test_entry_that_cannot_be_applied_stops_the_node),
     (Core, "_SyncObj__doApplyCommand"): (

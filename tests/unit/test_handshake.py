@@ -1,4 +1,4 @@
-"""The handshake of the raft port: who gets through it, in which pieces, and what everyone else is told."""
+"""The Raft port's handshake: who is admitted, how bytes may be split, and how peers are rejected."""
 
 from __future__ import annotations
 
@@ -78,7 +78,7 @@ def outcome(events: Iterable[Event]) -> Established | Refused | None:
 def converse(
     calling: Dialer, called: Acceptor, *, piece_bytes: int = 1 << 20
 ) -> tuple[Established | Refused | None, Established | Refused | None]:
-    """Runs both to the end, each byte string cut into pieces."""
+    """Runs both ends to completion, splitting each message into pieces."""
     to_acceptor, to_dialer = calling.greeting, b""
     dialer_events: list[Event] = []
     acceptor_events: list[Event] = []
@@ -111,7 +111,7 @@ def test_both_ends_agree_however_the_bytes_are_split(piece_bytes: int) -> None:
 
 
 def test_members_with_the_longest_addresses_still_greet_and_refuse_each_other() -> None:
-    """If what they say of themselves were too long, no connection would ever stand again."""
+    """If their hellos were too long, they could never connect again."""
     longest = ADDRESS_BYTES_MAX
     members = tuple(
         Member(name, f"{name:h<{longest}}", f"{name:u<{longest}}")
@@ -175,7 +175,7 @@ def test_acceptor_with_several_secrets_replies_with_the_dialers_secret() -> None
 
 
 def test_acceptor_with_another_secret_is_rejected() -> None:
-    """The acceptor answers anyway (as an attacker would): its answer must not pass at the dialer."""
+    """The acceptor responds anyway, as an attacker would. The dialer must reject the response."""
     calling = dialer(admission_state("n1"))
     impostor = acceptor(admission_state("n2"), secrets=[b"another secret"])
     statement = sent(calling.feed(sent(impostor.feed(calling.greeting))))
@@ -228,7 +228,7 @@ def test_two_ends_of_the_same_role_do_not_talk() -> None:
 
 
 def test_response_to_another_statement_is_rejected() -> None:
-    """Even under the same nonces: the answer's MAC covers the statement that it answers."""
+    """Even with the same nonces, because the response's MAC covers the statement."""
     called = acceptor(admission_state("n2"))
     other = dialer(admission_state("n3"))
     answer = sent(called.feed(sent(other.feed(sent(called.feed(other.greeting))))))
@@ -240,7 +240,7 @@ def test_response_to_another_statement_is_rejected() -> None:
 
 
 def test_reflected_statement_is_rejected() -> None:
-    """The dialer's own statement as the acceptor's answer: another key, and another text under the MAC."""
+    """The dialer's statement is returned as the response, whose MAC has a different key and input."""
     calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     statement = sent(calling.feed(sent(called.feed(calling.greeting))))
     with pytest.raises(HandshakeFailed, match="secret"):
@@ -248,7 +248,7 @@ def test_reflected_statement_is_rejected() -> None:
 
 
 def test_a_node_relayed_to_itself_is_refused() -> None:
-    """Someone in between connects n1's call to n1's own port: both ends hold the secret, and yet."""
+    """A man in the middle connects n1 to its own port, so both ends have the secret."""
     calling, called = converse(dialer(admission_state("n1")), acceptor(admission_state("n1")))
     assert isinstance(called, Refused)
     assert called.refusal.code == "own_name"
@@ -264,7 +264,7 @@ def test_a_node_relayed_to_another_member_is_refused() -> None:
 
 
 def test_dialer_accepts_only_the_member_that_it_dialed() -> None:
-    """The acceptor is content (it judges nothing): the dialer must not be."""
+    """The acceptor checks nothing here, so the dialer must reject it."""
     me = admission_state("n3")
     careless = Acceptor(
         secrets=[SECRET],
@@ -303,7 +303,7 @@ def test_no_bit_of_the_dialers_half_can_be_changed() -> None:
             events += called.feed(bytes(changed[len(DIALER_GREETING) :]))
         except HandshakeFailed:
             continue
-        assert outcome(events) is None, f"bit {bit}"  # a longer length: it waits for more, until its deadline
+        assert outcome(events) is None, f"bit {bit}"  # a larger length: it waits until its deadline
 
 
 def test_no_bit_of_the_acceptors_half_can_be_changed() -> None:
@@ -358,7 +358,7 @@ def test_newer_version_is_reported_to_both_ends() -> None:
     newer = DIALER_GREETING[:6] + bytes([VERSION + 1]) + DIALER_GREETING[7:]
     with pytest.raises(HandshakeFailed, match=f"version {VERSION + 1}.*upgrade this node") as failure:
         acceptor(admission_state("n2")).feed(newer)
-    # The reply lets the newer end see which version this one speaks; an older end sees it likewise.
+    # The reply tells a newer or older peer which version this end speaks.
     assert failure.value.reply[:7] == b"RAFTKV" + bytes([VERSION])
     with pytest.raises(HandshakeFailed, match="upgrade the peer"):
         dialer(admission_state("n1")).feed(
@@ -367,7 +367,7 @@ def test_newer_version_is_reported_to_both_ends() -> None:
 
 
 def test_version_downgrade_in_transit_is_detected() -> None:
-    """The version is under the MAC: an attacker can't make two newer ends speak an older version."""
+    """The MAC covers the version, so an attacker can't make two newer ends use an older one."""
     calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     altered = calling.greeting[:-1] + bytes([calling.greeting[-1] ^ 1])
     statement = sent(calling.feed(sent(called.feed(altered))))
@@ -409,7 +409,7 @@ def _hmac(key: bytes, data: bytes) -> bytes:
 
 
 def _statement_under(key: bytes, payload: bytes | HelloReply) -> bytes:
-    """A statement as the module's docstring draws it, made without the module."""
+    """Builds a statement from the format in the module's docstring, without using the module."""
     encoded = payload if isinstance(payload, bytes) else msgspec.msgpack.encode(payload)
     length = len(encoded).to_bytes(2, "little")
     return length + _hmac(key, length + encoded) + encoded
@@ -464,7 +464,7 @@ def test_the_order_of_the_members_on_the_command_line_does_not_matter() -> None:
 
 
 def test_membership_wins_over_the_command_line() -> None:
-    """Formed nodes don't look at initial members any more, neither their own nor the peer's."""
+    """Formed nodes ignore the initial members, both their own and the peer's."""
     me = AdmissionState(Identity("n1", "1" * 32, CLUSTER), MEMBERSHIP, ())
     assert judged(hello(cluster=CLUSTER), me) == "admitted"
 

@@ -1,4 +1,4 @@
-"""A test that hangs is ended, and says where it was; the others still run."""
+"""A hanging test is aborted with its location, and the other tests still run."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Header blocks, beside the package `hpack`."""
+"""Header blocks, compared with the `hpack` package."""
 
 from __future__ import annotations
 
@@ -79,7 +79,7 @@ def test_decoded_block_is_reused_only_while_the_table_is_unchanged() -> None:
     assert blocks.request(again, 7) is blocks.request(again, 9)
     other = encoder.encode([*GRPC[:3], (":authority", "n2:8400"), *GRPC[4:]])
     assert blocks.request(other, 11).authority == b"n2:8400"
-    shifted = encoder.encode(GRPC)  # the same headers stand elsewhere in the table by now
+    shifted = encoder.encode(GRPC)  # the same headers now have other table indexes
     assert shifted != again
     assert blocks.request(shifted, 13).authority == b"n1:8400"
 

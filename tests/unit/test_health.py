@@ -1,4 +1,4 @@
-"""What a look at all nodes comes to: the verdict on their cluster, and what happened between two looks."""
+"""Cluster health from a poll of all nodes, and rates between two polls."""
 
 from __future__ import annotations
 
@@ -137,11 +137,11 @@ def test_nodes_are_discovered_through_peers_and_listed_once() -> None:
     assert [each.name for each in order] == ["n1", "n2", "n3", ""]
 
 
-# --- between two looks -------------------------------------------------------------------------------------
+# --- between two polls -------------------------------------------------------------------------------------
 
 
 def readings(at: float, *, requests: float, syncs: list[float]) -> Readings:
-    """Through a node's own exposition."""
+    """Builds readings through a node's own metrics exposition."""
     metrics = Metrics()
     histogram = Histogram((0.001, 0.01, 0.1))
     for seconds in syncs:
@@ -180,11 +180,11 @@ def test_idle_interval_has_no_quantile() -> None:
     assert Between(same, same).quantile(0.99, "raftkv_sync_seconds") is None
     assert Between(same, same).mean("raftkv_sync_seconds") is None
     assert quantile(0.5, [], []) is None
-    assert quantile(0.99, [0.1, float("inf")], [0, 5]) == 0.1  # above all bounds: the last of them
+    assert quantile(0.99, [0.1, float("inf")], [0, 5]) == 0.1  # above all bounds: the last bound
 
 
 def test_top_counts_no_probes() -> None:
-    """A node that is not ready answers them with 503, which is no client's failure."""
+    """An unready node responds to probes with 503, which is not a client failure."""
 
     def asked(count: int, at: float) -> Readings:
         metrics = Metrics(process=False)

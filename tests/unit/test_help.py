@@ -1,4 +1,4 @@
-"""Every command says what it does, what each option is for, and how it is typed, in words that parse."""
+"""Every command has a description, help for each option, and examples that parse."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ def test_every_option_has_help() -> None:
 
 
 def examples(command: click.Command) -> list[str]:
-    """The raftkv commands in the epilog, without what they are piped from or to."""
+    """Returns the raftkv commands in the epilog, without the rest of their pipelines."""
     text = (command.epilog or "").replace("\b", "").replace("\\\n", " ")
     found = re.findall(
         r"^(?:Example: | +)(?:.*\| )?(raftkv [^|&<>\n]+)|\| (raftkv [^|&<>\n]+)", text, re.MULTILINE
@@ -68,8 +68,10 @@ def test_examples_parse() -> None:
 
 
 def parse(command: click.Command, words: list[str], *, elided: bool = False) -> None:
-    """As click would, up to where it would look at files or run anything. Raises what click would. `elided`:
-    the example leaves something out, so what is required may be missing."""
+    """Parses as click does, without touching files or running anything, and raises click's errors.
+
+    `elided` means that the example is abbreviated, so required parameters may be missing.
+    """
     ctx = click.Context(command, info_name="raftkv")
     values, rest, _ = command.make_parser(ctx).parse_args(list(words))
     if isinstance(command, click.Group):
@@ -78,7 +80,7 @@ def parse(command: click.Command, words: list[str], *, elided: bool = False) -> 
         parse(chosen, rest, elided=elided)
         return
     assert not rest, f"{command.name} takes no {rest}"
-    if "--help" in words:  # which asks for nothing else
+    if "--help" in words:  # needs no other arguments
         return
     elided = elided or "--config" in words  # the file supplies required options
     for parameter in command.params:

@@ -1,4 +1,4 @@
-"""Each judgement finds the fault it is for, and leaves a right history alone."""
+"""Each checker detects its anomaly and accepts a correct history."""
 
 from __future__ import annotations
 

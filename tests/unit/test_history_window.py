@@ -1,4 +1,4 @@
-"""The window of latest changes: the same on every replica, whatever happened to it in between."""
+"""The window of recent changes is the same on every replica, whatever the replica has been through."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def small_segments(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def run(machine: Machine, *commands: Command, at_ms: int = 0) -> list[object]:
-    """Each in an entry of its own."""
+    """Applies each command in its own entry."""
     return [machine.apply(machine.applied_index + 1, at_ms, command).result for command in commands]
 
 
@@ -51,7 +51,7 @@ def reloaded(machine: Machine) -> Machine:
 
 
 def changes(machine: Machine, after: int) -> list[tuple[int, bytes, bytes | None, bytes | None]]:
-    """(revision, key, value before, value after)"""
+    """Returns (revision, key, old value, new value) for each change."""
     return [
         (revision, key, shown(old), shown(new))
         for segment in machine.history.after(after)
@@ -76,7 +76,7 @@ def test_no_history_is_kept_before_the_log_enables_it() -> None:
 
 
 def test_initial_keep_history_leaves_the_state_hash_unchanged() -> None:
-    """So a cluster that was restored has the hash that its backup had."""
+    """A restored cluster therefore has the hash of its backup."""
     machine = Machine()
     run(machine, Put(b"a", b"1"))
     before = machine.state_hash
@@ -141,7 +141,7 @@ def test_times_come_from_the_leaders_clocks() -> None:
     machine = Machine()
     run(machine, KeepHistory(9, 1 << 20, 10**9, 1_000_000), at_ms=500)
     run(machine, Put(b"a", b""), at_ms=700)
-    run(machine, KeepHistory(9, 1 << 20, 10**9, 9_000_000), at_ms=700)  # the log stood still for long
+    run(machine, KeepHistory(9, 1 << 20, 10**9, 9_000_000), at_ms=700)  # the log was long idle
     run(machine, Put(b"a", b""), at_ms=800)
     assert [machine.history.unix_ms(time) for time in (700, 800)] == [9_000_000, 9_000_100]
     assert machine.history.unix_ms(699) == 1_000_199
@@ -155,7 +155,7 @@ def test_times_come_from_the_leaders_clocks() -> None:
 
 @dataclass
 class States:
-    """The whole state at every revision there was."""
+    """The full state at every revision."""
 
     machine: Machine
     states: dict[int, dict[bytes, bytes]] = field(default_factory=dict)
@@ -217,7 +217,7 @@ def test_every_revision_of_the_window_reads_as_it_was(
 
 
 def test_replaced_and_deleted_values_count_toward_the_window_size() -> None:
-    """It is kept for the history alone: a window of 1 MiB must not hold 20 MiB of it."""
+    """Only the history retains them: a 1 MiB window must not hold 20 MiB of them."""
     machine = Machine()
     run(machine, KEEP, *(Put(b"k%02d" % n, b"v" * MIB) for n in range(20)))
     run(machine, *(Delete(b"k%02d" % n) for n in range(20)))
@@ -226,11 +226,12 @@ def test_replaced_and_deleted_values_count_toward_the_window_size() -> None:
 
 
 def test_no_revision_or_token_is_reused_after_a_restore() -> None:
-    """Also where one backup is restored again and again. A watch goes on from before it, and not from what
-    was taken back."""
+    """This holds even if one backup is restored repeatedly. A watch can resume from before the backup, but
+    not from an undone revision.
+    """
     backup = Machine()
     run(backup, KEEP, Adopt("old", KEEP.time_ms), Put(b"a", b"1"), Put(b"a", b"2"))
-    given = set(range(1, 100))  # the old cluster went on
+    given = set(range(1, 100))  # the old cluster kept writing
     for day in (1, 2):
         machine = reloaded(backup)
         word = Adopt(f"new {day}", KEEP.time_ms + day)
@@ -252,7 +253,7 @@ def test_no_revision_is_reused_after_restores_with_wrong_clocks() -> None:
     """New hardware may believe that it is 1970."""
     backup = Machine()
     run(backup, KEEP, Adopt("older", KEEP.time_ms), Adopt("old", KEEP.time_ms), Put(b"a", b"1"))
-    given = backup.revision + 10**9  # the old cluster went on
+    given = backup.revision + 10**9  # the old cluster kept writing
     for clock_ms in (0, 3_600_000, KEEP.time_ms + 30 * 86_400_000):
         machine = reloaded(backup)
         adoption_ms = machine.history.adoption_ms(machine.revision, clock_ms)
@@ -262,7 +263,7 @@ def test_no_revision_is_reused_after_restores_with_wrong_clocks() -> None:
 
 
 def test_history_cannot_start_at_a_revision_skipped_by_a_restore() -> None:
-    """It would name as its oldest revision one that can't be read."""
+    """It would report an unreadable revision as its oldest."""
     machine = Machine()
     run(machine, KEEP, Adopt("old", KEEP.time_ms), Put(b"a", b"1"), Adopt("new", KEEP.time_ms))
     newest = machine.revision

@@ -1,4 +1,4 @@
-"""What a stream does for a client that takes little at a time."""
+"""HTTP/2 streams with a client that reads slowly."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Client:
 
 
 def test_single_byte_sends_copy_only_that_byte() -> None:
-    """Each of them copied the whole rest, so one slow client could keep a node busy."""
+    """Each send used to copy the whole remainder, so one slow client could keep a node busy."""
     answer = bytes(range(256)) * 4096
     client = Client()
     client.stream.send(answer, last=True)

@@ -1,4 +1,4 @@
-"""identity.json: drawn once, for an empty disk; refused whenever it can't be told whose disk it is."""
+"""identity.json is generated once, for an empty disk, and rejected if the disk's owner is uncertain."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def test_every_disk_gets_a_unique_instance(tmp_path: Path) -> None:
 
 def test_unrelated_files_do_not_count_as_data(tmp_path: Path) -> None:
     (tmp_path / "node.log").write_text("a log of the supervisor")
-    (tmp_path / "journal").mkdir()  # made, but empty
+    (tmp_path / "journal").mkdir()  # exists, but is empty
     assert created(tmp_path).identity.instance == INSTANCE
 
 
@@ -73,7 +73,7 @@ def test_no_byte_of_the_file_can_change_unnoticed(tmp_path: Path) -> None:
         changed[position] ^= 1 << position % 8
         path.write_bytes(changed)
         try:
-            assert created(tmp_path) == settled, f"byte {position}"  # white space, read alike
+            assert created(tmp_path) == settled, f"byte {position}"  # whitespace, which parses the same
         except Fatal:
             continue
 
@@ -114,7 +114,7 @@ def test_unwritable_disk_stops_the_node_with_a_clear_error(tmp_path: Path) -> No
 def test_a_write_that_fails_leaves_the_old_identity(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, call: str, nth: int
 ) -> None:
-    """Whichever step fails: the file is the old one or the new one, whole."""
+    """Whichever step fails, the file is the complete old one or the complete new one."""
     before = created(tmp_path)
     real = getattr(os, call)
     calls = 0
@@ -143,7 +143,7 @@ def test_a_write_that_fails_leaves_the_old_identity(
 def test_the_file_and_its_directory_are_synced_in_this_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Content before name: a rename that the disk sees first would leave an empty identity."""
+    """The content is synced first: a rename that reached the disk earlier would leave an empty identity."""
     steps: list[str] = []
     fsync, rename = os.fsync, os.rename
 
@@ -161,7 +161,7 @@ def test_the_file_and_its_directory_are_synced_in_this_order(
     assert steps[:3] == ["sync identity.json.tmp", "rename identity.json", f"sync {tmp_path.name}"]
 
 
-# --- reconcile: the identity and the journal are of one node --------------------------------------------
+# --- reconcile: the identity and the journal belong to one node -----------------------------------------
 
 
 def test_an_unformed_node_has_nothing_to_reconcile(tmp_path: Path) -> None:

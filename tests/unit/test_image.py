@@ -1,4 +1,4 @@
-"""What the image's files say that is said elsewhere too, and the health check that it runs."""
+"""The image's files agree with the rest of the project, and its health check works."""
 
 from __future__ import annotations
 
@@ -133,7 +133,7 @@ def test_build_context_contains_only_listed_files() -> None:
 
 
 def test_grafana_is_provisioned_with_the_dashboard_and_the_prometheus_of_the_compose_file() -> None:
-    """Its image can't be had everywhere the tests run: what it would read is checked here."""
+    """Grafana's image is not available everywhere, so this checks the files that it would read."""
     compose = yaml.safe_load((ROOT / "docker-compose.cluster.yml").read_text())
     mounts = dict(volume.split(":")[:2] for volume in compose["services"]["grafana"]["volumes"])
     provisioning = ROOT / "cluster" / "monitoring" / "grafana" / "provisioning"
@@ -217,7 +217,7 @@ def test_the_bill_of_materials_has_the_installed_debian_packages() -> None:
 
 # --- known vulnerabilities ----------------------------------------------------------------------------------
 
-# As PyPI's JSON API tells them, in October 2024.
+# As returned by PyPI's JSON API in October 2024.
 TOLD = {
     "info": {"name": "aiohttp", "version": "3.9.1"},
     "vulnerabilities": [
@@ -253,7 +253,7 @@ async def test_known_pypi_vulnerability_is_reported_with_advice() -> None:
 def test_unchecked_packages_are_not_reported_as_safe(
     tmp_path: Path, unused_tcp_port: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    monkeypatch.setattr(vulnerabilities, "vulnerable_in_debian", lambda _: [])  # which asks Debian's archive
+    monkeypatch.setattr(vulnerabilities, "vulnerable_in_debian", lambda _: [])  # it queries Debian's archive
     (tmp_path / "bill.json").write_text(json.dumps(BILL))
     index = f"http://127.0.0.1:{unused_tcp_port}"
     monkeypatch.setattr("sys.argv", ["vulnerabilities", "--index", index, str(tmp_path / "bill.json")])

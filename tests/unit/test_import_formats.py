@@ -275,7 +275,7 @@ def test_very_long_and_deep_keys_round_trip(tmp_path):
     assert read(yaml_file.write(entries(data))) == data
 
 
-# --- what other programs make of an export ---
+# --- exports read by other programs ---
 
 
 def test_other_yaml_parsers_read_an_export_as_nested_strings():

@@ -110,7 +110,7 @@ def test_verify_exits_1_for_damage_and_says_where_and_what_to_do(directory: Path
     assert result.exit_code == 1
     assert f"the journal is damaged: {first.name} at byte " in result.output
     assert "raftkv member replace" in result.output
-    assert "If it has none, restore a backup" in result.output  # a node by itself has lost its only copy
+    assert "If it has none, restore a backup" in result.output  # a single node has lost its only copy
     assert json.loads(run("verify", directory, "-o", "json").output)["verdict"] == "damaged"
     assert files(directory) == before
 
@@ -136,5 +136,5 @@ def test_a_missing_directory_is_a_usage_error(tmp_path: Path) -> None:
 
 
 def test_data_directory_is_accepted(directory: Path) -> None:
-    """It has no journal by itself. To say so, and that a start would begin an empty one, would frighten."""
+    """It holds no journal directly. Reporting that a start would create an empty one would be alarming."""
     assert run("verify", directory.parent).output == run("verify", directory).output

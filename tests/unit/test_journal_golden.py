@@ -1,8 +1,8 @@
-"""Journals in the field must stay readable, byte for byte, as tests/golden has them. `journal` is of version
-1; `journal_2` has a frame of version 2, `journal_encrypted` an encrypted segment.
+"""Existing journals must stay readable, byte for byte as in tests/golden. `journal` is version 1, `journal_2`
+has a version 2 frame, and `journal_encrypted` has an encrypted segment.
 
-If this fails, the format changed. Either that was not meant, or it needs a new version number, with the old
-one still read; these files then stay, and get a neighbour.
+If this fails, the format changed. An intended change needs a new version number, and the old version must
+stay readable: keep these files and add new ones.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ GOLDEN = Path(__file__).parents[1] / "golden" / "journal"
 GOLDEN_2 = GOLDEN.with_name("journal_2")
 GOLDEN_ENCRYPTED = GOLDEN.with_name("journal_encrypted")
 KEYS = DiskKeys((bytes(range(32)),), encrypts=True)
-ZEROS = b"\x00" * 1_200  # two sectors of them at least, wherever they lie
+ZEROS = b"\x00" * 1_200  # at least two sectors at any alignment
 
 
 def commit(wal: Wal) -> None:

@@ -1,4 +1,4 @@
-"""The log in memory against a plain model: any sequence of what the core, compaction and the disk may do."""
+"""The in-memory log against a simple model, under any sequence of core, compaction and disk operations."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.sim.disk import MemoryDisk, sync_at_once
 
 @dataclass
 class Model:
-    """Every entry remembers the position that staged it; durable is what lies at or below one."""
+    """Each entry records the position that staged it. Entries up to a given position are durable."""
 
     entries: list[tuple[bytes, int, int]] = field(default_factory=list)
     positions: list[int] = field(default_factory=list)

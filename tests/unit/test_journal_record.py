@@ -1,4 +1,4 @@
-"""The journal's encodings: round trips, and no bytes that make the reader do anything but refuse."""
+"""The journal's encodings round-trip, and malformed bytes are only ever rejected."""
 
 from __future__ import annotations
 
@@ -93,7 +93,7 @@ def test_frame_from_another_position_is_invalid() -> None:
 
 
 def test_body_with_another_head_is_invalid() -> None:
-    """The body's checksum starts from the head, so that neither can be swapped for another's."""
+    """The body's checksum is seeded from the head, so that neither can be swapped."""
     one, two = (encode_frame(7, sequence, 1, [encode(Truncate(1))]) for sequence in (1, 2))
     mixed = one[:FRAME_HEAD_BYTES] + two[FRAME_HEAD_BYTES:]
     assert mixed == one
@@ -129,7 +129,7 @@ def test_any_body_is_read_or_unreadable(body: bytes, count: int) -> None:
 
 @pytest.mark.parametrize("kind", range(1, 8))
 def test_a_record_longer_than_its_frame_is_refused(kind: int) -> None:
-    """A length is compared with what is there before anything is made from it."""
+    """A length is checked against the available bytes before it is used."""
     with pytest.raises(Unreadable, match="longer than what is left"):
         list(decode_body(memoryview(bytes([kind]) + b"\xff\xff\xff\xff" + b"x" * 20), 1))
 

@@ -135,7 +135,7 @@ def fill(wal: Wal, first: int, last: int, term: int) -> None:
 
 
 def test_segments_of_a_log_that_was_truncated_away_are_deleted(tmp_path: Path) -> None:
-    """Their indexes are above the compaction's, but nobody needs those entries."""
+    """Their indexes are above the compaction index, but their entries are no longer needed."""
     wal = reopen(tmp_path)
     fill(wal, 1, 60, 1)
     wal.deleteEntriesFrom(9)

@@ -1,4 +1,4 @@
-"""Whom a node takes for members: what it may conclude from what peers have shown."""
+"""Which nodes a node considers members, given the memberships that its peers present."""
 
 from __future__ import annotations
 
@@ -88,7 +88,7 @@ def test_membership_claimed_by_one_peer_excludes_nobody() -> None:
 
 
 def test_member_admitted_on_a_peers_membership_is_dialed() -> None:
-    """n2 was removed and added again. It called when its own log said neither, and leads by now."""
+    """n2 was removed and added again. It connected when its own log had neither change, and now leads."""
     made = known()
     removed = changed(FOUNDING, Remove("n2"), term=1, index=2)
     again = changed(removed, Add(MEMBERS[1]), term=1, index=3)
@@ -106,7 +106,7 @@ def test_member_admitted_on_a_peers_membership_is_dialed() -> None:
 
 
 def test_member_named_by_peers_is_dialed_as_soon_as_it_connects() -> None:
-    """A follower that missed the entry which added its leader got every message and answered none."""
+    """A follower that missed the entry adding its leader received every message but replied to none."""
     made = known()
     grown = changed(FOUNDING, Add(Member("n4", "10.0.0.4:8401", "http://10.0.0.4:8400")), term=1, index=2)
     made.linked(msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=grown))
@@ -122,7 +122,7 @@ def test_a_member_gives_up_once_a_majority_of_the_others_refuses_it() -> None:
     refusal = Refusal("unknown_name", "")
     knows = msgspec.structs.replace(hello("n2", "2" * 32, FOUNDING.cluster), membership=without)
     made.refused("n2", Refused(knows, refusal, by_peer=True))
-    made.refused("n9", Refused(knows, refusal, by_peer=True))  # no member by this node's log
+    made.refused("n9", Refused(knows, refusal, by_peer=True))  # not a member in this node's log
     made.refused("n3", Refused(hello("n3", "3" * 32), refusal, by_peer=True))  # its disk is empty
     assert made.refused_by_majority(me) is None
     made.refused("n3", Refused(knows, refusal, by_peer=True))
@@ -130,7 +130,7 @@ def test_a_member_gives_up_once_a_majority_of_the_others_refuses_it() -> None:
 
 
 def test_readded_member_stays_before_a_majority_learns_of_it() -> None:
-    """All of them were away, and know only that it was removed."""
+    """The others were all down, and know only of its removal."""
     made = known()
     me = Identity("n1", "1" * 32, FOUNDING.cluster)
     without = changed(FOUNDING, Remove("n1"), term=1, index=2)
