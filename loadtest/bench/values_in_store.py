@@ -171,9 +171,12 @@ def cold_get(cluster: LocalCluster, ceph: Ceph) -> Iterator[Result]:
 
 def cached_get(cluster: LocalCluster, plain: LocalCluster) -> Result:
     leader = cluster.wait_leader()
-    hits = cache(cluster, leader, "hits")
+    with closing(connect(cluster, leader)) as connection:
+        for number in range(requests.KEYS):
+            request(connection, "GET", f"/v1/kv/{requests.key(number)}", b"")
+    hits, misses = cache(cluster, leader, "hits"), cache(cluster, leader, "misses")
     result = cpu_ratio("cached GET of 4 KB", cluster, plain, Case("get", COLD_BYTES, 64), 1.15)
-    if cache(cluster, leader, "hits") - hits < requests.KEYS:
+    if cache(cluster, leader, "hits") == hits or cache(cluster, leader, "misses") > misses:
         raise RuntimeError("the values did not come from the cache")
     return result
 
