@@ -31,7 +31,7 @@ def test_a_value_is_saved_while_the_leader_dies(
     expect(page.get_by_text("3 of 3 members answer; 1 may fail")).to_be_visible()
 
 
-def test_a_page_of_a_node_that_dies_goes_on_when_it_is_back(
+def test_the_page_recovers_when_its_node_restarts(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
     nodes.wait_ready()
@@ -56,7 +56,7 @@ def test_a_page_of_a_node_that_dies_goes_on_when_it_is_back(
     assert client.get("app/kept").value == b"saved now"
 
 
-def test_a_lost_majority_is_named(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
+def test_quorum_loss_is_reported(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
     nodes.wait_ready()
     page = open_page(nodes.api_url("n1"), key="app/limits")
     expect(page.get_by_text("3 of 3 members answer")).to_be_visible()

@@ -23,7 +23,7 @@ def save(page: Page) -> None:
     page.get_by_role("dialog").get_by_role("button", name="Save", exact=True).click()
 
 
-def test_a_value_is_saved_after_its_difference_was_shown(
+def test_a_value_is_saved_after_its_diff_is_shown(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
     page = open_page(nodes.api_url("n1"), key="app/limits")
@@ -42,9 +42,7 @@ def test_a_value_is_saved_after_its_difference_was_shown(
     assert (found.value, found.content_type) == (LIMITS.replace("50", "80").encode(), "application/json")
 
 
-def test_what_is_no_json_is_not_saved_as_json(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
-) -> None:
+def test_invalid_json_is_not_saved_as_json(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
     page = open_page(nodes.api_url("n1"), key="app/limits")
     page.get_by_role("textbox", name="Value").fill('{"requests": 50,}')
     expect(page.get_by_text("Not valid JSON")).to_be_visible()
@@ -52,7 +50,7 @@ def test_what_is_no_json_is_not_saved_as_json(
 
 
 @pytest.mark.parametrize("choice", ["theirs", "yours", "neither"])
-def test_a_conflict_shows_both_values_and_overwrites_none_unasked(
+def test_a_conflict_shows_both_values_and_overwrites_only_on_confirmation(
     nodes: LocalCluster, client: SyncClient, open_page: Open, choice: str
 ) -> None:
     client.put("app/conflict", "first")
@@ -97,7 +95,7 @@ def test_a_conflict_may_end_while_it_is_shown(
 
 
 @pytest.mark.parametrize("act", ["save", "delete"])
-def test_an_answer_that_comes_late_hides_no_newer_value(
+def test_a_late_response_does_not_hide_a_newer_value(
     nodes: LocalCluster, client: SyncClient, open_page: Open, act: str
 ) -> None:
     client.put("app/late-answer", "first")
@@ -127,7 +125,7 @@ def test_an_answer_that_comes_late_hides_no_newer_value(
     expect(value).to_have_value("theirs")
 
 
-def test_a_conflict_that_nobody_saw_coming_is_found_by_the_node(
+def test_an_unnoticed_conflict_is_detected_by_the_node(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
     client.put("app/late", "first")
@@ -153,9 +151,7 @@ VALUES = {
 }
 
 
-def test_an_edit_changes_what_was_edited_and_no_other_byte(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
-) -> None:
+def test_an_edit_preserves_all_other_bytes(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
     """Once with only another type, and once with one byte more, in the form in which it is shown."""
     page = open_page(nodes.api_url("n1"), key="app/bytes")
     kind = page.get_by_role("combobox", name="Type")
@@ -235,7 +231,7 @@ def test_hostile_keys_are_text_like_any_other(
     expect(page.get_by_role("link", name="Open this key")).to_be_visible()
 
 
-def test_an_address_may_have_the_slashes_of_a_key_as_they_are(
+def test_a_url_may_contain_unescaped_key_slashes(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
     page = open_page(nodes.api_url("n1"), view="keys/app/limits")
@@ -243,9 +239,7 @@ def test_an_address_may_have_the_slashes_of_a_key_as_they_are(
     expect(page.get_by_role("treeitem", name="limits")).to_have_attribute("aria-selected", "true")
 
 
-def test_a_key_that_changes_shows_it_at_once(
-    nodes: LocalCluster, client: SyncClient, open_page: Open
-) -> None:
+def test_a_changed_key_updates_immediately(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
     client.put("app/live", "one")
     page = open_page(nodes.api_url("n3"), key="app/live")
     value = page.get_by_role("textbox", name="Value")
@@ -273,7 +267,7 @@ def test_a_deleted_value_is_restored_from_the_history(
     assert client.get("app/restored").value == b"worth keeping"
 
 
-def test_an_edit_waits_while_the_person_looks_elsewhere(
+def test_an_unsaved_edit_survives_navigation(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
     page = open_page(nodes.api_url("n1"), key="app/limits")
@@ -285,7 +279,7 @@ def test_an_edit_waits_while_the_person_looks_elsewhere(
     expect(page.get_by_text("Your changes are not saved yet.")).to_be_visible()
 
 
-def test_an_edit_with_a_mistake_stays_when_others_write(
+def test_an_invalid_edit_survives_concurrent_writes(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
     page = open_page(nodes.api_url("n1"), key="app/limits")
@@ -296,7 +290,9 @@ def test_an_edit_with_a_mistake_stays_when_others_write(
     expect(value).to_have_value('{"requests": 8')
 
 
-def test_a_new_key_replaces_none(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
+def test_creating_a_key_never_overwrites_one(
+    nodes: LocalCluster, client: SyncClient, open_page: Open
+) -> None:
     client.delete_prefix("new/")
     page = open_page(nodes.api_url("n1"))
     page.get_by_role("button", name="New key").click()
@@ -308,7 +304,7 @@ def test_a_new_key_replaces_none(nodes: LocalCluster, client: SyncClient, open_p
     assert client.get("new/key").value == b"value"
 
 
-def test_many_keys_are_listed_in_pages_and_searched_as_far_as_wanted(
+def test_many_keys_are_paged_and_searched_on_demand(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
     names = (name for n in range(1500) for name in (f"many/{n:04}-{n % 7}", f"many/{n:04}/x"))
@@ -323,7 +319,7 @@ def test_many_keys_are_listed_in_pages_and_searched_as_far_as_wanted(
     expect(page.get_by_role("link", name="many/1234-2")).to_be_visible()
 
 
-def test_the_tree_is_walked_with_the_keyboard(
+def test_the_tree_supports_keyboard_navigation(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
     client.put("walk/in/deep", "found")

@@ -35,7 +35,7 @@ def sign_in(page: Page, token: str | None) -> None:
     page.get_by_role("button", name="Sign in").click()
 
 
-def test_a_token_lets_a_person_in_until_they_sign_out(
+def test_a_token_signs_a_user_in_until_sign_out(
     nodes: LocalCluster, admin: SyncClient, open_page: Open
 ) -> None:
     page = open_page(nodes.api_url("n1"), key="other/secret")
@@ -51,7 +51,7 @@ def test_a_token_lets_a_person_in_until_they_sign_out(
     assert page.evaluate("sessionStorage.length") == 0
 
 
-def test_a_token_of_few_rights_sees_just_that(
+def test_a_restricted_token_sees_only_what_it_may_access(
     nodes: LocalCluster, admin: SyncClient, open_page: Open
 ) -> None:
     made = admin.create_token("reader", [("read", "app/")])
@@ -79,9 +79,7 @@ def test_a_token_of_few_rights_sees_just_that(
     assert page.get_by_role("alert").filter(visible=True).count() == 0
 
 
-def test_a_revoked_token_leads_back_to_the_sign_in(
-    nodes: LocalCluster, admin: SyncClient, open_page: Open
-) -> None:
+def test_a_revoked_token_returns_to_sign_in(nodes: LocalCluster, admin: SyncClient, open_page: Open) -> None:
     made = admin.create_token("brief", [("read", "app/")])
     page = open_page(nodes.api_url("n1"))
     sign_in(page, made["token"])

@@ -45,7 +45,9 @@ def test_one_lease_or_name_does_not_hide_the_others(
         expect(page.get_by_role("region", name="Locks and elections").get_by_text("hourly")).to_be_visible()
 
 
-def test_a_lease_ends_only_after_a_question(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
+def test_revoking_a_lease_requires_confirmation(
+    nodes: LocalCluster, client: SyncClient, open_page: Open
+) -> None:
     client.put("brief", "x", ttl_s=600)
     page = open_page(nodes.api_url("n1"), view="locks")
     end = page.get_by_role("row", name="brief").get_by_role("button")
@@ -132,7 +134,7 @@ VIEWS: dict[str, tuple[dict[str, str], Callable[[Page, SyncClient], None]]] = {
 
 
 @pytest.mark.parametrize("name", VIEWS)
-def test_axe_finds_no_fault(nodes: LocalCluster, client: SyncClient, open_page: Open, name: str) -> None:
+def test_axe_finds_no_violations(nodes: LocalCluster, client: SyncClient, open_page: Open, name: str) -> None:
     place, prepare = VIEWS[name]
     page = open_page(nodes.api_url("n1"), **place, color_scheme="light", viewport=SCREEN)
     expect(page.get_by_text("members answer")).to_be_visible()
@@ -159,7 +161,7 @@ def faults(page: Page, *rules: str) -> list[str]:
         ("color-contrast", "document.querySelector('h1 a').style.color = '#8888'"),
     ],
 )
-def test_axe_finds_a_planted_fault(
+def test_axe_finds_a_planted_violation(
     nodes: LocalCluster, client: SyncClient, open_page: Open, rule: str, fault: str
 ) -> None:
     page = open_page(nodes.api_url("n1"))

@@ -32,7 +32,7 @@ WRITE = request("PUT", "/v1/kv/a", [("Idempotency-Key", "k")], b"late")
 ALIVE = request("GET", "/v1/kv/nothing")
 
 
-def test_a_stay_ends_where_nothing_happened_for_too_long() -> None:
+def test_a_gap_in_activity_counts_as_a_pause() -> None:
     away: list[float] = []
     times = iter((100.0, 101, 120, 140, 160.5, 161, 162, 162))
     presence = PauseDetector(20.0, away.append, lambda: next(times))
@@ -41,7 +41,7 @@ def test_a_stay_ends_where_nothing_happened_for_too_long() -> None:
     assert [presence.missed(waited_s) for waited_s in (1, 2)] == [False, True]
 
 
-def test_a_new_connection_after_an_absence_is_not_taken_for_an_old_one() -> None:
+def test_a_connection_opened_after_a_pause_is_not_stale() -> None:
     """The kernel's times are coarse."""
     times = iter((0.0, 30.0, 30.001))
     presence = PauseDetector(20.0, lambda _: None, lambda: next(times))
@@ -50,7 +50,7 @@ def test_a_new_connection_after_an_absence_is_not_taken_for_an_old_one() -> None
 
 
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="the system can't tell")
-def test_time_goes_on_while_the_machine_sleeps(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_clock_advances_during_system_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
     """CLOCK_MONOTONIC doesn't. A request that is an hour old would look new."""
     clock, slept = time.clock_gettime, {time.CLOCK_BOOTTIME: 3600.0}
     monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + slept.get(which, 0.0))
@@ -70,7 +70,7 @@ def leave(node: Node, seconds: float = 30.0) -> None:
     node.api.presence.seen_at -= seconds
 
 
-async def test_a_request_that_waited_in_a_socket_is_not_done(node: Node) -> None:
+async def test_a_request_buffered_during_a_pause_is_dropped(node: Node) -> None:
     async with node.http.connect() as open_before, node.http.connect() as other:
         for connection in (open_before, other):
             connection.send(ALIVE)
@@ -86,7 +86,7 @@ async def test_a_request_that_waited_in_a_socket_is_not_done(node: Node) -> None
     assert (await node.http("PUT", "/v1/kv/a", b"new")).status == 201
 
 
-async def test_what_was_under_way_before_goes_no_further(node: Node) -> None:
+async def test_a_request_in_flight_before_a_pause_is_dropped(node: Node) -> None:
     """A body half read, and a write that would be passed on to whoever leads now."""
     leader = await start_node(Limits(), "n2")
     async with node.http.connect() as half, node.http.connect() as waiting:
@@ -112,7 +112,7 @@ async def test_what_was_under_way_before_goes_no_further(node: Node) -> None:
 
 
 @pytest.mark.parametrize("node", [False], indirect=True)
-async def test_what_was_held_back_before_goes_no_further(node: Node) -> None:
+async def test_a_request_deferred_before_a_pause_is_dropped(node: Node) -> None:
     """The first thing that runs afterwards may be the timer that ends a connection's rest."""
     node.consensus.read_error = Overloaded("full")
     async with node.http.connect() as connection:
@@ -137,7 +137,7 @@ async def test_a_connection_that_waited_long_to_be_accepted_is_reset(node: Node)
 
 
 @pytest.mark.parametrize("waited_s", [0, 30])
-async def test_a_request_that_waited_between_a_worker_and_the_node_is_not_done(waited_s: float) -> None:
+async def test_a_request_queued_between_worker_and_node_during_a_pause_is_dropped(waited_s: float) -> None:
     """The node was stopped, and its worker was not."""
     node = await start_node(Limits())
     address = await open_worker_port(node.api, Links(), lambda pid: True)
@@ -154,7 +154,7 @@ async def test_a_request_that_waited_between_a_worker_and_the_node_is_not_done(w
     await node.api.close()
 
 
-async def test_a_worker_that_was_away_passes_on_nothing_from_before() -> None:
+async def test_a_paused_worker_forwards_no_stale_request() -> None:
     node = await start_node(Limits(), fronted=True)
     assert node.fronted is not None
     write = request("POST", "/v1/txn", [], b'{"success": [{"put": {"key": "a", "value": "late"}}]}')
@@ -208,7 +208,7 @@ def process() -> Iterator[tuple[int, int]]:
         started.kill()
 
 
-def test_a_paused_process_does_not_do_what_it_finds_in_its_sockets(process: tuple[int, int]) -> None:
+def test_a_paused_process_drops_requests_buffered_in_its_sockets(process: tuple[int, int]) -> None:
     pid, port = process
 
     def connect() -> HTTPConnection:

@@ -238,7 +238,7 @@ def requests_of(route: Route) -> Iterator[Case]:
                 target = path.replace("{name}", name.replace("/", "%2F"))
                 yield Case(method, target, reads(name.encode() + b"/"), body)
         case "operations":
-            pass  # only the body tells: see `test_a_route_of_operations_is_refused_to_a_token_without_grants`
+            pass  # only the body tells: see `test_operation_routes_reject_a_token_without_grants`
         case "nobody":
             yield Case(method, path, (("nobody", b""),), body)
 
@@ -311,7 +311,7 @@ def code_of(reply: Reply) -> str:
 # --- the table -------------------------------------------------------------------------------------------
 
 
-def test_few_routes_need_no_more_than_a_token() -> None:
+def test_few_routes_accept_any_valid_token() -> None:
     assert {each.name for each in ROUTES if each.access == "open"} == FOR_EVERYBODY
     assert {each.name for each in ROUTES if each.access == "token"} == FOR_EVERY_TOKEN
 
@@ -320,7 +320,7 @@ def test_few_routes_are_for_operators() -> None:
     assert {each.name for each in ROUTES if each.access == "operator"} == FOR_OPERATORS
 
 
-def test_a_route_of_operations_is_refused_to_a_token_without_grants() -> None:
+def test_operation_routes_reject_a_token_without_grants() -> None:
     """At least one case must say so, for each of them: its handler has to check what the body asks for."""
     refused = {
         match(case.method, case.target.partition("?")[0].encode(), []).route.name
@@ -331,7 +331,7 @@ def test_a_route_of_operations_is_refused_to_a_token_without_grants() -> None:
     assert {each.name for each in ROUTES if each.access == "operations"} <= refused | checked_later
 
 
-async def test_a_route_that_says_nothing_is_refused_to_everybody() -> None:
+async def test_a_route_without_an_access_rule_is_denied() -> None:
     new = Route("new", "GET", "/v1/new", "Something new", "read", {200: "It is there."})
 
     async def answer(request: Request) -> Response:
@@ -367,7 +367,7 @@ async def test_every_request_by_every_caller(guarded: Node, name: str) -> None:
 
 
 @pytest.mark.parametrize("who", ["none", "basic", "garbage", "unknown", "wrong", "revoked", "expired", "cut"])
-async def test_whoever_has_no_token_gets_nowhere(guarded: Node, who: str) -> None:
+async def test_requests_without_a_token_are_rejected(guarded: Node, who: str) -> None:
     admin = admit(make(("admin", b"")), guarded)
     gone = admit(make(("admin", b"")), guarded)
     late = admit(make(("admin", b""), expires_ms=int(time.time() * 1000) - 1), guarded)
@@ -397,7 +397,7 @@ async def test_whoever_has_no_token_gets_nowhere(guarded: Node, who: str) -> Non
     assert not guarded.consensus.proposed
 
 
-async def test_the_ops_listener_asks_for_no_token() -> None:
+async def test_the_ops_listener_requires_no_token() -> None:
     node = await start_node(LIMITS, security=TOKENS_ON, ops=("127.0.0.1", 0))
     assert node.api.ops_port is not None
     ops = Http("127.0.0.1", node.api.ops_port)
@@ -423,7 +423,7 @@ LINES: list[tuple[str, dict[str, Any], tuple[str, ...]]] = [
 
 
 @pytest.mark.parametrize("name", CALLERS)
-async def test_each_line_of_a_batch_is_checked_by_itself(guarded: Node, name: str) -> None:
+async def test_each_batch_line_is_authorized_separately(guarded: Node, name: str) -> None:
     grants = CALLERS[name]
     token = admit(make(*grants), guarded)
     lines, expected = [], []
@@ -441,7 +441,7 @@ async def test_each_line_of_a_batch_is_checked_by_itself(guarded: Node, name: st
     assert written <= allowed
 
 
-async def test_a_batch_ends_for_a_token_that_is_revoked_meanwhile(guarded: Node) -> None:
+async def test_revoking_a_token_ends_its_batch(guarded: Node) -> None:
     admit(make(("admin", b"")), guarded)
     token = admit(make(("write", b"")), guarded)
     line = b'{"key": "a", "value": "1"}\n'
@@ -459,7 +459,7 @@ async def test_a_batch_ends_for_a_token_that_is_revoked_meanwhile(guarded: Node)
 
 
 @pytest.mark.parametrize("target", ["/v1/export", "/v1/watch?initial=true"])
-async def test_a_long_answer_ends_for_a_token_that_is_revoked_meanwhile(
+async def test_revoking_a_token_ends_its_streamed_response(
     guarded: Node, monkeypatch: pytest.MonkeyPatch, target: str
 ) -> None:
     guarded.consensus.keep_history()
@@ -489,7 +489,7 @@ HOPS = {"forward": {}, "redirect": {"Raftkv-Route": "redirect"}, "local": {"Raft
 
 @pytest.mark.parametrize("hop", HOPS)
 @pytest.mark.parametrize("name", ["reads app", "writes app", "admin of app", "nothing"])
-async def test_a_follower_checks_before_it_passes_on(pair: tuple[Node, Node], name: str, hop: str) -> None:
+async def test_a_follower_authorizes_before_forwarding(pair: tuple[Node, Node], name: str, hop: str) -> None:
     """What only the body tells is checked by a follower that reads it, which one that redirects does not."""
     follower, leader = pair
     grants = CALLERS[name]
@@ -510,7 +510,7 @@ async def test_a_follower_checks_before_it_passes_on(pair: tuple[Node, Node], na
     assert not wrong
 
 
-async def test_the_receiver_of_what_was_passed_on_checks_again() -> None:
+async def test_a_forwarded_request_is_authorized_again() -> None:
     """A node that asks for no tokens is in front of one that does: nothing gets through it without one."""
     leader = await start_node(LIMITS, "n1", security=TOKENS_ON)
     careless = await start_node(LIMITS, "n2")
@@ -531,7 +531,7 @@ async def test_the_receiver_of_what_was_passed_on_checks_again() -> None:
     await leader.api.close()
 
 
-async def test_a_stranger_is_not_told_what_is_wrong_with_the_headers(guarded: Node) -> None:
+async def test_authentication_precedes_header_validation(guarded: Node) -> None:
     admitted = admit(make(("admin", b"")), guarded)
     wrong = {"Request-Id": ""}
     assert (await guarded.http("GET", "/v1/kv", headers=wrong)).status == 401
@@ -566,7 +566,7 @@ async def test_a_token_is_hashed_once_and_then_needs_no_task(monkeypatch: pytest
 
 
 @pytest.mark.parametrize("method", ["GET", "PUT"])
-async def test_a_token_that_the_leader_is_not_asked_about_in_time_ends_no_later(
+async def test_a_token_lookup_at_the_leader_obeys_the_request_timeout(
     monkeypatch: pytest.MonkeyPatch, guarded: Node, method: str
 ) -> None:
     """This node may not have heard of it yet. The request has its own time, whatever that takes."""
@@ -590,7 +590,7 @@ async def test_a_wrong_secret_is_hashed_once_too(monkeypatch: pytest.MonkeyPatch
     assert verified == [token.record.id]
 
 
-async def test_a_revoked_token_is_refused_on_a_connection_that_it_opened(guarded: Node) -> None:
+async def test_a_revoked_token_is_rejected_on_an_existing_connection(guarded: Node) -> None:
     admit(make(("admin", b"")), guarded)
     token = admit(make(("read", b"")), guarded)
     async with guarded.http.connect() as connection:
@@ -601,7 +601,7 @@ async def test_a_revoked_token_is_refused_on_a_connection_that_it_opened(guarded
             assert (await connection.reply()).status == expected
 
 
-async def test_a_linearizable_read_never_answers_a_token_that_was_revoked_before_it(guarded: Node) -> None:
+async def test_a_linearizable_read_rejects_a_previously_revoked_token(guarded: Node) -> None:
     """The node learns of it while the read waits for its read index."""
     admit(make(("admin", b"")), guarded)
     token = admit(make(("read", b"")), guarded)
@@ -617,7 +617,7 @@ async def test_a_linearizable_read_never_answers_a_token_that_was_revoked_before
         assert (await waiting).status == 401
 
 
-async def test_the_rate_of_a_token(guarded: Node) -> None:
+async def test_a_token_is_rate_limited(guarded: Node) -> None:
     token = admit(make(("admin", b""), rate=5), guarded)
     other = admit(make(("admin", b"")), guarded)
     replies = [await guarded.http("GET", "/v1/kv/a", headers=token.headers) for _ in range(20)]
@@ -644,7 +644,7 @@ async def create(node: Node, by: Made, grants: list[dict[str, str]], **more: Any
     return await node.http("POST", "/v1/tokens", body, by.headers)
 
 
-async def test_a_token_is_made_used_listed_and_revoked(guarded: Node) -> None:
+async def test_a_token_is_created_used_listed_and_revoked(guarded: Node) -> None:
     admin = admit(make(("admin", b"")), guarded)
     made = (await create(guarded, admin, [{"role": "write", "prefix": "app/"}], rate=1000)).json
     headers = {"Authorization": "Bearer " + made["token"]}
@@ -664,13 +664,13 @@ async def test_a_token_is_made_used_listed_and_revoked(guarded: Node) -> None:
     assert (again.status, code_of(again)) == (404, "token_not_found")
 
 
-async def test_the_last_administrator_stays(guarded: Node) -> None:
+async def test_the_last_administrator_cannot_be_revoked(guarded: Node) -> None:
     admin = admit(make(("admin", b"")), guarded)
     reply = await guarded.http("DELETE", f"/v1/tokens/{admin.record.id}", headers=admin.headers)
     assert (reply.status, code_of(reply)) == (409, "last_admin")
 
 
-async def test_an_administrator_of_a_prefix_rules_only_there(guarded: Node) -> None:
+async def test_a_prefix_administrator_is_confined_to_its_prefix(guarded: Node) -> None:
     everything = admit(make(("admin", b"")), guarded)
     part = admit(make(("admin", b"app/"), ("read", b"")), guarded)
     other = admit(make(("read", b"other/")), guarded)
@@ -690,7 +690,7 @@ async def test_an_administrator_of_a_prefix_rules_only_there(guarded: Node) -> N
     assert reply.status == 200
 
 
-async def test_an_administrator_of_a_prefix_does_not_use_up_the_places_of_all(guarded: Node) -> None:
+async def test_a_prefix_administrator_cannot_exhaust_the_token_limit(guarded: Node) -> None:
     everything, part = admit(make(("admin", b"")), guarded), admit(make(("admin", b"app/")), guarded)
     tokens, reads = guarded.consensus.machine.tokens, [{"role": "read", "prefix": "app/"}]
     for number in range(tokens.count, TOKENS_MAX - TOKENS_KEPT - 1):
@@ -701,7 +701,7 @@ async def test_an_administrator_of_a_prefix_does_not_use_up_the_places_of_all(gu
     assert (await create(guarded, everything, reads)).status == 201
 
 
-async def test_a_token_can_revoke_the_one_that_it_ends_with(guarded: Node) -> None:
+async def test_a_token_can_revoke_its_parent(guarded: Node) -> None:
     """Such as that of an attacker, who has made it."""
     admit(make(("admin", b"")), guarded)
     maker = admit(make(("admin", b"app/")), guarded)
@@ -712,7 +712,7 @@ async def test_a_token_can_revoke_the_one_that_it_ends_with(guarded: Node) -> No
     assert {maker.record.id, made["id"]}.isdisjoint(each.id for each in guarded.consensus.machine.tokens)
 
 
-async def test_an_administrator_that_ends_with_another_token_is_not_the_one_who_is_left(
+async def test_a_dependent_token_does_not_count_as_the_last_administrator(
     guarded: Node,
 ) -> None:
     """Whoever has the rights by a role, a certificate or an issuer makes such ones."""
@@ -726,7 +726,7 @@ async def test_an_administrator_that_ends_with_another_token_is_not_the_one_who_
     assert reply.status == 200
 
 
-async def test_a_role_is_defined_given_changed_and_deleted(guarded: Node) -> None:
+async def test_a_role_is_defined_assigned_changed_and_deleted(guarded: Node) -> None:
     guarded.consensus.keep_history()
     guarded.consensus.leadership = replace(guarded.consensus.leadership, level=PROTOCOL)
     admin = admit(make(("admin", b"")), guarded)
@@ -794,27 +794,27 @@ async def test_there_are_no_roles_while_a_member_runs_an_older_release(guarded: 
         {"name": "x", "grants": [{"role": "read", "prefix": ""}], "unknown": 1},
     ],
 )
-async def test_a_token_that_makes_no_sense_is_refused(guarded: Node, body: dict[str, Any]) -> None:
+async def test_an_invalid_token_definition_is_rejected(guarded: Node, body: dict[str, Any]) -> None:
     admin = admit(make(("admin", b"")), guarded)
     reply = await guarded.http("POST", "/v1/tokens", json.dumps(body).encode(), admin.headers)
     assert (reply.status, code_of(reply)) == (400, "bad_request")
 
 
-async def test_a_token_is_not_made_under_an_idempotency_key(guarded: Node) -> None:
+async def test_token_creation_takes_no_idempotency_key(guarded: Node) -> None:
     admin = admit(make(("admin", b"")), guarded)
     headers = {**admin.headers, "Idempotency-Key": "x"}
     body = CREATE.replace(b"PREFIX", b"")
     assert (await guarded.http("POST", "/v1/tokens", body, headers)).status == 400
 
 
-async def test_an_expiry_that_has_come(guarded: Node) -> None:
+async def test_a_new_token_reports_its_expiry(guarded: Node) -> None:
     admin = admit(make(("admin", b"")), guarded)
     made = (await create(guarded, admin, [{"role": "read", "prefix": ""}], expires_in_seconds=3600)).json
     assert made["expires"] > made["created"]
     assert not made["expired"]
 
 
-async def test_tokens_can_be_made_before_they_are_asked_for(node: Node) -> None:
+async def test_tokens_can_be_created_before_auth_is_required(node: Node) -> None:
     made = (await node.http("POST", "/v1/tokens", CREATE.replace(b"PREFIX", b"app/"))).json
     assert made["created_by"] is None
     (listed,) = (await node.http("GET", "/v1/tokens")).json["tokens"]
@@ -863,7 +863,7 @@ async def test_denials_and_administrators_are_audited_by_route_alone(
     assert b'raftkv_auth_denials_total{code="forbidden"} 4.0' in counted
 
 
-async def test_an_administrator_can_not_make_up_lines_of_the_audit(
+async def test_an_administrator_cannot_forge_audit_lines(
     guarded: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     caplog.set_level("INFO", "raftkv.audit")
@@ -877,7 +877,7 @@ async def test_an_administrator_can_not_make_up_lines_of_the_audit(
 # --- leases and locks of others --------------------------------------------------------------------------
 
 
-async def test_who_may_not_write_a_leases_keys_can_do_nothing_to_it(guarded: Node) -> None:
+async def test_lease_operations_require_write_access_to_its_keys(guarded: Node) -> None:
     """And learns of none of them, nor of the lease by its lock."""
     guarded.consensus.keep_history()
     http, owner, other = (
@@ -904,7 +904,7 @@ async def test_who_may_not_write_a_leases_keys_can_do_nothing_to_it(guarded: Nod
     assert (await http("POST", f"/v1/leases/{lease}/keepalive", b"", owner)).status == 200
 
 
-async def test_pages_of_leases_name_none_that_the_caller_may_not_know(guarded: Node) -> None:
+async def test_lease_pages_omit_leases_that_the_caller_cannot_read(guarded: Node) -> None:
     """Whoever knows the id of a lease without keys could end it."""
     guarded.consensus.keep_history()
     everything, one = (admit(make(("admin", prefix)), guarded).headers for prefix in (b"", b"app/"))
@@ -927,7 +927,7 @@ async def test_pages_of_leases_name_none_that_the_caller_may_not_know(guarded: N
 
 
 @pytest.mark.parametrize("key", [{}, {"Idempotency-Key": "k"}], ids=["once", "repeats"])
-async def test_a_token_that_is_revoked_while_it_waits_for_a_lock_never_gets_it(
+async def test_a_waiter_with_a_revoked_token_never_acquires_the_lock(
     guarded: Node, key: dict[str, str]
 ) -> None:
     guarded.consensus.keep_history()
@@ -948,7 +948,7 @@ async def test_a_token_that_is_revoked_while_it_waits_for_a_lock_never_gets_it(
     assert not machine.scan(b"jobs/", b"jobs0", 9)
 
 
-async def test_who_may_not_read_a_lock_is_not_told_who_holds_it(guarded: Node) -> None:
+async def test_the_lock_holder_is_hidden_without_read_access(guarded: Node) -> None:
     guarded.consensus.keep_history()
     writer = admit(make(("write", b"app/")), guarded).headers
     assert (await guarded.http("POST", "/v1/locks/app%2Fjobs", b'{"value": "secret"}', writer)).status == 200

@@ -27,7 +27,7 @@ async def transact(node: Node, *success: Any, **body: Any) -> Reply:
     return await node.http("POST", "/v1/txn", document, {"Idempotency-Key": "k"})
 
 
-async def test_a_transaction_that_only_reads_is_not_logged(node: Node) -> None:
+async def test_a_read_only_transaction_is_not_logged(node: Node) -> None:
     node.consensus.keep_history()
     await node.http("PUT", "/v1/kv/a", b"1")
     logged = len(node.consensus.proposed)
@@ -53,7 +53,7 @@ async def test_a_transaction_that_only_reads_is_not_logged(node: Node) -> None:
     ],
     ids=["only gets", "a put too", "the value before", "ranges", "within each other"],
 )
-async def test_an_answer_that_would_be_too_large_is_never_built(node: Node, steps: list[Any]) -> None:
+async def test_an_oversized_response_is_never_built(node: Node, steps: list[Any]) -> None:
     node.consensus.keep_history()
     await node.http("PUT", "/v1/kv/large", LARGE)
     logged = len(node.consensus.proposed)
@@ -68,7 +68,7 @@ async def test_an_answer_that_would_be_too_large_is_never_built(node: Node, step
     assert (await transact(node, *[GET] * 8)).status == 200
 
 
-async def test_what_a_transaction_writes_counts_in_what_it_reads(node: Node) -> None:
+async def test_a_transactions_writes_count_toward_its_response_size(node: Node) -> None:
     node.consensus.keep_history()
     body = {"put": {"key": "new", "value": "x" * (MIB // 2)}}
     within = {"txn": {"success": [body]}}
@@ -78,7 +78,7 @@ async def test_what_a_transaction_writes_counts_in_what_it_reads(node: Node) -> 
     assert node.service.machine.get(b"new") is None
 
 
-async def test_a_batch_that_asks_for_large_values_gets_them_a_few_at_a_time(node: Node) -> None:
+async def test_a_batch_reads_large_values_a_few_at_a_time(node: Node) -> None:
     node.consensus.hold()
     lines = [json.dumps({"op": "put", "key": f"{n}", "value": "1", "prev": True}) for n in range(64)]
     for n in range(64):

@@ -65,7 +65,7 @@ def admin(*nodes: Node) -> Made:
     return admit(make(("admin", b"")), *nodes)
 
 
-async def test_each_way_to_use_a_key_is_recorded_once(node: Node) -> None:
+async def test_each_kind_of_key_access_is_recorded_once(node: Node) -> None:
     headers = admin(node).headers
     txn = {
         "compare": [{"key": "c", "target": "exists", "op": "==", "value": False}],
@@ -149,7 +149,7 @@ async def test_etcds_api_is_recorded_too(node: Node) -> None:
     assert all(each.startswith("l/") for each in steps)
 
 
-async def test_the_leader_records_what_was_passed_on(tmp_path: Path) -> None:
+async def test_the_leader_records_forwarded_requests(tmp_path: Path) -> None:
     """A client can claim that another node sent its request, and is recorded all the same."""
     leader, follower = await start(tmp_path / "leader"), await start(tmp_path / "follower", "n2")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
@@ -172,7 +172,7 @@ async def test_keys_may_be_recorded_as_keyed_hashes(tmp_path: Path) -> None:
     assert await lines_of(node) == [("PUT /v1/kv/{key}", [hidden], [], 201)]
 
 
-async def test_what_can_not_be_recorded_is_refused(tmp_path: Path) -> None:
+async def test_a_request_that_cannot_be_audited_is_rejected(tmp_path: Path) -> None:
     """By each way to write. Reads, which are not recorded here, and the life of leases go on."""
     node = await start(tmp_path / "audit.log", recorded="writes", required=True)
     node.api.admission.audit.file._report_failure = lambda failure: (

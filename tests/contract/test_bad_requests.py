@@ -541,12 +541,12 @@ BYTES = [
 ALL = [*PATHS_AND_KEYS, *METHODS, *QUERIES, *HEADERS, *BODIES, *TRANSACTIONS, *BYTES]
 
 
-def test_there_are_a_hundred_kinds() -> None:
+def test_there_are_at_least_a_hundred_cases() -> None:
     assert len({case.what for case in ALL}) == len(ALL) >= 100
 
 
 @pytest.mark.parametrize("case", ALL, ids=lambda case: case.what)
-async def test_a_broken_request_is_refused_with_a_helpful_problem(http: Http, case: Bad) -> None:
+async def test_a_bad_request_is_rejected_with_a_helpful_problem(http: Http, case: Bad) -> None:
     raw = case.raw
     if b"Raftkv-Route" not in raw:  # a follower would send it on before it looked at its body
         raw = raw.replace(HOST, HOST + b"".join(f"{n}: {v}\r\n".encode() for n, v in http.headers), 1)

@@ -35,7 +35,7 @@ async def node(limits: Limits) -> AsyncIterator[Node]:
         {"Host": "10.0.0.1:8400", "Sec-Fetch-Site": "same-site"},
     ],
 )
-async def test_a_page_of_another_origin_changes_nothing(node: Node, sender: Mapping[str, str]) -> None:
+async def test_a_cross_origin_page_cannot_write(node: Node, sender: Mapping[str, str]) -> None:
     line = b'{"op": "put", "key": "a", "value": "changed"}\n'
     for method, target, body in (
         ("POST", "/v1/batch", line),
@@ -51,7 +51,7 @@ async def test_a_page_of_another_origin_changes_nothing(node: Node, sender: Mapp
 
 
 @pytest.mark.parametrize("route", [route for route in ROUTES if route.method != "GET"], ids=lambda r: r.name)
-async def test_every_route_that_writes_asks_where_the_page_is_from(node: Node, route: Route) -> None:
+async def test_every_write_route_checks_the_origin(node: Node, route: Route) -> None:
     target = route.template.replace("{", "").replace("}", "")
     refused = await node.http(route.method, target, b"", FOREIGN)
     assert refused.json["code"] == "foreign_origin"
@@ -69,12 +69,14 @@ async def test_every_route_that_writes_asks_where_the_page_is_from(node: Node, r
         {"Host": "n1:8400", "Origin": "https://app.example", "Sec-Fetch-Site": "cross-site"},
     ],
 )
-async def test_its_own_pages_and_other_programs_do_as_before(node: Node, sender: Mapping[str, str]) -> None:
+async def test_same_origin_pages_and_non_browser_clients_are_allowed(
+    node: Node, sender: Mapping[str, str]
+) -> None:
     assert (await node.http("PUT", "/v1/kv/a", b"1", sender)).status == 201
     assert (await node.http("GET", "/v1/kv/a", b"", sender)).body == b"1"
 
 
-async def test_pages_of_an_allowed_origin_do_as_its_own() -> None:
+async def test_an_allowed_origin_is_treated_as_same_origin() -> None:
     """Their browser asks first, without a token, and shows them only answers that name their origin."""
     node = await start_node(Limits(), origins=("https://app.example",), security=Security(auth="tokens"))
     app = {"Host": "n1:8400", "Origin": "https://app.example", "Sec-Fetch-Site": "cross-site"}
@@ -117,7 +119,7 @@ async def test_a_link_from_another_site_opens(node: Node) -> None:
         ("KV.example.com", 200),
     ],
 )
-async def test_a_name_that_an_attacker_could_own_is_not_answered(node: Node, host: str, status: int) -> None:
+async def test_an_untrusted_host_is_rejected(node: Node, host: str, status: int) -> None:
     await node.http("PUT", "/v1/kv/a", b"1")
     assert (await node.http("GET", "/v1/kv/a", b"", {"Host": host, **BROWSER})).status == status
     assert (await node.http("GET", "/v1/kv?prefix=", b"", {"Host": host, **BROWSER})).status == status
@@ -145,7 +147,7 @@ async def test_only_browsers_must_use_a_known_host(node: Node, headers: dict[str
     assert response.status == status
 
 
-async def test_any_name_will_do_where_a_token_is_needed() -> None:
+async def test_any_host_is_accepted_when_tokens_are_required() -> None:
     node = await start_node(Limits(), security=Security(auth="tokens"))
     try:
         refused = await node.http("GET", "/v1/kv/a", b"", {"Host": "kv.example.org"})
@@ -154,7 +156,7 @@ async def test_any_name_will_do_where_a_token_is_needed() -> None:
         await node.api.close()
 
 
-async def test_a_stored_type_ends_no_line_of_an_answer(node: Node) -> None:
+async def test_a_stored_content_type_cannot_inject_headers(node: Node) -> None:
     split = "text/html\r\n\r\n;<script>alert(1)</script>"
     body = json.dumps({"success": [{"put": {"key": "a", "value": "1", "content_type": split}}]}).encode()
     refused = await node.http("POST", "/v1/txn", body, {"Content-Type": "application/json"})

@@ -26,7 +26,7 @@ def test_a_name_is_created_once(place: Place) -> None:
         bucket.read("a")
 
 
-def test_objects_are_read_in_parts_and_named_in_order(place: Place) -> None:
+def test_objects_are_read_in_parts_and_listed_in_order(place: Place) -> None:
     bucket = place.bucket()
     data = bytes(range(256)) * 5_000
     bucket.write([("b/2".replace("/", "."), data), ("b.10", b""), ("c", b"x")])
@@ -39,7 +39,7 @@ def test_objects_are_read_in_parts_and_named_in_order(place: Place) -> None:
     assert set(bucket.names("")) == {"b.10", "b.2", "c"}
 
 
-def test_a_register_changes_only_from_what_was_read(place: Place) -> None:
+def test_a_register_update_is_a_compare_and_swap(place: Place) -> None:
     bucket = place.bucket()
     assert bucket.load("r") is None
     assert bucket.swap("r", b"1", "no such version") is None
@@ -68,7 +68,7 @@ def test_a_register_that_was_damaged_can_be_replaced(place: Place) -> None:
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
-def test_what_root_writes_belongs_to_the_nodes(tmp_path: Path) -> None:
+def test_files_written_by_root_belong_to_the_node_user(tmp_path: Path) -> None:
     """After a `sudo raftkv backup rekey`, they could read nothing of their backup."""
     nodes = 12345
     os.chown(tmp_path, nodes, nodes)
@@ -103,7 +103,7 @@ def test_everything_can_be_encrypted_again_with_another_key(place: Place) -> Non
     assert encrypted.swap("r", b"next", found.version) is not None
 
 
-def test_changes_at_once_are_all_in_force(place: Place) -> None:
+def test_concurrent_changes_all_take_effect(place: Place) -> None:
     """Threads that each add a letter, again where another was quicker: none is lost. A busy server may leave
     a thread without an answer, which then looks whether its letter is there."""
     place.bucket().swap("r", b".", None)

@@ -12,9 +12,7 @@ from raftkv.client import SyncClient
 from raftkv.client.synchronous import _LoopThread
 
 
-def test_an_interrupt_leaves_no_lock_that_the_thread_does_not_know_of(
-    client: SyncClient, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_an_interrupt_does_not_leak_a_lock(client: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
     """The client would keep it for ever."""
     run = _LoopThread.run
 

@@ -16,7 +16,7 @@ CALLS = [name for name, call in vars(SyncClient).items() if inspect.isfunction(c
 
 
 @pytest.mark.parametrize("name", [name for name in CALLS if name != "close"])
-def test_the_example_of_a_call_does_what_it_says(name: str, client: SyncClient) -> None:
+def test_docstring_examples_pass(name: str, client: SyncClient) -> None:
     names = {**{each: getattr(library, each) for each in library.__all__}, "client": client}
     (example,) = doctest.DocTestFinder().find(getattr(SyncClient, name), name, module=library, globs=names)
     assert f"client.{name}(" in "".join(each.source for each in example.examples)

@@ -62,7 +62,7 @@ WAYS_OUT: dict[str, Callable[[SyncClient], object]] = {
 @settings(max_examples=25, deadline=None)
 @given(value=st.one_of(st.binary(), st.text().map(str.encode)), way_out=st.sampled_from(sorted(WAYS_OUT)))
 @pytest.mark.parametrize("way_in", WAYS_IN)
-def test_any_bytes_come_back_equal(client: SyncClient, way_in: str, value: bytes, way_out: str) -> None:
+def test_any_bytes_round_trip(client: SyncClient, way_in: str, value: bytes, way_out: str) -> None:
     client.delete("k")
     WAYS_IN[way_in](client, value)
     assert client.txn(compare=[{"key": "k", "target": "value", "op": "==", "value": value}]).succeeded
@@ -71,14 +71,16 @@ def test_any_bytes_come_back_equal(client: SyncClient, way_in: str, value: bytes
 
 @pytest.mark.parametrize("value", [{"a": 1}, ["a"], 1, None, bytearray(b"a"), 1.5], ids=repr)
 @pytest.mark.parametrize("way_in", WAYS_IN)
-def test_what_is_neither_bytes_nor_text_is_refused(client: SyncClient, way_in: str, value: Any) -> None:
+def test_a_value_that_is_neither_bytes_nor_text_is_rejected(
+    client: SyncClient, way_in: str, value: Any
+) -> None:
     client.delete("k")
     with pytest.raises(TypeError, match=r"bytes or str, not .*json\.dumps"):
         WAYS_IN[way_in](client, value)
     assert list(client.list("k")) == []
 
 
-def test_bytes_are_refused_where_json_has_none(client: SyncClient) -> None:
+def test_bytes_are_rejected_in_json_text_fields(client: SyncClient) -> None:
     with pytest.raises(TypeError, match="a key must be str, not bytes"):
         client.txn(success=[{"put": {"key": b"k", "value": b"v"}}])
     with pytest.raises(TypeError, match="not JSON serializable"):
@@ -87,7 +89,7 @@ def test_bytes_are_refused_where_json_has_none(client: SyncClient) -> None:
     assert client.get("k").value == '{"key":"é","value":1}'.encode()
 
 
-def test_every_form_of_a_key_takes_and_gives_bytes(client: SyncClient) -> None:
+def test_every_key_form_accepts_and_returns_bytes(client: SyncClient) -> None:
     """`a` is YQ== in base64."""
     client.txn(success=[{"put": {"key_base64": "YQ==", "value": b"\xff"}}])
     assert client.get("a").value == b"\xff"
@@ -114,7 +116,7 @@ def test_a_batch_can_read(client: SyncClient) -> None:
     assert read["value"] == b"\xff"
 
 
-def test_whatever_does_not_exist_is_not_found() -> None:
+def test_missing_resources_raise_not_found() -> None:
     codes = {kind.code for kind, row in TABLE.items() if row.status == 404} - {"no_such_route"}
     for code in codes:
         problem = Problem(404, code, "", "not_applied", retryable=False)

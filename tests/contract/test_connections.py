@@ -238,7 +238,7 @@ async def conversation(node: Node, case: Sent, tasks: list[bytes]) -> tuple[list
 
 
 @pytest.mark.parametrize("case", [*SAME, *BROKEN], ids=lambda case: case.what)
-async def test_both_ways_give_the_same_answer(
+async def test_fast_and_slow_paths_return_the_same_response(
     both: tuple[Node, Node], case: Sent, tasks: list[bytes]
 ) -> None:
     at_once, in_tasks = both
@@ -294,7 +294,7 @@ def prepare(node: Node, error: RaftkvError | str) -> None:
     ],
     ids=lambda case: case.what,
 )
-async def test_both_ways_refuse_alike(
+async def test_fast_and_slow_paths_return_the_same_error(
     both: tuple[Node, Node], case: Sent, error: RaftkvError | str, tasks: list[bytes]
 ) -> None:
     for node in both:
@@ -305,7 +305,7 @@ async def test_both_ways_refuse_alike(
     assert not had_task
 
 
-async def test_a_keyed_write_is_replayed_alike(both: tuple[Node, Node]) -> None:
+async def test_fast_and_slow_paths_replay_an_idempotent_write(both: tuple[Node, Node]) -> None:
     case = request("PUT", "/v1/kv/a", [("Idempotency-Key", "k")], b"v")
     other = request("PUT", "/v1/kv/a", [("Idempotency-Key", "k")], b"w")
     told = []
@@ -331,7 +331,7 @@ async def node() -> AsyncIterator[Node]:
     await made.api.close()
 
 
-async def test_pipelined_requests_are_answered_in_their_order(node: Node) -> None:
+async def test_pipelined_responses_keep_request_order(node: Node) -> None:
     """Reads behind writes see them, and writes behind reads are not seen by these; also beyond the number
     that goes on at once, and across one that needs a task."""
     async with node.http.connect() as connection:
@@ -371,7 +371,7 @@ async def test_writes_of_one_connection_are_proposed_together(node: Node) -> Non
 
 
 @pytest.mark.parametrize("method", ["PUT", "GET"])
-async def test_a_request_may_come_in_any_pieces(node: Node, method: str, tasks: list[bytes]) -> None:
+async def test_a_request_may_be_split_anywhere(node: Node, method: str, tasks: list[bytes]) -> None:
     await node.http("PUT", "/v1/kv/a", b"v")
     data = request(method, "/v1/kv/a", [("X", "y")], b"value" if method == "PUT" else None)
     for cut in range(1, len(data)):
@@ -384,7 +384,7 @@ async def test_a_request_may_come_in_any_pieces(node: Node, method: str, tasks: 
     assert tasks == []
 
 
-async def test_the_rest_of_a_body_that_is_late_is_read_by_a_task(
+async def test_a_late_body_is_read_by_a_task(
     node: Node, monkeypatch: pytest.MonkeyPatch, tasks: list[bytes]
 ) -> None:
     """Which has deadlines for it; and what came before it is answered first."""
@@ -406,7 +406,7 @@ def state_of(node: Node) -> State | None:
     return next((connection.state for connection in node.api.connections), None)
 
 
-async def test_a_connection_that_meets_a_full_queue_rests_a_moment(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_full_queue_throttles_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
     """So a client that asks again at once can't keep a full node busy with refusals."""
     node = await start_node(replace(Limits(), writes_in_flight_max=10))
     monkeypatch.setattr(connections, "THROTTLE_S", 3600.0)
@@ -429,7 +429,7 @@ async def test_a_connection_that_meets_a_full_queue_rests_a_moment(monkeypatch: 
     await node.api.close()
 
 
-async def test_a_refusal_holds_up_none_of_the_others_that_a_member_passes_on(
+async def test_a_rejection_does_not_delay_other_forwarded_requests(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """A member's connection to the leader carries what many clients sent."""
@@ -451,7 +451,7 @@ async def test_a_refusal_holds_up_none_of_the_others_that_a_member_passes_on(
 LIST = request("GET", "/v1/kv?prefix=a")
 
 
-async def test_a_task_is_made_only_for_what_needs_one(node: Node, tasks: list[bytes]) -> None:
+async def test_tasks_are_created_only_when_needed(node: Node, tasks: list[bytes]) -> None:
     async with node.http.connect() as connection:
         for round in range(3):
             connection.send(LIST)
@@ -465,7 +465,7 @@ async def test_a_task_is_made_only_for_what_needs_one(node: Node, tasks: list[by
     assert node.api.requests_in_flight == 0
 
 
-async def test_a_plain_request_behind_one_that_is_not_answered_yet_waits_its_turn(node: Node) -> None:
+async def test_a_fast_path_request_waits_behind_a_pending_one(node: Node) -> None:
     """In one packet, in a packet of its own while the first waits, and in two halves."""
     plain = request("PUT", "/v1/kv/a", [], b"v")
     append = request("POST", "/v1/kv/a?op=append", [], b"w")
@@ -498,7 +498,7 @@ BREAKS = request("GET", "/v1/status", [("Transfer-Encoding", "chunked")]) + b"1\
 PLAIN = [request("GET", "/v1/kv/a"), request("PUT", "/v1/kv/a", [], b"v")]
 
 
-async def test_whatever_happens_in_whatever_order_a_connection_goes_on_or_ends(node: Node) -> None:
+async def test_a_connection_continues_or_closes_under_any_event_order(node: Node) -> None:
     """No event is a surprise in any state, and nothing stays unanswered or counted."""
     surprises: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: surprises.append(context))
@@ -546,7 +546,7 @@ async def live(node: Node, rng: random.Random) -> None:
     await until(lambda: node.api.connections_open == node.api.requests_in_flight == 0)
 
 
-async def test_a_client_that_takes_no_answers_is_read_no_further(node: Node) -> None:
+async def test_reading_pauses_when_the_client_reads_no_responses(node: Node) -> None:
     await node.http("PUT", "/v1/kv/a", b"v" * 500_000)
     async with node.http.connect() as connection:
         connection.send(request("GET", "/v1/kv/a") * 200)
@@ -557,7 +557,7 @@ async def test_a_client_that_takes_no_answers_is_read_no_further(node: Node) -> 
             assert len((await connection.reply()).body) == 500_000
 
 
-async def test_large_answers_are_made_one_by_one_as_the_client_takes_them(node: Node) -> None:
+async def test_large_responses_are_built_as_the_client_reads(node: Node) -> None:
     """Otherwise one client could fill the memory with reads that it never reads."""
     large = b"x" * (1 << 20)
     assert (await node.http("PUT", "/v1/kv/a", large)).status == 201
@@ -571,7 +571,7 @@ async def test_large_answers_are_made_one_by_one_as_the_client_takes_them(node: 
             assert (await connection.reply()).body == large
 
 
-async def test_a_long_list_is_made_as_the_client_takes_it(node: Node) -> None:
+async def test_a_long_list_is_built_as_the_client_reads(node: Node) -> None:
     """One that nobody reads costs no time, and counts with all that it is made from."""
     keys = [f"{number}" for number in range(8)]
     for number, key in enumerate(keys):
@@ -594,7 +594,7 @@ async def test_a_long_list_is_made_as_the_client_takes_it(node: Node) -> None:
     await until(lambda: node.api.memory.taken == 0)
 
 
-async def test_a_client_that_takes_nothing_is_cut_off() -> None:
+async def test_a_client_that_never_reads_is_disconnected() -> None:
     node = await start_node(replace(Limits(), write_stall_seconds_max=1))
     node.consensus.machine.apply(1, 0, Put(b"a", b"v" * 1_000_000))
     async with node.http.connect() as connection:
@@ -604,7 +604,7 @@ async def test_a_client_that_takes_nothing_is_cut_off() -> None:
     await node.api.close()
 
 
-async def test_an_answer_that_nobody_takes_keeps_its_place_until_it_is_cut_off() -> None:
+async def test_an_unread_response_holds_its_slot_until_disconnect() -> None:
     """Also where the connection ends with it. Else it would stay in memory for ever, and count nowhere."""
     node = await start_node(replace(Limits(), write_stall_seconds_max=1))
     for number in range(8):
@@ -620,7 +620,7 @@ async def test_an_answer_that_nobody_takes_keeps_its_place_until_it_is_cut_off()
     await node.api.close()
 
 
-async def test_a_connection_is_idle_from_its_last_answer_on(node: Node) -> None:
+async def test_idle_time_starts_at_the_last_response(node: Node) -> None:
     """Not from its last request on: the next one after a slow write would be met by a reset."""
     node.consensus.hold()
     async with node.http.connect() as connection:
@@ -644,7 +644,7 @@ async def test_an_idle_connection_is_closed() -> None:
     await node.api.close()
 
 
-async def test_what_is_on_its_way_is_answered_before_the_node_closes(node: Node) -> None:
+async def test_in_flight_requests_complete_before_shutdown(node: Node) -> None:
     node.consensus.hold()
     async with node.http.connect() as idle, node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v"))
@@ -659,7 +659,7 @@ async def test_what_is_on_its_way_is_answered_before_the_node_closes(node: Node)
         assert await idle.closed()
 
 
-async def test_a_client_that_leaves_takes_its_requests_along(node: Node) -> None:
+async def test_a_disconnect_cancels_pending_requests(node: Node) -> None:
     node.consensus.hold()
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v") * 3)
@@ -674,7 +674,7 @@ async def test_a_client_that_leaves_takes_its_requests_along(node: Node) -> None
     assert (node.api.connections_open, node.api.connections) == (0, set())
 
 
-async def test_a_write_whose_leader_was_lost_in_the_queue_is_passed_on(node: Node) -> None:
+async def test_a_queued_write_is_forwarded_after_leadership_is_lost(node: Node) -> None:
     leader = await start_node(Limits(), "n2")
     url = f"http://127.0.0.1:{leader.api.port}"
     node.consensus.propose_error = NotLeader("n2 leads", leader="n2", leader_url=url)
@@ -685,7 +685,9 @@ async def test_a_write_whose_leader_was_lost_in_the_queue_is_passed_on(node: Nod
     await leader.api.close()
 
 
-async def test_what_follows_a_broken_body_is_no_request(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_bytes_after_a_malformed_body_are_not_parsed_as_a_request(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """A proxy may take it for the rest of the body. The answer had begun already, and could not say that the
     connection ends."""
     broken = asyncio.Event()
@@ -714,7 +716,7 @@ async def test_what_follows_a_broken_body_is_no_request(node: Node, monkeypatch:
     assert node.consensus.proposed == []
 
 
-async def test_another_protocol_gets_the_connection_when_the_client_takes_answers(
+async def test_a_protocol_upgrade_waits_until_the_client_reads(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is not told that it has to wait, and would write on without a bound."""
@@ -743,7 +745,7 @@ async def test_another_protocol_gets_the_connection_when_the_client_takes_answer
         await until(lambda: follows == [True])
 
 
-async def test_what_was_wrong_with_a_request_leaves_nothing_in_memory(node: Node) -> None:
+async def test_a_rejected_request_leaks_no_memory(node: Node) -> None:
     """An error knows the functions that it went through, and so the call. The collector does not look at
     calls: one that knew its error as well would stay for ever."""
 
@@ -779,7 +781,7 @@ def batch_of(value: bytes) -> bytes:
     ],
     ids=["value", "refused value", "bad transaction", "bad line", "half a batch"],
 )
-async def test_a_large_body_leaves_memory_with_its_request(
+async def test_a_large_body_is_freed_with_its_request(
     node: Node, sent: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Not when the collector happens to run: few requests with large bodies would fill a container's memory."""
@@ -789,7 +791,7 @@ async def test_a_large_body_leaves_memory_with_its_request(
         await until(lambda: not node.api.connections_open and not node.api._tasks)
 
 
-async def test_a_running_request_does_not_keep_the_input_that_its_head_came_with(node: Node) -> None:
+async def test_a_running_request_does_not_retain_the_input_buffer(node: Node) -> None:
     """No budget would account for it."""
     async with node.http.connect() as connection:
         connection.send(request("POST", "/v1/batch", [("Content-Length", str(3 * LARGE))]) + b"f" * LARGE)
@@ -799,9 +801,7 @@ async def test_a_running_request_does_not_keep_the_input_that_its_head_came_with
         assert not any(isinstance(each.string, bytes) and b"f" * 1000 in each.string for each in matches)
 
 
-async def test_a_batch_whose_client_left_takes_up_no_memory_afterwards(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_an_abandoned_batch_leaks_no_memory(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its other writes still end, but after that nothing would give their bytes back."""
     proposed: list[tuple[Sequence[Command], Done]] = []
     monkeypatch.setattr(

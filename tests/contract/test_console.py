@@ -43,17 +43,17 @@ async def test_a_file_is_sent_again_only_if_it_changed(http: Http, packed: dict[
 
 
 @pytest.mark.parametrize("name", ["none.js", "..%2F__init__.py", "%2E%2E%2Fserver.py", "__init__.py", ""])
-async def test_no_name_leads_out_of_the_folder(http: Http, name: str) -> None:
+async def test_path_traversal_is_rejected(http: Http, name: str) -> None:
     assert (await http("GET", f"/console/{name}")).status == 404
 
 
-async def test_everything_together_is_small(http: Http) -> None:
+async def test_total_asset_size_is_small(http: Http) -> None:
     packed = [("Accept-Encoding", "gzip")]
     sizes = [len((await http("GET", place(name), None, packed)).body) for name in FILES]
     assert sum(sizes) < BYTES_MAX
 
 
-def test_the_page_names_all_that_its_first_view_needs_so_that_no_module_waits_for_another() -> None:
+def test_the_page_preloads_every_module_of_its_first_view() -> None:
     """Modules that are imported later, by a call, are not among them."""
     needed = ["main.js"]
     for name in needed:  # grows
@@ -64,7 +64,7 @@ def test_the_page_names_all_that_its_first_view_needs_so_that_no_module_waits_fo
     assert len(needed) < len([name for name in FILES if name.endswith(".js")])
 
 
-def test_nothing_is_markup_that_could_be_text() -> None:
+def test_scripts_never_insert_text_as_markup() -> None:
     """Keys and values come from anyone, so no file may use a way that parses them."""
     ways = re.compile(
         r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|DOMParser|createContextualFragment|eval\("

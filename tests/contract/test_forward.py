@@ -71,7 +71,7 @@ async def warm_up(follower: Node, leader: FakeNode) -> None:
 
 @pytest.mark.parametrize("write", WRITES.values(), ids=WRITES)
 @pytest.mark.parametrize("refusal", REFUSALS.values(), ids=REFUSALS)
-async def test_a_refusal_after_a_lost_answer_says_nothing(
+async def test_a_rejection_after_a_lost_response_is_inconclusive(
     follower: Node, write: tuple[str, str, bytes], refusal: Reply
 ) -> None:
     """The first attempt may have been applied. So the follower asks again under the same key."""
@@ -85,7 +85,7 @@ async def test_a_refusal_after_a_lost_answer_says_nothing(
 
 
 @pytest.mark.parametrize("refusal", REFUSALS.values(), ids=REFUSALS)
-async def test_doubt_that_nothing_ends_is_unknown(follower: Node, refusal: Reply) -> None:
+async def test_an_unresolved_write_has_an_unknown_outcome(follower: Node, refusal: Reply) -> None:
     async with FakeNode(written(), LOST, refusal) as leader:
         await warm_up(follower, leader)
         reply = await follower.http("PUT", "/v1/kv/a?timeout=200ms", b"v")
@@ -93,7 +93,7 @@ async def test_doubt_that_nothing_ends_is_unknown(follower: Node, refusal: Reply
 
 
 @pytest.mark.parametrize("outcome", ["not_applied", "unknown"])
-async def test_an_answer_of_the_state_machine_ends_doubt(follower: Node, outcome: str) -> None:
+async def test_a_state_machine_response_resolves_an_unknown_outcome(follower: Node, outcome: str) -> None:
     settled = problem(412, "precondition_failed", settled=True, outcome=outcome, ETag='"3"')
     async with FakeNode(written(), LOST, settled) as leader:
         await warm_up(follower, leader)
@@ -102,7 +102,7 @@ async def test_an_answer_of_the_state_machine_ends_doubt(follower: Node, outcome
         assert len(leader.requests) == 2
 
 
-async def test_without_doubt_a_refusal_is_passed_on_at_once(follower: Node) -> None:
+async def test_a_definite_rejection_is_relayed_immediately(follower: Node) -> None:
     """A client decides for itself whether it waits for a node that is full."""
     for code in ("overloaded", "unauthenticated", "quota_exceeded"):
         async with FakeNode(written(), REFUSALS[code], written()) as leader:
@@ -112,7 +112,7 @@ async def test_without_doubt_a_refusal_is_passed_on_at_once(follower: Node) -> N
             assert len(leader.requests) == 1
 
 
-async def test_a_client_keeps_its_own_key(follower: Node) -> None:
+async def test_the_clients_idempotency_key_is_preserved(follower: Node) -> None:
     async with FakeNode(written(), LOST, written()) as leader:
         await warm_up(follower, leader)
         await follower.http("PUT", "/v1/kv/a", b"v", {"Idempotency-Key": "mine"})
@@ -121,7 +121,9 @@ async def test_a_client_keeps_its_own_key(follower: Node) -> None:
 
 @BY_A_WORKER
 @pytest.mark.parametrize("refused", [False, True], ids=["at once", "after a refusal of its own"])
-async def test_who_leads_by_then_answers_itself_under_the_same_key(follower: Node, refused: bool) -> None:
+async def test_a_node_that_becomes_leader_retries_locally_with_the_same_key(
+    follower: Node, refused: bool
+) -> None:
     """Its own refusals say as little of the lost attempt as another node's."""
 
     def lost_for_good(asked: Request) -> Drop:
@@ -140,7 +142,7 @@ async def test_who_leads_by_then_answers_itself_under_the_same_key(follower: Nod
         assert command.idempotency.key.decode() == keys(leader)[0]
 
 
-async def test_a_paused_leader_is_left_when_another_one_leads(follower: Node) -> None:
+async def test_a_paused_leader_is_abandoned_for_a_new_one(follower: Node) -> None:
     async with FakeNode(written(), Silence()) as paused, FakeNode(written(9)) as leader:
         await warm_up(follower, paused)
         for method, target, body in WRITES.values():
@@ -187,7 +189,7 @@ async def test_a_new_leader_is_reached_while_the_names_of_lost_ones_resolve_slow
         ("POST", "/v1/batch", b'{"key": "a", "value": "1"}\n'),
     ],
 )
-async def test_what_takes_no_key_is_never_done_twice_and_says_so(
+async def test_a_request_without_idempotency_support_is_never_retried(
     follower: Node, method: str, target: str, body: bytes
 ) -> None:
     async with FakeNode(LOST, written()) as leader:
@@ -199,7 +201,7 @@ async def test_what_takes_no_key_is_never_done_twice_and_says_so(
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "no_leader", "not_applied")
 
 
-async def test_what_was_on_its_way_before_an_absence_goes_no_further(follower: Node) -> None:
+async def test_a_request_forwarded_before_a_pause_is_not_retried(follower: Node) -> None:
     """Its client has turned to another node long ago: see presence.py."""
     async with FakeNode(written(), Silence()) as paused, FakeNode(written()) as leader:
         await warm_up(follower, paused)
@@ -217,7 +219,7 @@ async def test_what_was_on_its_way_before_an_absence_goes_no_further(follower: N
         assert leader.requests == []
 
 
-async def test_what_was_to_be_sent_before_an_absence_is_not_sent(follower: Node) -> None:
+async def test_a_request_queued_before_a_pause_is_not_sent(follower: Node) -> None:
     async with FakeNode(written()) as leader:
         await warm_up(follower, leader)
         (connection,) = follower.api.pipeline.forwarder._connections._shared
@@ -228,7 +230,7 @@ async def test_what_was_to_be_sent_before_an_absence_is_not_sent(follower: Node)
         assert leader.requests == []
 
 
-async def test_what_is_passed_on_takes_few_connections(
+async def test_forwarded_requests_share_few_connections(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The process needs its files for its journal as well."""
@@ -241,7 +243,7 @@ async def test_what_is_passed_on_takes_few_connections(
         assert (len(leader.requests), leader.connections) == (20, 2)
 
 
-async def test_who_waits_for_a_lock_keeps_no_other_request_waiting(follower: Node) -> None:
+async def test_lock_waiters_do_not_block_other_requests(follower: Node) -> None:
     """Such as the one that keeps the lock for its holder."""
     follower.api.pipeline.forwarder._connections._slots.most = 1
     follower.consensus.keep_history()
@@ -261,7 +263,7 @@ async def test_who_waits_for_a_lock_keeps_no_other_request_waiting(follower: Nod
 
 
 @pytest.mark.parametrize("known", [True, False], ids=["at once", "after a connection was opened"])
-async def test_a_long_head_shares_no_connection(follower: Node, known: bool) -> None:
+async def test_a_request_with_large_headers_gets_its_own_connection(follower: Node, known: bool) -> None:
     """The leader may find it too long, and would close the connection with the writes of others on it."""
     async with FakeNode(written()) as leader:
         if known:
@@ -274,7 +276,9 @@ async def test_a_long_head_shares_no_connection(follower: Node, known: bool) -> 
         assert long.connection != short.connection
 
 
-async def test_few_batches_are_passed_on_at_once(follower: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_concurrent_forwarded_batches_are_bounded(
+    follower: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
     follower.api.pipeline.forwarder._connections._stream_slots.most = 1
     monkeypatch.setattr(connections, "EVICTION_GRACE_S", math.inf)  # or an idle batch gives way to the next
     leader = await start_node(Limits(), "n1")
@@ -292,7 +296,7 @@ async def test_few_batches_are_passed_on_at_once(follower: Node, monkeypatch: py
     await leader.api.close()
 
 
-async def test_a_request_that_must_not_come_twice_leaves_no_connection_behind(follower: Node) -> None:
+async def test_a_non_idempotent_request_leaks_no_connection(follower: Node) -> None:
     """Leases are kept all the time, so these would soon take all files."""
     async with FakeNode(Reply(200, b'{"ttl_ms": 1}')) as leader:
         follower.consensus.follow("n1", leader.url)
@@ -301,14 +305,14 @@ async def test_a_request_that_must_not_come_twice_leaves_no_connection_behind(fo
         await until(lambda: not leader.open_connections)
 
 
-async def test_a_read_for_the_leader_may_come_twice(follower: Node) -> None:
+async def test_a_forwarded_read_may_be_retried(follower: Node) -> None:
     async with FakeNode(LOST, Reply(200, b'{"leases": []}')) as leader:
         follower.consensus.follow("n1", leader.url)
         assert (await follower.http("GET", "/v1/leases")).json == {"leases": []}
 
 
 @pytest.mark.parametrize("answers", [False, True], ids=["before", "after"])
-async def test_a_batch_whose_client_has_gone_is_over(
+async def test_a_batch_ends_when_its_client_disconnects(
     follower: Node, monkeypatch: pytest.MonkeyPatch, answers: bool
 ) -> None:
     """Before or after the leader began to answer. It would take the place of another one for ever."""
@@ -344,7 +348,7 @@ async def test_a_batch_whose_client_has_gone_is_over(
 
 
 @pytest.mark.parametrize("sent", [b"", b'{"key": "a", "value": "1"}\n'], ids=["nothing", "a line"])
-async def test_a_batch_that_breaks_says_whether_lines_were_passed_on(follower: Node, sent: bytes) -> None:
+async def test_a_failed_batch_reports_whether_lines_were_forwarded(follower: Node, sent: bytes) -> None:
     async with FakeNode(Silence()) as leader:
         follower.consensus.follow("n1", leader.url)
         async with follower.http.connect() as connection:
@@ -357,7 +361,7 @@ async def test_a_batch_that_breaks_says_whether_lines_were_passed_on(follower: N
         assert reply.json["outcome"] == ("unknown" if sent else "not_applied")
 
 
-async def test_a_batch_ends_though_the_leader_is_silent_and_no_other_leads(
+async def test_a_batch_ends_when_the_only_leader_is_unresponsive(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It is paused, say, and another node is down."""
@@ -368,7 +372,7 @@ async def test_a_batch_ends_though_the_leader_is_silent_and_no_other_leads(
         assert (reply.status, reply.json["outcome"]) == (504, "unknown")
 
 
-async def test_a_batch_that_the_leader_cuts_is_cut_here_too(
+async def test_a_batch_aborted_by_the_leader_is_aborted_for_the_client(
     follower: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     line = b'{"status":201,"revision":1}\n'
@@ -380,7 +384,7 @@ async def test_a_batch_that_the_leader_cuts_is_cut_here_too(
     assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == []
 
 
-async def test_a_batch_whose_leader_is_lost_while_it_is_sent_has_an_answer(follower: Node) -> None:
+async def test_a_batch_gets_a_response_when_the_leader_is_lost_midway(follower: Node) -> None:
     async def lead(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(CONTINUE)
@@ -395,7 +399,7 @@ async def test_a_batch_whose_leader_is_lost_while_it_is_sent_has_an_answer(follo
 
 
 @pytest.mark.parametrize("ends", [True, False], ids=["closes", "is silent"])
-async def test_a_batch_that_the_leader_never_asked_for_was_not_done(
+async def test_a_batch_without_100_continue_from_the_leader_is_not_applied(
     follower: Node, monkeypatch: pytest.MonkeyPatch, ends: bool
 ) -> None:
     """A leader that shuts down may close a connection whose request is on its way."""
@@ -415,7 +419,7 @@ async def test_a_batch_that_the_leader_never_asked_for_was_not_done(
     assert read.endswith(b"\r\n\r\n")
 
 
-async def test_a_head_is_answered_by_the_leader_too(follower: Node) -> None:
+async def test_head_requests_are_forwarded_too(follower: Node) -> None:
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     told = [await follower.http(method, "/v1/leases") for method in ("GET", "HEAD")]
@@ -427,7 +431,7 @@ async def test_a_head_is_answered_by_the_leader_too(follower: Node) -> None:
     await leader.api.close()
 
 
-async def test_the_answer_to_a_write_is_not_from_before_it(follower: Node) -> None:
+async def test_a_write_response_is_not_older_than_the_write(follower: Node) -> None:
     """Clients read their writes elsewhere with min_revision, and this node may not have applied this one."""
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
@@ -454,7 +458,7 @@ async def test_writes_of_one_connection_keep_their_order(follower: Node) -> None
         assert [each.body for each in leader.requests] == [b"1", b"1", b"2"]
 
 
-async def test_a_write_that_waited_too_long_for_its_turn_is_not_passed_on(follower: Node) -> None:
+async def test_a_write_that_times_out_in_the_queue_is_not_forwarded(follower: Node) -> None:
     """Else the last of 64 would wait 64 times as long as it may."""
 
     def slowly(_: Request) -> Reply:
@@ -473,7 +477,7 @@ async def test_a_write_that_waited_too_long_for_its_turn_is_not_passed_on(follow
 
 
 @BY_A_WORKER
-async def test_writes_of_one_connection_keep_their_order_where_this_node_leads_by_then(
+async def test_writes_of_one_connection_keep_their_order_when_this_node_becomes_leader(
     follower: Node,
 ) -> None:
     async with FakeNode(written(), Silence()) as paused:
@@ -488,7 +492,7 @@ async def test_writes_of_one_connection_keep_their_order_where_this_node_leads_b
         assert [each.value for each in follower.consensus.proposed if isinstance(each, Put)] == [b"1", b"2"]
 
 
-async def test_an_answer_that_no_node_gives_is_none(follower: Node) -> None:
+async def test_a_malformed_leader_response_counts_as_no_response(follower: Node) -> None:
     """Without its length nobody could tell where it ends, and the next begins."""
     async with FakeNode(Raw(b"HTTP/1.1 200 OK\r\n\r\nall is well")) as leader:
         follower.consensus.follow("n1", leader.url)

@@ -91,7 +91,7 @@ async def test_a_connection_may_mix_all_kinds_of_requests(node: Node) -> None:
             assert (await connection.reply()).json["items"][0]["value"] == str(number)
 
 
-async def test_what_only_the_node_knows_is_in_the_answer() -> None:
+async def test_worker_responses_include_node_state() -> None:
     """How long a lease will last, and why there is no leader."""
     node = await start_node(Limits(), fronted=True)
     node.consensus.keep_history()
@@ -106,7 +106,7 @@ async def test_what_only_the_node_knows_is_in_the_answer() -> None:
     await node.close()
 
 
-async def test_a_client_that_will_send_nothing_more_gets_all_of_its_answers(node: Node) -> None:
+async def test_a_half_closed_client_gets_all_responses(node: Node) -> None:
     headers = [*admit(make(("admin", b"")), node).headers.items()]
     batch = request("POST", "/v1/batch", headers, b'{"key": "a", "value": "1"}\n')
     async with node.http.connect() as connection:
@@ -116,7 +116,7 @@ async def test_a_client_that_will_send_nothing_more_gets_all_of_its_answers(node
         assert await connection.closed()
 
 
-async def test_a_read_that_waited_for_its_turn_is_as_new_as_its_headers_say(node: Node) -> None:
+async def test_a_queued_read_is_as_fresh_as_its_headers_claim(node: Node) -> None:
     headers = [*admit(make(("admin", b"")), node).headers.items()]
     assert node.fronted is not None
     async with node.http.connect() as reader:
@@ -168,7 +168,7 @@ class SlowFront(asyncio.Transport):
     def resume_reading(self) -> None: ...
 
 
-async def test_long_values_for_one_client_hold_up_no_others() -> None:
+async def test_large_values_for_one_client_do_not_block_others() -> None:
     """All answers for a front go over one connection."""
     node = await start_node(Limits())
     for key, size in (("long", 1 << 20), ("short", 1)):
@@ -195,7 +195,7 @@ async def test_long_values_for_one_client_hold_up_no_others() -> None:
     await node.api.close()
 
 
-async def test_a_revoked_token_is_refused_before_the_front_knows(node: Node) -> None:
+async def test_a_revoked_token_is_rejected_before_the_worker_learns_of_it(node: Node) -> None:
     token = admit(make(("write", b"")), node)
     headers = [*token.headers.items()]
     async with node.http.connect() as connection:
@@ -211,7 +211,7 @@ async def test_a_revoked_token_is_refused_before_the_front_knows(node: Node) -> 
     assert node.api.admission.audit.denials["unauthenticated"] == 1
 
 
-async def test_a_node_knows_who_asks_its_workers() -> None:
+async def test_the_node_knows_the_clients_of_its_workers() -> None:
     """Without tokens too. Otherwise, a client that is alone would rest after each long request, as if its own
     short ones were another's."""
     for fronted in (False, True):
@@ -222,7 +222,7 @@ async def test_a_node_knows_who_asks_its_workers() -> None:
         await node.close()
 
 
-async def test_a_rate_holds_for_the_node(node: Node) -> None:
+async def test_a_rate_limit_applies_across_workers(node: Node) -> None:
     token = admit(make(("admin", b""), rate=3), node)
     statuses = [(await node.http("GET", "/v1/kv/a", None, token.headers)).status for _ in range(5)]
     assert 429 in statuses
@@ -236,7 +236,7 @@ def change(node: Node, value: bytes = b"") -> int:
     return machine.revision
 
 
-async def test_a_change_costs_the_node_one_message_however_many_watch(
+async def test_a_change_costs_one_message_for_any_number_of_watchers(
     written: list[bytes], node: Node
 ) -> None:
     headers = admit(make(("admin", b"")), node).headers
@@ -257,7 +257,7 @@ async def test_a_change_costs_the_node_one_message_however_many_watch(
             assert len(written) == 1
 
 
-async def test_long_changes_go_to_a_front_one_by_one(written: list[bytes], node: Node) -> None:
+async def test_large_changes_are_sent_to_a_worker_one_at_a_time(written: list[bytes], node: Node) -> None:
     """Short answers to others come in between."""
     headers = LINES | admit(make(("read", b"")), node).headers
     async with (
@@ -312,7 +312,7 @@ async def test_a_watch_waits_for_a_client_that_was_behind_when_it_began(
         assert await stream.revisions(1) == [revision]
 
 
-async def test_a_watch_ends_if_its_role_permits_less_before_the_first_change(node: Node) -> None:
+async def test_a_watch_ends_if_its_role_is_narrowed_before_the_first_change(node: Node) -> None:
     def permit(prefix: bytes) -> None:
         machine = node.consensus.machine
         machine.apply(machine.applied_index + 1, 0, SetRole(Role("reader", (Grant("read", prefix),))))
@@ -325,7 +325,7 @@ async def test_a_watch_ends_if_its_role_permits_less_before_the_first_change(nod
 
 
 @pytest.mark.parametrize("lost", ["the link", "the front"])
-async def test_a_write_on_its_way_gets_no_answer_if_the_other_process_is_lost(node: Node, lost: str) -> None:
+async def test_an_in_flight_write_gets_no_response_if_the_peer_process_dies(node: Node, lost: str) -> None:
     """So its client knows that it may have happened."""
     headers = [*admit(make(("admin", b"")), node).headers.items()]
     assert node.fronted is not None
@@ -344,7 +344,7 @@ async def test_a_write_on_its_way_gets_no_answer_if_the_other_process_is_lost(no
         node.consensus.release()
 
 
-async def test_a_node_that_stops_waits_for_the_requests_of_its_workers(node: Node) -> None:
+async def test_shutdown_waits_for_worker_requests(node: Node) -> None:
     headers = [*admit(make(("admin", b"")), node).headers.items()]
     async with node.http.connect() as connection:
         for _ in range(2):
@@ -361,7 +361,7 @@ async def test_a_node_that_stops_waits_for_the_requests_of_its_workers(node: Nod
         assert (await connection.reply()).status == 200
 
 
-def test_a_worker_has_files_for_connections_that_the_node_has() -> None:
+def test_a_worker_leaves_file_descriptors_for_handed_over_connections() -> None:
     """Otherwise, 500 clients with HTTP/2 keep all others out where a process may have 1,024 files."""
     assert 2 * share_of(Limits(), 1, open_files=1024).connections_max < 1024
 
@@ -381,7 +381,7 @@ def test_a_machine_without_ipv6_has_workers_too(monkeypatch: pytest.MonkeyPatch)
         listening_sockets("::1", 0, 1)
 
 
-async def test_the_socket_is_for_the_nodes_own_processes(node: Node) -> None:
+async def test_the_worker_socket_is_private_to_the_node(node: Node) -> None:
     address = await open_worker_port(node.api, Links(), lambda pid: False)
     with socket.socket(socket.AF_UNIX) as stranger:
         stranger.setblocking(False)
@@ -392,7 +392,7 @@ async def test_the_socket_is_for_the_nodes_own_processes(node: Node) -> None:
             assert await loop.sock_recv(stranger, 1) == b""
 
 
-async def test_what_both_processes_see_is_counted_once(node: Node) -> None:
+async def test_metrics_shared_by_node_and_worker_are_counted_once(node: Node) -> None:
     asked = request("GET", "/v1/kv?prefix=a", [*admit(make(("read", b"")), node).headers.items()])
     async with node.http.connect() as connection:
         connection.send(asked)
@@ -400,7 +400,7 @@ async def test_what_both_processes_see_is_counted_once(node: Node) -> None:
     assert (node.api.bytes_received, node.holder.bytes_received) == (0, len(asked))
 
 
-async def test_a_front_that_dies_keeps_nobody_from_the_metrics(node: Node) -> None:
+async def test_a_dead_worker_does_not_block_metrics(node: Node) -> None:
     (link,) = [each for each in node.api.connections if isinstance(each, Link)]
     counting = asyncio.create_task(link.count())
     await asyncio.sleep(0)
@@ -409,9 +409,7 @@ async def test_a_front_that_dies_keeps_nobody_from_the_metrics(node: Node) -> No
 
 
 @pytest.mark.parametrize("answers", [True, False])
-async def test_a_front_that_hangs_is_replaced(
-    answers: bool, node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_hung_worker_is_replaced(answers: bool, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise the kernel would go on giving it clients."""
     monkeypatch.setattr(processes, "LIVENESS_CHECK_S", 0)
     process = await asyncio.create_subprocess_exec("sleep", "60")
@@ -436,7 +434,7 @@ async def test_a_front_that_hangs_is_replaced(
     looking.cancel()
 
 
-async def test_a_node_whose_workers_can_not_start_is_not_ready() -> None:
+async def test_a_node_whose_workers_cannot_start_is_not_ready() -> None:
     """Its port for operations would go on saying that it is, and clients would be sent to it."""
     node = await start_node(Limits())
     assert (await node.http("GET", "/readyz")).status == 200
@@ -448,7 +446,7 @@ async def test_a_node_whose_workers_can_not_start_is_not_ready() -> None:
     await node.close()
 
 
-async def test_no_worker_is_started_from_a_release_that_was_installed_over_the_nodes_own(
+async def test_workers_do_not_start_after_an_in_place_upgrade(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     """It would reset the connections of its clients, for ever. The kernel gives them to the others."""

@@ -21,7 +21,7 @@ H2SPEC = "github.com/summerwind/h2spec/cmd/h2spec@latest"
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("go") is None, reason="needs go")
-async def test_h2spec_finds_nothing_wrong(tmp_path: Path) -> None:
+async def test_h2spec_passes(tmp_path: Path) -> None:
     """Over TLS: without it, the port answers what is not HTTP/2 as HTTP/1.1."""
     install = await asyncio.create_subprocess_exec(
         "go", "install", H2SPEC, env={**os.environ, "GOBIN": str(tmp_path)}, stdout=PIPE, stderr=STDOUT

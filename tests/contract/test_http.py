@@ -27,7 +27,7 @@ def path(key: str) -> str:
 # --- one key ---------------------------------------------------------------------------------------------
 
 
-async def test_a_value_comes_back_byte_for_byte_with_its_type(http: Http, name: str) -> None:
+async def test_a_value_round_trips_with_its_content_type(http: Http, name: str) -> None:
     value = bytes(range(256)) * 40
     put = await http("PUT", path(name), value, {"Content-Type": "image/png"})
     assert put.status == 201
@@ -40,7 +40,7 @@ async def test_a_value_comes_back_byte_for_byte_with_its_type(http: Http, name: 
     assert all(header in got.headers for header in RESPONSE_HEADERS)
 
 
-async def test_no_proxy_answers_a_read_from_its_cache(http: Http, name: str) -> None:
+async def test_reads_are_not_cacheable_by_proxies(http: Http, name: str) -> None:
     """Without this header it may, also with a list or with a 404 (RFC 9111 §4.2.2)."""
     await http("PUT", path(name), b"1")
     for target in (path(name), path(name) + "?format=json", path(name) + "/none", f"/v1/kv?prefix={name}"):
@@ -81,14 +81,14 @@ async def test_an_empty_value_is_a_value_with_its_type(http: Http, name: str) ->
     assert (nothing.body, nothing.headers["content-type"]) == (b"", "application/x-ndjson")
 
 
-async def test_an_absent_key_is_a_problem(http: Http, name: str) -> None:
+async def test_a_missing_key_returns_a_problem(http: Http, name: str) -> None:
     got = await http("GET", path(name))
     assert (got.status, got.json["code"]) == (404, "key_not_found")
     assert got.headers["content-type"] == "application/problem+json"
     assert got.json["request_id"] == got.headers["request-id"]
 
 
-async def test_the_form_type_that_curl_sends_counts_as_none(http: Http, name: str) -> None:
+async def test_curls_default_content_type_is_ignored(http: Http, name: str) -> None:
     await http("PUT", path(name), b"a=b", {"Content-Type": "application/x-www-form-urlencoded"})
     assert (await http("GET", path(name))).headers["content-type"] == "application/octet-stream"
 
@@ -134,7 +134,7 @@ async def test_the_key_is_the_decoded_rest_of_the_path_and_nothing_else(
     assert by_query.json == envelope
 
 
-async def test_keys_that_a_url_library_would_fold_are_different(http: Http, name: str) -> None:
+async def test_keys_are_not_path_normalized(http: Http, name: str) -> None:
     for raw in ("a/b", "a//b", "a/./b", "a/x/../b"):
         await http("PUT", f"/v1/kv/{name}/{raw}", raw.encode())
     for raw in ("a/b", "a//b", "a/./b", "a/x/../b"):
@@ -147,7 +147,7 @@ async def test_the_longest_key_fits_percent_encoded(http: Http, name: str) -> No
     assert (await http("GET", path(key))).body == b"v"
 
 
-async def test_every_call_on_a_key_works_by_query(http: Http, name: str) -> None:
+async def test_every_key_operation_accepts_the_key_as_a_query_parameter(http: Http, name: str) -> None:
     target = f"/v1/kv?key={name}"
     assert (await http("PUT", target, b"5")).status == 201
     assert (await http("POST", target + "&op=incr", b"")).json["value"] == 6
@@ -156,12 +156,12 @@ async def test_every_call_on_a_key_works_by_query(http: Http, name: str) -> None
     assert (await http("DELETE", target)).json["deleted"] == 1
 
 
-async def test_the_absolute_form_of_a_target_is_taken(http: Http, name: str) -> None:
+async def test_an_absolute_form_target_is_accepted(http: Http, name: str) -> None:
     await http("PUT", path(name), b"v")
     assert (await http("GET", "http://elsewhere:1" + path(name))).body == b"v"
 
 
-async def test_put_with_prev_tells_the_old_value(http: Http, name: str) -> None:
+async def test_put_with_prev_returns_the_old_value(http: Http, name: str) -> None:
     first = (await http("PUT", path(name) + "?prev=true", b"\xff")).json
     assert first["prev"] is None
     second = (await http("PUT", path(name) + "?prev=true", b"2")).json
@@ -169,14 +169,14 @@ async def test_put_with_prev_tells_the_old_value(http: Http, name: str) -> None:
     assert (await http("DELETE", path(name) + "?prev")).json["prev"]["value"] == "2"
 
 
-async def test_delete_says_how_many(http: Http, name: str) -> None:
+async def test_delete_returns_the_count(http: Http, name: str) -> None:
     await http("PUT", path(name), b"v")
     assert (await http("DELETE", path(name))).json["deleted"] == 1
     again = await http("DELETE", path(name))
     assert (again.status, again.json["deleted"]) == (200, 0)
 
 
-async def test_append_creates_and_lengthens(http: Http, name: str) -> None:
+async def test_append_creates_and_extends(http: Http, name: str) -> None:
     assert (await http("POST", path(name) + "?op=append", b"ab")).json["length"] == 2
     assert (await http("POST", path(name) + "?op=append", b"c")).json["length"] == 3
     assert (await http("GET", path(name))).body == b"abc"
@@ -189,7 +189,7 @@ async def test_append_stops_at_the_value_limit(http: Http, name: str) -> None:
     assert over.json["size"] == (1 << 20) + 1
 
 
-async def test_incr_counts_and_refuses_what_is_no_number(http: Http, name: str) -> None:
+async def test_incr_counts_and_rejects_non_numbers(http: Http, name: str) -> None:
     assert (await http("POST", path(name) + "?op=incr", b"")).json["value"] == 1
     assert (await http("POST", path(name) + "?op=incr&by=-5", b"")).json["value"] == -4
     await http("PUT", path(name), b"four")
@@ -225,7 +225,7 @@ async def test_if_match_writes_over_one_revision(http: Http, name: str) -> None:
     assert (await http("GET", path(name))).body == b"2"
 
 
-async def test_if_match_star_wants_the_key_to_exist(http: Http, name: str) -> None:
+async def test_if_match_star_requires_the_key_to_exist(http: Http, name: str) -> None:
     absent = await http("PUT", path(name), b"1", {"If-Match": "*"})
     assert (absent.status, absent.json["current"]) == (412, 0)
     assert "etag" not in absent.headers
@@ -249,7 +249,7 @@ async def test_a_keyed_write_with_a_list_of_etags_is_replayed(http: Http, name: 
     assert again.headers["raftkv-replayed"] == "true"
 
 
-async def test_if_revision_says_the_same_as_if_match(http: Http, name: str) -> None:
+async def test_if_revision_is_equivalent_to_if_match(http: Http, name: str) -> None:
     assert (await http("PUT", path(name) + "?if_revision=5", b"1")).status == 412
     made = await http("PUT", path(name) + "?if_revision=0", b"1")
     assert made.status == 201
@@ -283,7 +283,7 @@ async def many(http: Http, name: str) -> list[str]:
     return keys
 
 
-async def test_a_prefix_comes_in_key_order(http: Http, name: str, many: list[str]) -> None:
+async def test_a_prefix_is_listed_in_key_order(http: Http, name: str, many: list[str]) -> None:
     page = (await http("GET", f"/v1/kv?prefix={name}/")).json
     assert [item["key"] for item in page["items"]] == many
     assert page["items"][0]["value"] == many[0]
@@ -319,7 +319,7 @@ async def test_start_and_end_bound_the_range(http: Http, name: str, many: list[s
     assert [item["key"][len(name) :] for item in page["items"]] == ["/a/3", "/a/4", "/b/0", "/b/1"]
 
 
-async def test_empty_bounds_are_none(http: Http, name: str, many: list[str]) -> None:
+async def test_empty_bounds_are_ignored(http: Http, name: str, many: list[str]) -> None:
     page = (await http("GET", f"/v1/kv?prefix={name}/&start=&end=&delimiter=")).json
     assert len(page["items"]) == len(many)
 
@@ -333,7 +333,7 @@ async def test_keys_only_leaves_values_out(http: Http, name: str, many: list[str
         assert (item["key"], item["version"]) == (many[0], 1)
 
 
-async def test_a_delimiter_folds(http: Http, name: str, many: list[str]) -> None:
+async def test_a_delimiter_groups_keys(http: Http, name: str, many: list[str]) -> None:
     await http("PUT", path(f"{name}/plain"), b"v")
     page = (await http("GET", f"/v1/kv?prefix={name}/&delimiter=/")).json
     assert page["prefixes"] == [f"{name}/{letter}/" for letter in "abc"]
@@ -346,7 +346,7 @@ async def test_a_delimiter_folds(http: Http, name: str, many: list[str]) -> None
     assert rest["next_cursor"] is None
 
 
-async def test_ndjson_has_an_item_a_line(http: Http, name: str, many: list[str]) -> None:
+async def test_ndjson_has_one_item_per_line(http: Http, name: str, many: list[str]) -> None:
     reply = await http("GET", f"/v1/kv?prefix={name}/&limit=10", None, {"Accept": "application/x-ndjson"})
     assert reply.headers["content-type"] == "application/x-ndjson"
     assert [line["key"] for line in reply.lines[:-1]] == many[:10]
@@ -371,7 +371,7 @@ async def test_a_long_list_has_the_form_of_a_short_one(http: Http, name: str, ma
     ]
 
 
-async def test_a_prefix_is_deleted_by_portions(http: Http, name: str, many: list[str]) -> None:
+async def test_a_prefix_is_deleted_in_batches(http: Http, name: str, many: list[str]) -> None:
     first = (await http("DELETE", f"/v1/kv?prefix={name}/&limit=10")).json
     assert (first["deleted"], first["more"]) == (10, True)
     second = (await http("DELETE", f"/v1/kv?prefix={name}/")).json
@@ -437,7 +437,7 @@ async def test_every_target_compares(http: Http, name: str) -> None:
         assert (await transact(http, compare=[{**one, "op": opposite}]))["succeeded"] is False
 
 
-async def test_a_failing_operation_undoes_the_transaction(http: Http, name: str) -> None:
+async def test_a_failing_operation_rolls_back_the_transaction(http: Http, name: str) -> None:
     await http("PUT", path(name), b"text")
     body = {"success": [{"put": {"key": name + "-other", "value": "1"}}, {"incr": {"key": name}}]}
     reply = await http("POST", "/v1/txn", json.dumps(body).encode())
@@ -465,7 +465,7 @@ async def batch(http: Http, *lines: object, headers: dict[str, str] | None = Non
     return made
 
 
-async def test_a_batch_answers_each_line_in_order(http: Http, name: str) -> None:
+async def test_batch_results_are_in_line_order(http: Http, name: str) -> None:
     answers = await batch(
         http,
         {"op": "put", "key": name, "value": "5"},
@@ -508,7 +508,7 @@ async def test_a_batch_answers_each_line_in_order(http: Http, name: str) -> None
         assert answers[answer]["detail"]
 
 
-async def test_a_batch_answers_a_line_before_the_next_is_sent(http: Http, name: str) -> None:
+async def test_a_batch_returns_a_result_before_the_next_line_is_sent(http: Http, name: str) -> None:
     """It streams: a client may wait for each answer."""
     async with http.connect() as connection:
         headers = [*http.headers, ("Transfer-Encoding", "chunked")]
@@ -534,7 +534,7 @@ async def test_a_large_batch_keeps_its_order(http: Http, name: str) -> None:
     assert (await http("GET", path(name))).body == b"".join(b"%d," % number for number in range(1500))
 
 
-async def test_lines_with_keys_are_done_once(http: Http, name: str) -> None:
+async def test_lines_with_idempotency_keys_are_applied_once(http: Http, name: str) -> None:
     line = {"op": "incr", "key": name, "idempotency_key": name + "/1"}
     first, second = await batch(http, line, {"op": "get", "key": name})
     assert (first["value"], second["value"]) == (1, "1")
@@ -542,7 +542,7 @@ async def test_lines_with_keys_are_done_once(http: Http, name: str) -> None:
     assert again == {**first, "replayed": True}
 
 
-async def test_a_key_for_a_whole_batch_makes_it_repeatable(http: Http, name: str) -> None:
+async def test_a_batch_level_key_makes_the_batch_idempotent(http: Http, name: str) -> None:
     lines = [{"op": "incr", "key": name}] * 5
     first = await batch(http, *lines, headers={"Idempotency-Key": name})
     again = await batch(http, *lines, headers={"Idempotency-Key": name})
@@ -561,7 +561,7 @@ async def test_each_line_of_a_long_batch_has_a_key_of_its_own(http: Http, name: 
     assert [answer["value"] for answer in again[-20:]] == [answer["value"] for answer in first[-20:]]
 
 
-async def test_a_line_under_a_key_that_is_on_its_way_learns_so(http: Http, name: str) -> None:
+async def test_a_line_whose_key_is_in_flight_is_reported(http: Http, name: str) -> None:
     """What may not go on together does not, and keeps its place."""
     line = {"op": "incr", "key": name, "idempotency_key": name + "/1"}
     other = {"op": "incr", "key": name, "by": 2, "idempotency_key": name + "/1"}
@@ -573,7 +573,7 @@ async def test_a_line_under_a_key_that_is_on_its_way_learns_so(http: Http, name:
     ]
 
 
-async def test_what_is_wrong_with_a_line_concerns_no_other(http: Http, name: str) -> None:
+async def test_an_invalid_line_does_not_affect_others(http: Http, name: str) -> None:
     lines: list[object] = [{"op": "put", "key": name, "value": f"{number}"} for number in range(700)]
     lines[300] = {"op": "put", "key": name, "value": "x", "if_revision": 1}
     lines[301] = {"op": "put", "key": name}
@@ -584,7 +584,7 @@ async def test_what_is_wrong_with_a_line_concerns_no_other(http: Http, name: str
     assert (await http("GET", path(name))).body == b"699"
 
 
-async def test_a_batch_that_ends_in_the_middle_does_what_came(node: Node, name: str) -> None:
+async def test_a_truncated_batch_applies_the_lines_received(node: Node, name: str) -> None:
     http = node.http
     line = json.dumps({"op": "incr", "key": name}).encode() + b"\n"
     raw = request("POST", "/v1/batch", [*http.headers, ("Content-Length", "1000")], None) + line
@@ -604,7 +604,7 @@ async def test_an_export_is_a_batch(http: Http, name: str, many: list[str]) -> N
     assert (got.body, got.headers["content-type"]) == (b"\xff\x00", "x/y")
 
 
-async def test_an_export_ends_with_its_sum(http: Http, name: str, many: list[str]) -> None:
+async def test_an_export_ends_with_its_checksum(http: Http, name: str, many: list[str]) -> None:
     reply = await http("GET", f"/v1/export?prefix={name}/")
     *items, end = reply.body.splitlines(keepends=True)
     last = json.loads(end)
@@ -618,7 +618,7 @@ async def test_an_export_ends_with_its_sum(http: Http, name: str, many: list[str
 
 
 @pytest.mark.parametrize("form", ["{}", "{}/1", "any words of {}!"])
-async def test_a_repeated_request_gets_the_first_answer(http: Http, name: str, form: str) -> None:
+async def test_a_repeated_request_gets_the_original_response(http: Http, name: str, form: str) -> None:
     headers = {"Idempotency-Key": form.format(name)}
     first = await http("POST", path(name) + "?op=incr", b"", headers)
     again = await http("POST", path(name) + "?op=incr", b"", headers)
@@ -628,7 +628,7 @@ async def test_a_repeated_request_gets_the_first_answer(http: Http, name: str, f
     assert (await http("GET", path(name))).body == b"1"
 
 
-async def test_a_refusal_says_whether_the_state_machine_gave_it(http: Http, name: str) -> None:
+async def test_an_error_reports_whether_it_came_from_the_state_machine(http: Http, name: str) -> None:
     """Then it holds for every attempt under the key. Any other says nothing about an attempt before it."""
     target = f"/v1/kv/{name}"
     await http("PUT", target, b"x" * (1 << 20))
@@ -654,7 +654,7 @@ async def test_a_refusal_says_whether_the_state_machine_gave_it(http: Http, name
     assert [each.get("settled") for each in batch.lines] == [True, None]
 
 
-async def test_a_refusal_is_replayed_as_well(http: Http, name: str) -> None:
+async def test_an_error_is_replayed_too(http: Http, name: str) -> None:
     headers = {"Idempotency-Key": name, "If-Match": '"999999999"'}
     assert (await http("PUT", path(name), b"1", headers)).status == 412
     again = await http("PUT", path(name), b"1", headers)
@@ -685,7 +685,7 @@ async def test_a_key_with_a_different_request_is_refused(
     )
 
 
-async def test_a_number_below_the_window_is_refused(http: Http, name: str) -> None:
+async def test_a_sequence_number_below_the_window_is_rejected(http: Http, name: str) -> None:
     for number in (1, 5000):
         await http("PUT", path(name), b"v", {"Idempotency-Key": f"{name}/{number}"})
     late = await http("PUT", path(name), b"v", {"Idempotency-Key": f"{name}/2"})
@@ -697,7 +697,7 @@ async def test_a_number_below_the_window_is_refused(http: Http, name: str) -> No
 
 
 @pytest.mark.parametrize("size", [1, LONG_BYTES + 1])
-async def test_stale_reads_say_how_far_they_are(http: Http, name: str, size: int) -> None:
+async def test_stale_reads_report_their_staleness(http: Http, name: str, size: int) -> None:
     revision = (await http("PUT", path(name), b"v" * size)).json["revision"]
     got = await http("GET", path(name) + f"?consistency=stale&min_revision={revision}")
     assert len(got.body) == size
@@ -715,7 +715,7 @@ async def test_min_revision_beyond_the_store_times_out_unready(http: Http, name:
 # --- the node --------------------------------------------------------------------------------------------
 
 
-async def test_status_tells_what_the_contract_names(http: Http) -> None:
+async def test_status_has_the_documented_fields(http: Http) -> None:
     status = (await http("GET", "/v1/status")).json
     for field in (
         "name",
@@ -745,7 +745,7 @@ async def test_limits_lists_every_limit_with_its_flag(http: Http) -> None:
     assert all(isinstance(row["value"], int) and row["unit"] and row["help"] for row in rows)
 
 
-async def test_cluster_tells_members_and_what_it_can_take(http: Http) -> None:
+async def test_cluster_reports_members_and_fault_tolerance(http: Http) -> None:
     cluster = (await http("GET", "/v1/cluster")).json
     assert cluster["quorum"] == len(cluster["members"]) // 2 + 1
     assert cluster["failures_tolerated"] == cluster["reachable"] - cluster["quorum"]
@@ -754,7 +754,7 @@ async def test_cluster_tells_members_and_what_it_can_take(http: Http) -> None:
 
 
 @pytest.mark.parametrize("probe", ["/livez", "/readyz", "/startupz"])
-async def test_probes_answer(http: Http, probe: str) -> None:
+async def test_probes_respond(http: Http, probe: str) -> None:
     assert (await http("GET", probe)).json == {"status": "ok"}
     verbose = (await http("GET", probe + "?verbose")).json
     assert all(check["ok"] for check in verbose["checks"])
@@ -784,7 +784,7 @@ async def test_metrics_count_by_template_and_never_by_key(http: Http, name: str)
     assert all(line.startswith(("raftkv_", "etcd_", "grpc_server_", "process_")) for line in samples)
 
 
-async def test_the_docs_page_needs_nothing_from_elsewhere(http: Http) -> None:
+async def test_the_docs_page_is_self_contained(http: Http) -> None:
     reply = await http("GET", "/docs")
     page = reply.body.decode()
     assert reply.headers["content-type"].startswith("text/html")
@@ -796,7 +796,7 @@ async def test_the_docs_page_needs_nothing_from_elsewhere(http: Http) -> None:
 # --- connections -----------------------------------------------------------------------------------------
 
 
-async def test_a_request_id_comes_back(http: Http, name: str) -> None:
+async def test_the_request_id_is_echoed(http: Http, name: str) -> None:
     got = await http("GET", path(name), None, {"Request-Id": "mine-4711"})
     assert got.headers["request-id"] == "mine-4711"
     assert got.json["request_id"] == "mine-4711"
@@ -804,7 +804,7 @@ async def test_a_request_id_comes_back(http: Http, name: str) -> None:
     assert one.headers["request-id"] != other.headers["request-id"]
 
 
-async def test_pipelined_requests_are_answered_in_order(http: Http, name: str) -> None:
+async def test_pipelined_responses_are_in_order(http: Http, name: str) -> None:
     async with http.connect() as connection:
         put = request("PUT", path(name), [*http.headers], b"v" * 3000)
         connection.send(
@@ -842,7 +842,7 @@ async def test_chunked_bodies_and_what_follows_them(http: Http, name: str) -> No
         assert replies[1].body == b"abcdefg"
 
 
-async def test_http_1_0_is_answered_and_closed(http: Http, name: str) -> None:
+async def test_http_1_0_is_served_and_closed(http: Http, name: str) -> None:
     await http("PUT", path(name), b"v")
     async with http.connect() as connection:
         connection.send(f"GET {path(name)} HTTP/1.0\r\n\r\n".encode())
@@ -851,7 +851,7 @@ async def test_http_1_0_is_answered_and_closed(http: Http, name: str) -> None:
         assert await connection.closed()
 
 
-async def test_a_client_that_has_said_all_still_gets_its_answers(http: Http, name: str) -> None:
+async def test_a_half_closed_client_gets_its_responses(http: Http, name: str) -> None:
     async with http.connect() as connection:
         put = request("PUT", path(name), [*http.headers], b"v")
         connection.send(put + request("GET", path(name)))
@@ -861,7 +861,7 @@ async def test_a_client_that_has_said_all_still_gets_its_answers(http: Http, nam
         assert await connection.closed()
 
 
-async def test_expect_100_continue_is_answered_before_the_body(http: Http, name: str) -> None:
+async def test_100_continue_is_sent_before_the_body(http: Http, name: str) -> None:
     async with http.connect() as connection:
         connection.send(request("PUT", path(name), [*http.headers, ("Expect", "100-continue")], b"v")[:-1])
         assert (
@@ -872,7 +872,7 @@ async def test_expect_100_continue_is_answered_before_the_body(http: Http, name:
         assert (await connection.reply()).status == 201
 
 
-async def test_a_batch_is_asked_for_before_its_answer_begins(http: Http, name: str) -> None:
+async def test_a_batch_gets_100_continue_before_its_response(http: Http, name: str) -> None:
     """A 100 within the answer would break it. curl waits for one before it sends a large file."""
     line = json.dumps({"key": name, "value": "v"}).encode()
     headers = [*http.headers, ("Expect", "100-continue"), ("Content-Length", str(len(line)))]
@@ -884,7 +884,9 @@ async def test_a_batch_is_asked_for_before_its_answer_begins(http: Http, name: s
         assert [each["status"] for each in (await connection.reply()).lines] == [201]
 
 
-async def test_expect_100_continue_with_too_much_is_refused_at_once(http: Http, name: str) -> None:
+async def test_expect_100_continue_with_an_oversized_body_is_rejected_immediately(
+    http: Http, name: str
+) -> None:
     async with http.connect() as connection:
         headers = [*http.headers, ("Expect", "100-continue"), ("Content-Length", "2000000")]
         connection.send(request("PUT", path(name), headers))
@@ -892,7 +894,7 @@ async def test_expect_100_continue_with_too_much_is_refused_at_once(http: Http, 
         assert (reply.status, reply.continued, reply.json["code"]) == (413, False, "value_too_large")
 
 
-async def test_an_upgrade_that_nobody_makes_is_passed_over(http: Http, name: str) -> None:
+async def test_an_unsupported_upgrade_is_ignored(http: Http, name: str) -> None:
     """Java's client asks for h2c with its first request, whatever that is."""
     headers = [
         *http.headers,

@@ -65,7 +65,7 @@ def comparable(status: int, headers: Mapping[str, str], body: bytes) -> tuple[in
     return status, kept, VOLATILE.sub(rb"\1", body)
 
 
-async def test_both_versions_give_the_same_answer(both: tuple[Node, Node]) -> None:
+async def test_both_versions_return_the_same_response(both: tuple[Node, Node]) -> None:
     """Each request of the tables in `test_connections.py`."""
     one, other = both
     compared, different = 0, {}
@@ -94,7 +94,7 @@ def request_headers(method: str, path: str, *more: tuple[str, str]) -> Headers:
     return [(":method", method), (":scheme", "http"), (":authority", "test"), (":path", path), *more]
 
 
-async def test_a_watch_tells_changes_while_other_streams_go_on(node: Node, client: Client) -> None:
+async def test_a_watch_delivers_changes_alongside_other_streams(node: Node, client: Client) -> None:
     watch = client.open(request_headers("GET", "/v1/watch", ("accept", "application/x-ndjson")), ends=True)
     assert dict((await client.event(ResponseReceived, watch)).headers)[":status"] == "200"
     assert len(node.api.followers) == 1
@@ -108,7 +108,7 @@ async def test_a_watch_tells_changes_while_other_streams_go_on(node: Node, clien
     assert (await client.ask(request_headers("GET", "/v1/kv/a"))).body == b"2"
 
 
-async def test_a_watch_that_is_not_read_holds_up_only_itself(node: Node, client: Client) -> None:
+async def test_an_unread_watch_does_not_block_other_streams(node: Node, client: Client) -> None:
     watch = client.open(request_headers("GET", "/v1/watch", ("accept", "application/x-ndjson")), ends=True)
     await client.event(ResponseReceived, watch)
     client.reads_bodies = False  # so the window of the watch stays as it is, and that of the connection grows
@@ -218,7 +218,7 @@ def no_refill(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.usefixtures("no_refill")
-async def test_a_ping_and_a_reset_after_each_response_are_no_flood(node: Node, client: Client) -> None:
+async def test_a_ping_and_a_reset_after_each_response_are_not_a_flood(node: Node, client: Client) -> None:
     node.api.grpc = Grpc({"/t/Never": lambda stream, body: stream.respond(b"")})
     for first in range(1, 4000, 1000):
         numbers = range(first, first + 1000, 2)
@@ -229,7 +229,7 @@ async def test_a_ping_and_a_reset_after_each_response_are_no_flood(node: Node, c
 
 
 @pytest.mark.usefixtures("no_refill")
-async def test_a_ping_after_each_message_of_a_stream_is_no_flood(node: Node, client: Client) -> None:
+async def test_a_ping_after_each_stream_message_is_not_a_flood(node: Node, client: Client) -> None:
     async def events(stream: Stream) -> None:
         stream.begin(200, ())
         for _ in range(3000):
@@ -243,7 +243,7 @@ async def test_a_ping_after_each_message_of_a_stream_is_no_flood(node: Node, cli
 
 
 @pytest.mark.usefixtures("no_refill")
-async def test_cancelling_calls_that_have_waited_is_no_flood(node: Node, client: Client) -> None:
+async def test_cancelling_long_running_calls_is_not_a_flood(node: Node, client: Client) -> None:
     waiting: list[Stream] = []
     node.api.grpc = Grpc({"/t/Never": lambda stream, body: waiting.append(stream)})
     for first in range(1, 4000, 1000):
@@ -296,7 +296,7 @@ async def served_by(node: Node) -> Http2Connection:
     ],
     ids=["a header block", "a request", "a frame"],
 )
-async def test_what_begins_and_does_not_end_is_cut_off(node: Node, client: Client, begun: bytes) -> None:
+async def test_incomplete_input_times_out(node: Node, client: Client, begun: bytes) -> None:
     served = await served_by(node)
     client.writer.write(begun)
     await until(lambda: bool(served._unparsed or served._block_stream))
@@ -317,7 +317,7 @@ async def test_a_unary_call_whose_body_does_not_end_is_reset(node: Node, client:
     assert (node.api.memory.taken, node.api.requests_in_flight) == (0, 0)
 
 
-async def test_an_answer_that_the_window_never_lets_go_is_reset(node: Node, client: Client) -> None:
+async def test_a_response_blocked_by_flow_control_is_reset(node: Node, client: Client) -> None:
     node.api.grpc = Grpc({"/t/Large": lambda stream, body: stream.respond(b"v" * 200_000)})
     client.reads_bodies = False
     stream = client.open(grpc_headers("/t/Large"), ends=True)
@@ -330,7 +330,7 @@ async def test_an_answer_that_the_window_never_lets_go_is_reset(node: Node, clie
         await client.answer(stream)
 
 
-async def test_an_answer_before_the_end_of_the_body_comes_whole(client: Client) -> None:
+async def test_an_early_response_is_delivered_in_full(client: Client) -> None:
     """The rest of the body is read for a while: a reset could destroy the answer."""
     stream = client.open(request_headers("PUT", "/nothing"))
     assert (await client.answer(stream)).status == 404
@@ -341,7 +341,7 @@ async def test_an_answer_before_the_end_of_the_body_comes_whole(client: Client) 
 # --- the end of a connection -----------------------------------------------------------------------------
 
 
-async def test_an_idle_connection_is_told_to_go_and_closed(node: Node, client: Client) -> None:
+async def test_an_idle_connection_gets_goaway_and_is_closed(node: Node, client: Client) -> None:
     served = await served_by(node)
     served.check_timeouts(monotonic() + LATE)
     client.open(request_headers("PUT", "/v1/kv/a"))  # before the client knows
@@ -352,7 +352,7 @@ async def test_an_idle_connection_is_told_to_go_and_closed(node: Node, client: C
     assert node.consensus.proposed == []
 
 
-async def test_what_is_on_its_way_is_answered_before_the_node_closes(node: Node, client: Client) -> None:
+async def test_in_flight_requests_complete_before_shutdown(node: Node, client: Client) -> None:
     node.consensus.hold()
     stream = client.open(request_headers("PUT", "/v1/kv/a"))
     await client.send(stream, b"v", ends=True)
@@ -365,7 +365,7 @@ async def test_what_is_on_its_way_is_answered_before_the_node_closes(node: Node,
     await closing
 
 
-async def test_a_stream_without_an_end_is_told_that_the_node_closes(node: Node, client: Client) -> None:
+async def test_an_endless_stream_is_notified_of_shutdown(node: Node, client: Client) -> None:
     client.open(request_headers("GET", "/v1/watch"), ends=True)
     await client.event(DataReceived)
     node.api.retire()
@@ -375,7 +375,7 @@ async def test_a_stream_without_an_end_is_told_that_the_node_closes(node: Node, 
         seen += await client.reader.read(1 << 16)
 
 
-async def test_what_waited_while_the_node_did_not_run_is_not_done(node: Node, client: Client) -> None:
+async def test_requests_buffered_during_a_pause_are_dropped(node: Node, client: Client) -> None:
     assert (await client.ask(request_headers("GET", "/v1/kv/a"))).status == 404
     node.api.presence.seen_at -= 30
     with pytest.raises(ConnectionError):
@@ -386,12 +386,12 @@ async def test_what_waited_while_the_node_did_not_run_is_not_done(node: Node, cl
 # --- gRPC ------------------------------------------------------------------------------------------------
 
 
-async def test_a_grpc_request_that_nobody_serves_is_unimplemented(client: Client) -> None:
+async def test_an_unknown_grpc_method_is_unimplemented(client: Client) -> None:
     answer = await client.grpc("/nobody/Asks", b"\0\0\0\0\0")
     assert (answer.status, answer.trailers) == (200, {"grpc-status": "12"})
 
 
-async def test_a_unary_call_is_flush_immediate_response_or_later(node: Node, client: Client) -> None:
+async def test_a_unary_call_responds_immediately_or_later(node: Node, client: Client) -> None:
     waiting: list[Stream] = []
     node.api.grpc = Grpc(
         {
@@ -414,7 +414,7 @@ async def test_a_unary_call_is_flush_immediate_response_or_later(node: Node, cli
     assert node.api.requests_in_flight == 0
 
 
-async def test_a_stream_is_read_and_written_while_it_goes_on(node: Node, client: Client) -> None:
+async def test_a_stream_is_full_duplex(node: Node, client: Client) -> None:
     async def echo(stream: Stream) -> None:
         assert (stream.method, stream.path, stream.headers["te"]) == ("POST", "/t/Echo", "trailers")
         stream.begin(200, [("content-type", "application/grpc"), ("x", "y")])
@@ -449,7 +449,7 @@ async def test_a_handler_ends_when_its_client_resets_the_stream(node: Node, clie
         await over.wait()
 
 
-async def test_a_large_value_leaves_memory_with_its_stream(node: Node, http: Http2) -> None:
+async def test_a_large_value_is_freed_with_its_stream(node: Node, http: Http2) -> None:
     """As over HTTP/1.1 (`test_connections.py`)."""
     value = bytes(100_000)
     with leaves_nothing_of(value):

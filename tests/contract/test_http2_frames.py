@@ -130,7 +130,7 @@ events = st.sampled_from(["turn", "settle", "pause", "resume", "look"])
 
 @settings(max_examples=400)
 @given(st.lists(st.one_of(known_frame, requests, events, any_frame), max_size=30), st.integers(1, 40_000))
-def test_any_frames_in_any_order_leave_a_connection_that_goes_on_or_ends(
+def test_a_connection_continues_or_closes_on_any_frames(
     world: World, steps: list[bytes | tuple[str, str, tuple[tuple[str, str], ...], bool] | str], size: int
 ) -> None:
     async def live() -> None:
@@ -236,9 +236,7 @@ valid_steps = st.one_of(
 
 @settings(max_examples=400)
 @given(st.lists(valid_steps, max_size=40), st.integers(1, 40_000))
-def test_a_client_that_keeps_to_the_rules_gets_every_answer(
-    world: World, steps: list[Any], size: int
-) -> None:
+def test_a_conforming_client_gets_every_response(world: World, steps: list[Any], size: int) -> None:
     async def live() -> None:
         client = Client(world.connect(), size)
         for step in steps:
@@ -289,7 +287,7 @@ async def happen(world: World, served: Http2Connection, event: str) -> None:
 
 @settings(max_examples=200)
 @given(st.lists(st.binary(max_size=60), max_size=10), st.booleans())
-def test_any_bytes_leave_a_connection_that_goes_on_or_ends(
+def test_a_connection_continues_or_closes_on_any_bytes(
     world: World, pieces: list[bytes], begins: bool
 ) -> None:
     async def live() -> None:

@@ -53,7 +53,7 @@ async def test_a_range_reads_as_it_was_at_a_revision_by_pages(http: Http, name: 
     assert folded["prefixes"] == [name + "/"]
 
 
-async def test_history_is_told_newest_first(http: Http, name: str) -> None:
+async def test_history_is_listed_newest_first(http: Http, name: str) -> None:
     first, second, third, gone, last = await write_some(http, name)
     told = (await http("GET", f"/v1/history?prefix={name}/&previous=true&limit=4")).json
     assert told["revision"] >= last
@@ -73,7 +73,7 @@ async def test_history_is_told_newest_first(http: Http, name: str) -> None:
     assert [(each["revision"], each["value"]) for each in of_one] == [(third, "2"), (first, "1")]
 
 
-async def test_what_is_out_of_the_window_is_410_with_where_it_begins(http: Http, name: str) -> None:
+async def test_a_compacted_revision_returns_410_with_the_oldest_revision(http: Http, name: str) -> None:
     first, second, third, _, last = await write_some(http, name)
     kept = await http("DELETE", f"/v1/history?before={third}")
     assert (kept.status, kept.json) == (200, {"oldest_revision": third})
@@ -88,7 +88,7 @@ async def test_what_is_out_of_the_window_is_410_with_where_it_begins(http: Http,
     assert "does not exist yet" in later.json["detail"]
 
 
-async def test_before_every_member_knows_the_history_it_is_refused(node: Node) -> None:
+async def test_history_is_rejected_until_every_member_supports_it(node: Node) -> None:
     for target in ("/v1/history", "/v1/kv/a?revision=0", "/v1/kv?revision=0"):
         refused = await node.http("GET", target)
         assert (refused.status, refused.json["code"]) == (503, "not_ready")

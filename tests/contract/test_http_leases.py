@@ -48,7 +48,7 @@ async def gone(http: Http, key: str) -> None:
             await http("GET", f"/v1/kv/{key}?after={revision}&timeout=10s")
 
 
-async def test_a_key_goes_when_its_time_is_up_unless_it_is_written_again(node: Node) -> None:
+async def test_a_key_expires_unless_it_is_rewritten(node: Node) -> None:
     http = node.http
     for key in ("a", "b"):
         assert (await http("PUT", f"/v1/kv/{key}?ttl=60s", b"1")).status == 201
@@ -63,7 +63,7 @@ async def test_a_key_goes_when_its_time_is_up_unless_it_is_written_again(node: N
     assert "lease" not in (await http("GET", "/v1/kv/b?format=json")).json
 
 
-async def test_a_lease_that_is_kept_holds_its_keys_and_takes_them_along(node: Node) -> None:
+async def test_keys_live_and_expire_with_their_lease(node: Node) -> None:
     http = node.http
     granted = await post(http, "/v1/leases", {"ttl": "60s"})
     assert (granted.status, granted.json["ttl_ms"]) == (201, 60_000)
@@ -91,7 +91,7 @@ async def test_a_lease_that_is_kept_holds_its_keys_and_takes_them_along(node: No
         assert (reply.status, reply.json["code"]) == (404, "lease_not_found")
 
 
-async def test_times_are_also_numbers_as_programs_compute_them(node: Node) -> None:
+async def test_durations_may_be_plain_numbers(node: Node) -> None:
     """The rest of a time has up to 17 digits."""
     http = node.http
     assert (await post(http, "/v1/leases", {"ttl": 1.1 + 2.2})).json["ttl_ms"] == 3300
@@ -104,7 +104,7 @@ async def test_times_are_also_numbers_as_programs_compute_them(node: Node) -> No
     assert (await http("PUT", f"/v1/kv/a?ttl={1.1 + 2.2}s&timeout={1.1 + 2.2}", b"1")).status == 201
 
 
-async def test_a_value_of_the_past_does_not_expire(node: Node) -> None:
+async def test_a_historical_value_does_not_expire(node: Node) -> None:
     lease = (await post(node.http, "/v1/leases", {"ttl": "60s"})).json["id"]
     revision = (await node.http("PUT", f"/v1/kv/a?lease={lease}", b"1")).json["revision"]
     assert "expires_in_ms" in (await node.http("GET", "/v1/kv/a?format=json")).json
@@ -113,7 +113,7 @@ async def test_a_value_of_the_past_does_not_expire(node: Node) -> None:
     assert (then["value"], then["lease"], "expires_in_ms" in then) == ("1", lease, False)
 
 
-async def test_a_lease_can_be_ended_and_have_an_id_of_ones_own(node: Node) -> None:
+async def test_a_lease_can_be_revoked_and_have_a_chosen_id(node: Node) -> None:
     http = node.http
     assert (await post(http, "/v1/leases", {"ttl": 60, "id": "beef"})).json == {
         "id": "beef",
@@ -126,7 +126,7 @@ async def test_a_lease_can_be_ended_and_have_an_id_of_ones_own(node: Node) -> No
     assert (await http("GET", "/v1/kv/a")).status == 404
 
 
-async def test_a_lock_goes_from_hand_to_hand_in_the_order_of_asking(node: Node) -> None:
+async def test_a_lock_is_granted_in_request_order(node: Node) -> None:
     http = node.http
     first = await post(http, "/v1/locks/jobs", {"value": "n0", "ttl": "60s"})
     assert first.status == 200
@@ -162,7 +162,7 @@ async def test_a_lock_goes_from_hand_to_hand_in_the_order_of_asking(node: Node) 
     assert not node.consensus.machine.leases.count
 
 
-async def test_a_write_can_be_for_the_holder_alone(node: Node) -> None:
+async def test_a_write_can_require_holding_a_lock(node: Node) -> None:
     http = node.http
     old = (await post(http, "/v1/locks/jobs", {})).json["token"]
     assert (await http("PUT", f"/v1/kv/a?lock=jobs&token={old}", b"1")).status == 201
@@ -186,7 +186,7 @@ async def test_a_write_can_be_for_the_holder_alone(node: Node) -> None:
         assert (await http(method, f"{target}lock=jobs&token={new}", body, headers)).status < 300, target
 
 
-async def test_a_batch_can_be_for_the_holder_alone(node: Node) -> None:
+async def test_a_batch_can_require_holding_a_lock(node: Node) -> None:
     """All lines that name no lock of their own."""
     token = (await post(node.http, "/v1/locks/jobs", {})).json["token"]
     other = (await post(node.http, "/v1/locks/other", {})).json["token"]
@@ -199,7 +199,7 @@ async def test_a_batch_can_be_for_the_holder_alone(node: Node) -> None:
     assert (await node.http("POST", "/v1/batch?lock=jobs", lines, headers)).status == 400
 
 
-async def test_who_asks_again_under_its_key_has_its_place_still(node: Node) -> None:
+async def test_a_retry_with_the_same_key_keeps_its_queue_position(node: Node) -> None:
     one = await post(node.http, "/v1/locks/jobs", {}, **{"Idempotency-Key": "me"})
     again = await post(node.http, "/v1/locks/jobs", {}, **{"Idempotency-Key": "me"})
     assert one.json == again.json
@@ -208,7 +208,7 @@ async def test_who_asks_again_under_its_key_has_its_place_still(node: Node) -> N
     assert (other.status, other.json["code"]) == (422, "idempotency_mismatch")
 
 
-async def test_a_lock_with_a_lease_of_ones_own_lasts_as_long_as_the_lease(node: Node) -> None:
+async def test_a_lock_on_an_existing_lease_lasts_as_long_as_the_lease(node: Node) -> None:
     """It is kept in that time while its owner waits, and no answer promises more."""
     http = node.http
     lease = (await post(http, "/v1/leases", {"ttl": "2s"})).json["id"]
@@ -226,7 +226,7 @@ async def test_a_lock_with_a_lease_of_ones_own_lasts_as_long_as_the_lease(node: 
     assert (got.status, got.json["lease"], got.json["ttl_ms"]) == (200, lease, 2000)
 
 
-async def test_the_keys_of_a_lock_are_no_longer_than_others(node: Node) -> None:
+async def test_lock_keys_obey_the_key_length_limit(node: Node) -> None:
     name = "n" * (Limits().key_bytes_max - 17)
     lease = (await post(node.http, f"/v1/locks/{name}", {"lease": "f" * 16})).json["lease"]
     assert (await node.http("GET", f"/v1/kv/{name}/{lease}")).status == 200
@@ -239,7 +239,7 @@ async def test_one_idempotency_key_for_two_locks_is_two_requests(node: Node) -> 
     assert one.json["lease"] != two.json["lease"]
 
 
-async def test_who_asks_again_for_its_place_writes_nothing(node: Node) -> None:
+async def test_a_retried_lock_request_writes_nothing(node: Node) -> None:
     held = await post(node.http, "/v1/locks/jobs", {"lease": "a"})
     assert (await post(node.http, "/v1/locks/jobs", {"lease": "b"})).status == 409
     written = len(node.consensus.proposed)
@@ -248,7 +248,7 @@ async def test_who_asks_again_for_its_place_writes_nothing(node: Node) -> None:
     assert len(node.consensus.proposed) == written
 
 
-async def test_no_lock_where_too_many_keys_lie_to_find_its_holder(
+async def test_a_lock_is_rejected_if_its_prefix_has_too_many_keys(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The holder's key may be behind those that were looked at, and the next one would hold it as well."""
@@ -262,9 +262,7 @@ async def test_no_lock_where_too_many_keys_lie_to_find_its_holder(
     assert (await node.http("PUT", f"/v1/kv/a?lock=jobs&token={token}", b"")).json["code"] == "lock_lost"
 
 
-async def test_writes_for_which_all_nodes_look_at_many_keys_take_turns(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_writes_that_scan_many_keys_are_serialized(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     """A batch of 256 lines for the holder of a lock with 10,000 keys kept all nodes for seconds."""
     http = node.http
     monkeypatch.setattr(calls, "RANGE_KEYS_LONG", 2)
@@ -309,7 +307,7 @@ async def test_a_waiter_is_sent_to_another_node_when_this_one_shuts_down(node: N
     assert [item.key for item in node.service.machine.scan(b"", None, 9)] == [b"jobs/a", b"jobs/b"]
 
 
-async def test_who_waits_looks_at_the_other_claims_only_when_the_one_before_it_goes(
+async def test_a_waiter_rescans_claims_only_when_its_predecessor_leaves(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Or a thousand who wait would look at a million claims, again and again."""
@@ -340,7 +338,7 @@ async def test_who_waits_looks_at_the_other_claims_only_when_the_one_before_it_g
     waiting.cancel()
 
 
-async def test_a_release_whose_answer_was_lost_says_the_same_again(node: Node) -> None:
+async def test_a_release_is_replayed_after_a_lost_response(node: Node) -> None:
     http = node.http
     token = (await post(http, "/v1/locks/jobs", {"ttl": "60s"})).json["token"]
     for _ in range(2):
@@ -355,7 +353,7 @@ async def test_a_release_whose_answer_was_lost_says_the_same_again(node: Node) -
     assert (await http("DELETE", f"/v1/locks/jobs?token={expired}")).json["released"] is False
 
 
-async def test_the_id_of_a_lease_can_not_be_guessed(node: Node) -> None:
+async def test_lease_ids_are_unpredictable(node: Node) -> None:
     """Who knows one that has no keys yet can end it, or hang keys on it."""
     first, second = [int((await post(node.http, "/v1/leases", {"ttl": 60})).json["id"], 16) for _ in range(2)]
     assert abs(first - second) > 1 << 32
@@ -372,7 +370,7 @@ async def test_an_export_with_leased_keys_can_be_imported(node: Node) -> None:
     assert "lease" not in (await node.http("GET", "/v1/kv/a?format=json")).json
 
 
-async def test_a_line_of_a_batch_takes_what_a_single_write_takes(node: Node) -> None:
+async def test_a_batch_line_accepts_the_options_of_a_single_write(node: Node) -> None:
     http = node.http
     lease = (await post(http, "/v1/leases", {"ttl": "60s"})).json["id"]
     token = (await post(http, "/v1/locks/jobs", {"ttl": "60s"})).json["token"]
@@ -403,14 +401,14 @@ async def test_a_line_of_a_batch_takes_what_a_single_write_takes(node: Node) -> 
     await gone(http, "short")
 
 
-async def test_a_batch_waits_for_members_that_know_leases(node: Node) -> None:
+async def test_a_batch_with_leases_requires_support_from_all_members(node: Node) -> None:
     node.consensus.machine = Machine()
     reply = await node.http("POST", "/v1/batch", b'{"key": "a", "value": "1", "ttl": "60s"}')
     assert reply.lines[0]["code"] == "not_ready"
 
 
 @pytest.mark.parametrize("limits", [Limits(timeout_seconds_max=600)])
-async def test_who_hangs_up_leaves_its_place(node: Node) -> None:
+async def test_a_disconnected_waiter_leaves_the_queue(node: Node) -> None:
     """Long before the time that it wanted to wait."""
     http = node.http
     token = (await post(http, "/v1/locks/jobs", {"ttl": "60s"})).json["token"]
@@ -424,7 +422,7 @@ async def test_who_hangs_up_leaves_its_place(node: Node) -> None:
     assert (await http("GET", "/v1/locks/jobs")).json["token"] == token
 
 
-async def test_who_was_gone_before_the_node_saw_its_request_gets_no_lock(node: Node) -> None:
+async def test_a_client_that_disconnected_early_gets_no_lock(node: Node) -> None:
     """The node may have been paused, and the client has long had the lock from another one."""
     reader, writer = await asyncio.open_connection("127.0.0.1", node.api.port)
     writer.write(
@@ -445,7 +443,7 @@ async def test_an_election_is_won_followed_and_resigned(node: Node) -> None:
     assert (await http("GET", "/v1/elections/db")).json["value"] is None
 
 
-async def test_before_every_member_knows_them_they_are_refused(node: Node) -> None:
+async def test_leases_are_rejected_until_every_member_supports_them(node: Node) -> None:
     node.consensus.machine = Machine()
     for reply in (
         await post(node.http, "/v1/leases", {"ttl": 1}),
@@ -510,7 +508,7 @@ async def test_a_key_is_touched_in_each_way_that_it_is_written(node: Node) -> No
     assert (await node.http("POST", "/v1/kv/none?op=touch&ttl=60s")).status == 412
 
 
-async def test_a_client_that_asked_to_wait_was_not_served_slowly(node: Node) -> None:
+async def test_a_requested_wait_does_not_count_as_a_slow_request(node: Node) -> None:
     """Neither in the metrics nor in the log of slow requests, which use the same time."""
     http = node.http
     await post(http, "/v1/locks/jobs", {"ttl": "60s"})

@@ -62,7 +62,7 @@ async def pair() -> AsyncIterator[tuple[Node, Node]]:
         ("POST", "/v1/batch", b'{"op": "put", "key": "a", "value": "1"}\n'),
     ],
 )
-async def test_a_follower_sends_a_client_to_the_leader_on_request(
+async def test_a_follower_redirects_to_the_leader_on_request(
     pair: tuple[Node, Node], method: str, target: str, body: bytes | None
 ) -> None:
     follower, leader = pair
@@ -95,7 +95,7 @@ async def test_expect_100_continue_is_redirected_before_the_body(pair: tuple[Nod
         assert (reply.status, reply.continued, reply.headers["connection"]) == (307, False, "close")
 
 
-async def test_a_body_that_comes_all_the_same_is_read_away(pair: tuple[Node, Node]) -> None:
+async def test_a_body_sent_despite_a_redirect_is_discarded(pair: tuple[Node, Node]) -> None:
     follower, _ = pair
     async with follower.http.connect() as connection:
         put = request("PUT", "/v1/kv/a", list(REDIRECT.items()), b"v" * 500_000)
@@ -113,7 +113,7 @@ async def test_local_gets_503_rather_than_a_hop(pair: tuple[Node, Node]) -> None
 
 
 @pytest.mark.parametrize("key", ["a", "a//b", "a/../b", "a%2Fb", "%25", "a%20b+c", "%C3%A9"])
-async def test_forward_passes_the_key_on_as_it_stands(pair: tuple[Node, Node], key: str) -> None:
+async def test_forward_preserves_the_key(pair: tuple[Node, Node], key: str) -> None:
     follower, leader = pair
     reply = await follower.http("PUT", "/v1/kv/" + key, b"v", {"Content-Type": "x/y"})
     assert (reply.status, reply.json) == (201, {"revision": 1})
@@ -121,7 +121,7 @@ async def test_forward_passes_the_key_on_as_it_stands(pair: tuple[Node, Node], k
     assert (got.body, got.headers["content-type"]) == (b"v", "x/y")
 
 
-async def test_forward_relays_conditions_and_refusals(pair: tuple[Node, Node]) -> None:
+async def test_forward_relays_conditions_and_errors(pair: tuple[Node, Node]) -> None:
     follower, leader = pair
     await leader.http("PUT", "/v1/kv/a", b"1")
     assert (await follower.http("PUT", "/v1/kv/a", b"2", {"If-Match": '"1"'})).status == 200
@@ -134,7 +134,7 @@ async def test_forward_relays_conditions_and_refusals(pair: tuple[Node, Node]) -
     assert refused.headers["request-id"] == refused.json["request_id"]
 
 
-async def test_forward_makes_a_key_where_there_is_none(pair: tuple[Node, Node]) -> None:
+async def test_forward_generates_a_missing_idempotency_key(pair: tuple[Node, Node]) -> None:
     follower, leader = pair
     for _ in range(2):
         reply = await follower.http("POST", "/v1/kv/a?op=incr")
@@ -165,14 +165,14 @@ async def test_a_forward_to_a_node_that_is_gone_is_not_applied(pair: tuple[Node,
     assert (reply.status, reply.json["outcome"]) == (503, "not_applied")
 
 
-async def test_a_forward_without_an_answer_is_unknown(pair: tuple[Node, Node]) -> None:
+async def test_a_forward_without_a_response_has_an_unknown_outcome(pair: tuple[Node, Node]) -> None:
     follower, leader = pair
     leader.consensus.hold()
     reply = await follower.http("PUT", "/v1/kv/a?timeout=200ms", b"v")
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (504, "commit_timeout", "unknown")
 
 
-async def test_a_forward_is_repeated_where_leadership_moves_here(pair: tuple[Node, Node]) -> None:
+async def test_a_forward_is_retried_locally_when_this_node_becomes_leader(pair: tuple[Node, Node]) -> None:
     follower, leader = pair
     leader.consensus.propose_error = LeaderChanged("moved")
     waiting = asyncio.create_task(follower.http("PUT", "/v1/kv/a", b"v"))
@@ -184,7 +184,7 @@ async def test_a_forward_is_repeated_where_leadership_moves_here(pair: tuple[Nod
     assert command.idempotency is not None
 
 
-async def test_a_forward_does_not_wait_for_the_name_of_a_leader_that_is_gone(
+async def test_a_forward_does_not_wait_for_dns_of_a_former_leader(
     pair: tuple[Node, Node], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     follower, leader = pair
@@ -228,7 +228,7 @@ async def test_a_node_may_redirect_by_default() -> None:
     await leader.api.close()
 
 
-async def test_without_a_leader_a_write_is_refused_at_once(node: Node) -> None:
+async def test_without_a_leader_a_write_is_rejected_immediately(node: Node) -> None:
     node.consensus.follow(None, None)
     reply = await node.http("PUT", "/v1/kv/a", b"v")
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (503, "no_leader", "not_applied")
@@ -243,7 +243,7 @@ async def test_without_a_leader_a_write_is_refused_at_once(node: Node) -> None:
 # --- reading ---------------------------------------------------------------------------------------------
 
 
-async def test_a_read_that_no_majority_confirms_is_not_answered(node: Node) -> None:
+async def test_a_read_fails_without_quorum_confirmation(node: Node) -> None:
     await node.http("PUT", "/v1/kv/a", b"v")
     node.consensus.read_error = NotReady("the leader's first entry is not applied yet")
     for target in ("/v1/kv/a", "/v1/kv?prefix=a", "/v1/export", "/readyz"):
@@ -260,7 +260,7 @@ async def test_a_read_has_a_deadline(node: Node) -> None:
     assert "consistency=stale" in reply.json["detail"]
 
 
-async def test_a_state_that_is_too_old_is_not_read(node: Node) -> None:
+async def test_a_read_fails_if_the_state_is_too_stale(node: Node) -> None:
     await node.http("PUT", "/v1/kv/a", b"v")
     node.consensus.staleness = 800.0
     target = "/v1/kv/a?consistency=stale&max_staleness_ms="
@@ -283,7 +283,7 @@ def test_the_connection_cap_leaves_files_for_the_node(allowed: int, wanted: int,
     assert connections_within(replace(DEFAULT, connections_max=wanted), allowed).connections_max == cap
 
 
-async def test_an_export_is_of_one_revision_however_long_it_takes(node: Node) -> None:
+async def test_a_slow_export_stays_at_one_revision(node: Node) -> None:
     for number in range(3000):
         node.consensus.machine.apply(number + 1, 0, Put(b"k%04d" % number, b"x" * 500))
     async with node.http.connect() as connection:
@@ -302,7 +302,7 @@ async def test_an_export_is_of_one_revision_however_long_it_takes(node: Node) ->
 # --- exactly once ----------------------------------------------------------------------------------------
 
 
-async def test_the_same_key_while_the_first_is_on_its_way(node: Node) -> None:
+async def test_a_duplicate_key_while_the_first_request_is_in_flight(node: Node) -> None:
     node.consensus.hold()
     headers = {"Idempotency-Key": "k"}
     first = asyncio.create_task(node.http("PUT", "/v1/kv/a", b"1", headers))
@@ -317,7 +317,7 @@ async def test_the_same_key_while_the_first_is_on_its_way(node: Node) -> None:
     assert (await node.http("PUT", "/v1/kv/a", b"1", headers)).headers["raftkv-replayed"] == "true"
 
 
-async def test_a_write_that_times_out_may_be_asked_for_again(node: Node) -> None:
+async def test_a_timed_out_write_can_be_retried(node: Node) -> None:
     node.consensus.hold()
     headers = {"Idempotency-Key": "k"}
     lost = await node.http("PUT", "/v1/kv/a?timeout=50ms", b"1", headers)
@@ -355,7 +355,7 @@ async def change(node: Node) -> list[tuple[int, bytes]]:
     return [(reply.status, reply.body.replace(b',"replayed":true', b"")) for reply in replies]
 
 
-async def test_what_was_done_is_answered_though_outcomes_have_no_room(node: Node) -> None:
+async def test_applied_writes_are_replayed_when_the_outcome_table_is_full(node: Node) -> None:
     """Whichever way it came: a refusal would have the client do it again, once the key is forgotten."""
     node.consensus.keep_history()
     first = await change(node)
@@ -365,7 +365,7 @@ async def test_what_was_done_is_answered_though_outcomes_have_no_room(node: Node
     assert len(node.consensus.proposed) == len(CHANGES) + 1  # two lines of the batch
 
 
-async def test_a_request_that_is_repeated_at_a_node_with_other_settings_is_the_same(node: Node) -> None:
+async def test_a_retry_matches_on_a_node_with_different_settings(node: Node) -> None:
     node.consensus.keep_history()
     other = await start_node(replace(DEFAULT, value_bytes_max=5000, delete_keys_max=5, list_items_max=5))
     other.consensus.machine = node.consensus.machine
@@ -387,7 +387,7 @@ async def test_a_request_that_is_repeated_at_a_node_with_other_settings_is_the_s
         (ZeroDivisionError("bug"), 500, "internal", "unknown"),
     ],
 )
-async def test_what_consensus_says_of_a_write_is_what_the_client_learns(
+async def test_consensus_errors_reach_the_client(
     node: Node, error: Exception, status: int, code: str, outcome: str
 ) -> None:
     node.consensus.propose_error = error
@@ -408,7 +408,7 @@ async def test_a_bug_is_logged_once_with_its_request_id(node: Node, caplog: pyte
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, writes_in_flight_max=10)])
-async def test_writes_beyond_the_bound_are_refused_at_once(node: Node) -> None:
+async def test_writes_over_the_limit_are_rejected_immediately(node: Node) -> None:
     node.consensus.hold()
     writes = [asyncio.create_task(node.http("PUT", f"/v1/kv/{n}", b"v")) for n in range(10)]
     await until(lambda: node.service.writes.in_flight == 10)
@@ -421,7 +421,7 @@ async def test_writes_beyond_the_bound_are_refused_at_once(node: Node) -> None:
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, writes_in_flight_max=10)])
-async def test_lines_beyond_the_bound_are_refused_and_those_within_are_not(node: Node) -> None:
+async def test_only_lines_over_the_limit_are_rejected(node: Node) -> None:
     node.consensus.hold()
     line = b'{"key": "a", "value": "v"}\n'
     waiting = asyncio.create_task(node.http("POST", "/v1/batch", line * 15))
@@ -433,7 +433,7 @@ async def test_lines_beyond_the_bound_are_refused_and_those_within_are_not(node:
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, batch_in_flight_max=7)])
-async def test_a_batch_holds_no_more_lines_than_it_may(node: Node) -> None:
+async def test_a_batch_buffers_a_bounded_number_of_lines(node: Node) -> None:
     node.consensus.hold()
     line = b'{"key": "a", "value": "v"}\n'
     waiting = asyncio.create_task(node.http("POST", "/v1/batch", line * 100))
@@ -459,7 +459,7 @@ async def test_lines_that_arrive_together_share_one_timeout(node: Node) -> None:
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, exports_max=1)])
-async def test_exports_beyond_the_bound_are_refused(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_exports_over_the_limit_are_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connections, "EVICTION_GRACE_S", math.inf)  # or a slow export gives way to the next
     for number in range(6000):
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"x" * 5000))
@@ -474,7 +474,7 @@ async def test_exports_beyond_the_bound_are_refused(node: Node, monkeypatch: pyt
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, write_stall_seconds_max=1)])
-async def test_a_client_that_takes_nothing_of_its_answer_is_cut_off(node: Node) -> None:
+async def test_a_client_that_never_reads_its_response_is_disconnected(node: Node) -> None:
     for number in range(4000):
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"x" * 5000))
     async with node.http.connect() as connection:
@@ -507,7 +507,7 @@ async def test_the_deadline_of_headers_starts_with_each_request(node: Node) -> N
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, header_seconds_max=2)])
-async def test_headers_that_drip_are_cut_off_by_the_deadline_of_their_first_byte(node: Node) -> None:
+async def test_slow_headers_time_out_from_their_first_byte(node: Node) -> None:
     loop = asyncio.get_running_loop()
     async with node.http.connect() as connection:
         began = loop.time()
@@ -524,7 +524,7 @@ async def test_headers_that_drip_are_cut_off_by_the_deadline_of_their_first_byte
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, header_seconds_max=1)])
-async def test_a_body_that_drips_is_cut_off(node: Node) -> None:
+async def test_a_slow_body_times_out(node: Node) -> None:
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [("Content-Length", "100000")]) + b"v")
         reply = await connection.reply()
@@ -541,7 +541,7 @@ async def test_an_idle_connection_is_closed(node: Node) -> None:
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, connections_max=3)])
-async def test_connections_beyond_the_cap_are_told(node: Node) -> None:
+async def test_connections_over_the_cap_get_an_error(node: Node) -> None:
     node.consensus.hold()
     held = [node.http.connect() for _ in range(3)]
     for connection in held:
@@ -561,7 +561,7 @@ async def test_connections_beyond_the_cap_are_told(node: Node) -> None:
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, connections_max=3)])
-async def test_beyond_the_cap_the_oldest_idle_connection_makes_room(node: Node) -> None:
+async def test_the_oldest_idle_connection_is_evicted_at_the_cap(node: Node) -> None:
     held = [node.http.connect() for _ in range(3)]
     for number, connection in enumerate(held, 1):
         await connection.__aenter__()
@@ -575,7 +575,7 @@ async def test_beyond_the_cap_the_oldest_idle_connection_makes_room(node: Node) 
         await connection.__aexit__()
 
 
-async def test_probes_are_answered_beyond_the_cap() -> None:
+async def test_probes_are_served_over_the_cap() -> None:
     """Else whoever opens connections to the API could have the node restarted."""
     node = await start_node(replace(DEFAULT, connections_max=1), ops=("127.0.0.1", 0))
     assert node.api.ops_port is not None
@@ -605,7 +605,7 @@ async def test_bodies_in_memory_are_bounded_together(node: Node) -> None:
 
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, batch_line_bytes_max=2000)])
-async def test_a_long_line_costs_only_itself(node: Node) -> None:
+async def test_an_oversized_line_does_not_affect_others(node: Node) -> None:
     long = b'{"key": "a", "value": "' + b"x" * 300_000 + b'"}\n'
     good = b'{"key": "b", "value": "1"}\n'
     reply = await node.http("POST", "/v1/batch", good + long + good + long[:-1])
@@ -625,7 +625,7 @@ async def test_a_page_is_bounded_in_bytes(node: Node) -> None:
 # --- the end ---------------------------------------------------------------------------------------------
 
 
-async def test_a_draining_node_answers_what_it_has_taken(node: Node) -> None:
+async def test_a_draining_node_completes_accepted_requests(node: Node) -> None:
     node.consensus.hold()
     taken = asyncio.create_task(node.http("PUT", "/v1/kv/a", b"v"))
     await until(lambda: node.service.writes.in_flight == 1)
@@ -642,7 +642,7 @@ async def test_a_draining_node_answers_what_it_has_taken(node: Node) -> None:
     await draining
 
 
-async def test_a_draining_node_that_leads_no_more_still_sends_on(node: Node) -> None:
+async def test_a_draining_former_leader_still_forwards(node: Node) -> None:
     await node.api.drain()
     node.consensus.follow("n2", "http://n2:8400")
     assert (await node.http("PUT", "/v1/kv/a", b"v", REDIRECT)).headers[
@@ -660,7 +660,7 @@ async def test_close_ends_idle_connections_and_the_listener(node: Node) -> None:
         await node.http("GET", "/livez")
 
 
-async def test_probes_say_what_is_missing(node: Node) -> None:
+async def test_probes_report_why_they_fail(node: Node) -> None:
     node.consensus.ready = node.consensus.started = False
     for probe in ("/readyz", "/startupz"):
         reply = await node.http("GET", probe)
@@ -685,7 +685,7 @@ async def test_the_ops_listener_has_probes_and_metrics_only() -> None:
     await made.api.close()
 
 
-async def test_a_stream_that_breaks_is_cut_and_never_ended(
+async def test_a_failed_stream_is_aborted_without_a_terminator(
     node: Node, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Without its last chunk and line, no client can take a part for the whole."""
@@ -711,7 +711,7 @@ async def test_a_stream_that_breaks_is_cut_and_never_ended(
     ids=["half a body", "half a batch", "an export", "half a head"],
 )
 @pytest.mark.parametrize("reset", [False, True])
-async def test_a_client_that_is_gone_is_no_error(
+async def test_a_client_disconnect_is_not_an_error(
     node: Node, caplog: pytest.LogCaptureFixture, data: bytes, served: int, reset: bool
 ) -> None:
     for number in range(6000):
@@ -730,7 +730,7 @@ async def test_a_client_that_is_gone_is_no_error(
     assert [record.getMessage() for record in caplog.records if record.levelname == "ERROR"] == []
 
 
-async def test_a_snapshot_that_fails_says_why(node: Node) -> None:
+async def test_a_failed_snapshot_reports_the_cause(node: Node) -> None:
     node.consensus.read_error = NotReady("x")
     started = await node.http("POST", "/v1/snapshots", b"")
 
@@ -753,7 +753,7 @@ async def test_one_snapshot_at_a_time(node: Node) -> None:
     node.consensus.release()
 
 
-async def test_a_batch_that_is_closed_between_answers_ends_without_a_word(node: Node) -> None:
+async def test_a_batch_closed_between_results_ends_silently(node: Node) -> None:
     """A client that is gone has the generator closed where it yields: that is no failure of its tasks."""
 
     async def one_line_and_no_end() -> AsyncIterator[bytes]:

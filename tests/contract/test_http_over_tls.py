@@ -57,9 +57,7 @@ async def http(node: Node) -> Http:
     return node.http
 
 
-async def test_a_client_that_ends_its_side_ends_the_connection(
-    node: Node, caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_half_close_ends_the_connection(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     """Over TLS asyncio knows no half-closed connections, and complains of who asks for one."""
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v") + b"GET /v1/kv/a HT")
@@ -91,7 +89,7 @@ async def test_plain_http_and_old_tls_are_refused_and_counted(
 
 
 @pytest.mark.parametrize("limits", [Limits(tls_handshake_seconds_max=1)])
-async def test_a_handshake_that_drips_is_cut_off(node: Node, caplog: pytest.LogCaptureFixture) -> None:
+async def test_a_slow_handshake_times_out(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     async with Http("127.0.0.1", node.api.port).connect() as slow:
         closed = asyncio.create_task(slow.closed())
         for byte in b"\x16\x03\x01\x02\x00\x01" + bytes(100):
@@ -121,7 +119,7 @@ async def test_handshakes_and_connections_share_one_bound(node: Node) -> None:
     [b"", b"GET /livez HT", b"PUT /v1/kv/a HTTP/1.1\r\nHost: a\r\nContent-Length: 900000\r\n\r\n"],
     ids=["idle", "half a head", "half a request"],
 )
-async def test_who_never_ends_tls_keeps_nobody_out(
+async def test_an_unfinished_tls_shutdown_does_not_block_new_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, begun: bytes
 ) -> None:
     """Connections that give way have to be gone, not only told."""
@@ -154,7 +152,7 @@ async def test_who_never_ends_tls_keeps_nobody_out(
 # --- renewal ----------------------------------------------------------------------------------------------
 
 
-async def test_status_and_metrics_tell_of_the_certificates(node: Node) -> None:
+async def test_status_and_metrics_report_certificates(node: Node) -> None:
     security = (await node.http("GET", "/v1/status")).json["security"]
     assert (security["tls"], security["peer_tls"], security["auth"]) == (True, False, "off")
     (certificate,) = security["certificates"]
@@ -168,7 +166,7 @@ async def test_status_and_metrics_tell_of_the_certificates(node: Node) -> None:
     assert 364 * 86_400 < float(line.split()[1]) < 365 * 86_400
 
 
-async def test_without_tls_status_says_so() -> None:
+async def test_status_reports_that_tls_is_off() -> None:
     made = await start_node(Limits())
     try:
         security = (await made.http("GET", "/v1/status")).json["security"]
@@ -229,7 +227,7 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
 
 
 @pytest.mark.parametrize("ending", ["", "close"])
-async def test_a_client_that_takes_its_answer_slowly_gets_all_of_it(node: Node, ending: str) -> None:
+async def test_a_slow_reader_gets_the_complete_response(node: Node, ending: str) -> None:
     """Beneath TLS, where nobody sees it, waits what the client has not taken; it is not idle for that."""
     headers = [("Connection", ending)] if ending else []
     for number in range(8):
@@ -261,7 +259,7 @@ async def test_a_client_that_takes_its_answer_slowly_gets_all_of_it(node: Node, 
         await asyncio.to_thread(take, left)
 
 
-async def test_probes_have_a_port_in_plain_http_and_can_ask_the_api_as_well(
+async def test_probes_have_a_plain_http_port_and_can_check_the_api(
     credentials: tuple[Credentials, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     api, tls = credentials

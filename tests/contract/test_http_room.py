@@ -43,7 +43,9 @@ PASSING = [
 
 
 @pytest.mark.parametrize(("method", "target", "body"), GROWING)
-async def test_what_grows_is_refused(full: Node, method: str, target: str, body: bytes) -> None:
+async def test_writes_that_grow_the_state_are_rejected(
+    full: Node, method: str, target: str, body: bytes
+) -> None:
     reply = await full.http(method, target, body)
     assert (reply.status, reply.json["code"], reply.json["outcome"]) == (507, "quota_exceeded", "not_applied")
     assert (reply.json["limit"], reply.json["size"], reply.json["flag"]) == (100, 100, "--quota-bytes")
@@ -52,11 +54,13 @@ async def test_what_grows_is_refused(full: Node, method: str, target: str, body:
 
 
 @pytest.mark.parametrize(("method", "target", "body"), PASSING)
-async def test_what_does_not_grow_passes(full: Node, method: str, target: str, body: bytes | None) -> None:
+async def test_writes_that_do_not_grow_the_state_are_accepted(
+    full: Node, method: str, target: str, body: bytes | None
+) -> None:
     assert (await full.http(method, target, body)).status != 507
 
 
-async def test_it_clears_itself(full: Node) -> None:
+async def test_the_alarm_clears_automatically(full: Node) -> None:
     assert (await full.http("PUT", "/v1/kv/b", b"v")).status == 507
     status = (await full.http("GET", "/v1/status")).json
     assert status["room"]["refusing"] == ["quota"]
@@ -75,7 +79,7 @@ async def test_a_quota_that_refuses_large_writes_raises_an_alarm_before_it_is_us
     assert "100 of 110 bytes" in alarm["detail"]
 
 
-async def test_each_line_of_a_batch_by_itself(full: Node) -> None:
+async def test_each_batch_line_is_checked_separately(full: Node) -> None:
     lines = [
         {"key": "b", "value": "1"},
         {"op": "delete", "key": "a"},
@@ -91,7 +95,7 @@ async def test_each_line_of_a_batch_by_itself(full: Node) -> None:
     assert [answer["status"] for answer in again] == [201, 200, 201, 507, 201]
 
 
-async def test_the_floors_say_which(full: Node) -> None:
+async def test_the_error_names_the_floor_that_was_reached(full: Node) -> None:
     room = full.service.capacity
     room.quota_bytes = 0
     room.disk_free_bytes_min = room.memory_available_bytes_min = 100
@@ -108,7 +112,7 @@ async def test_the_floors_say_which(full: Node) -> None:
     assert (await full.http("PUT", "/v1/kv/b", b"v")).status == 201
 
 
-async def test_limits_has_them(node: Node) -> None:
+async def test_limits_lists_the_capacity_settings(node: Node) -> None:
     names = {each["name"]: each["flag"] for each in (await node.http("GET", "/v1/limits")).json["limits"]}
     assert names["quota_bytes"] == "--quota-bytes"
     assert {"disk_free_bytes_min", "memory_available_bytes_min"} <= names.keys()

@@ -33,14 +33,14 @@ async def ended(http: Http, location: str) -> dict[str, object]:
     return dict(operation)
 
 
-async def test_one_snapshot_tells_its_manifest(node: Node) -> None:
+async def test_getting_a_snapshot_returns_its_manifest(node: Node) -> None:
     name = await made(node)
     body = (await node.http("GET", f"/v1/snapshots/{name}")).json
     assert (body["id"], body["chunks"], body["members"]) == (name, 0, [])
     assert {"cluster", "index", "term", "revision", "time", "bytes", "sha256", "raw_bytes"} <= body.keys()
 
 
-async def test_what_is_not_there_is_a_404_at_once(node: Node) -> None:
+async def test_a_missing_snapshot_returns_404_immediately(node: Node) -> None:
     for method, path in (("GET", "s9"), ("DELETE", "s9"), ("POST", "s9/verify"), ("GET", "%2e%2e")):
         answer = await node.http(method, f"/v1/snapshots/{path}")
         assert (answer.status, answer.json["code"]) == (404, "snapshot_missing")
@@ -52,7 +52,7 @@ async def test_a_deleted_snapshot_is_gone(node: Node) -> None:
     assert (await node.http("GET", "/v1/snapshots")).json == {"snapshots": []}
 
 
-async def test_a_verdict_is_an_operation(node: Node) -> None:
+async def test_verification_is_an_operation(node: Node) -> None:
     name = await made(node)
     started = await node.http("POST", f"/v1/snapshots/{name}/verify")
     assert started.status == 202
@@ -69,7 +69,7 @@ async def test_a_verdict_is_an_operation(node: Node) -> None:
     assert (operation["state"], operation["detail"]) == ("failed", "chunk 2 is rotten")
 
 
-async def test_with_a_shared_store_a_follower_sends_on_who_asks_for_a_snapshot(node: Node) -> None:
+async def test_with_a_shared_store_a_follower_forwards_snapshot_requests(node: Node) -> None:
     node.consensus.snapshots.publishes = True
     node.consensus.follow("n2", "http://127.0.0.1:8410")
     answer = await node.http("POST", "/v1/snapshots", None, {"Raftkv-Route": "redirect"})
@@ -84,7 +84,7 @@ async def test_with_a_shared_store_the_operation_is_found_on_the_leader_by_its_u
     assert started.headers["location"].startswith("http://127.0.0.1:8400/v1/operations/snapshot-")
 
 
-async def test_a_store_that_is_away_is_a_503_that_says_why(node: Node) -> None:
+async def test_an_unavailable_store_returns_503_with_the_cause(node: Node) -> None:
     async def away() -> None:
         raise StoreUnavailable("pool raftkv is full: make room", reason="full")
 
@@ -107,9 +107,7 @@ def stored(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Manif
     return publish(store, a_machine(1))
 
 
-async def test_a_snapshot_comes_byte_for_byte_as_it_is_stored(
-    node: Node, stored: Manifest, tmp_path: Path
-) -> None:
+async def test_a_download_matches_the_stored_snapshot(node: Node, stored: Manifest, tmp_path: Path) -> None:
     answer = await node.http("GET", f"/v1/snapshots/{stored.id}/manifest")
     assert answer.body == (tmp_path / f"{stored.id}.manifest").read_bytes()
     assert answer.headers["etag"] == f'"{hashlib.sha256(answer.body).hexdigest()}"'
@@ -123,14 +121,14 @@ async def test_a_snapshot_comes_byte_for_byte_as_it_is_stored(
 
 
 @pytest.mark.parametrize("part", ["manifest", "chunks/0"])
-async def test_a_head_of_its_bytes_is_their_etag(node: Node, stored: Manifest, part: str) -> None:
+async def test_head_on_a_download_returns_its_etag(node: Node, stored: Manifest, part: str) -> None:
     whole = await node.http("GET", f"/v1/snapshots/{stored.id}/{part}")
     for _ in range(CHUNKS_SENT_MAX + 1):
         head = await node.http("HEAD", f"/v1/snapshots/{stored.id}/{part}")
         assert (head.status, head.headers["etag"], head.body) == (200, whole.headers["etag"], b"")
 
 
-async def test_bytes_that_are_not_there_are_a_404(node: Node, stored: Manifest) -> None:
+async def test_a_missing_download_returns_404(node: Node, stored: Manifest) -> None:
     other = stored.id.replace("r41", "r42")
     for path in (f"{other}/manifest", f"{other}/chunks/0", f"{stored.id}/chunks/{len(stored.chunks)}"):
         answer = await node.http("GET", f"/v1/snapshots/{path}")
@@ -140,15 +138,13 @@ async def test_bytes_that_are_not_there_are_a_404(node: Node, stored: Manifest) 
         assert (answer.status, answer.json["code"]) == (404, "no_such_route"), path
 
 
-async def test_bytes_are_for_reading_only(node: Node, stored: Manifest) -> None:
+async def test_downloads_are_read_only(node: Node, stored: Manifest) -> None:
     for path in ("manifest", "chunks/0"):
         answer = await node.http("DELETE", f"/v1/snapshots/{stored.id}/{path}")
         assert (answer.status, answer.headers["allow"]) == (405, "GET, HEAD")
 
 
-async def test_a_chunk_that_is_rotten_on_the_disk_is_not_given_out(
-    node: Node, stored: Manifest, tmp_path: Path
-) -> None:
+async def test_a_corrupt_chunk_is_not_served(node: Node, stored: Manifest, tmp_path: Path) -> None:
     rotten = tmp_path / stored.chunks[1].name
     rotten.write_bytes(rotten.read_bytes()[:-1] + b"?")
     answer = await node.http("GET", f"/v1/snapshots/{stored.id}/chunks/1")
@@ -160,7 +156,7 @@ async def test_a_chunk_that_is_rotten_on_the_disk_is_not_given_out(
     assert "chunk 1 is gone" in answer.json["detail"]
 
 
-async def test_chunks_that_nobody_takes_are_bounded_and_give_way_when_they_are_given_up(node: Node) -> None:
+async def test_unread_chunks_are_bounded_and_freed_on_disconnect(node: Node) -> None:
     data = bytes(32 << 20)  # more than the sockets' buffers hold
 
     async def large(name: str, number: int) -> tuple[Chunk, bytes]:

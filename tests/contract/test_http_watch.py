@@ -88,7 +88,7 @@ def told(message: Any) -> list[tuple[str, str, str | None]]:
     return [(each["type"], each["key"], each.get("value")) for each in message["changes"]]
 
 
-async def test_a_watch_tells_what_changes_from_now_on_one_message_a_revision(http: Http, name: str) -> None:
+async def test_a_watch_sends_one_message_per_new_revision(http: Http, name: str) -> None:
     await put(http, f"{name}/before", "1")
     async with watching(http, f"prefix={name}/") as stream:
         assert (stream.status, stream.headers["content-type"]) == (200, "application/x-ndjson")
@@ -114,7 +114,7 @@ async def test_events_have_the_revision_as_their_id(http: Http, name: str) -> No
 
 
 @pytest.mark.parametrize("resume", ["after", "Last-Event-ID"])
-async def test_a_watch_goes_on_behind_a_revision(http: Http, name: str, resume: str) -> None:
+async def test_a_watch_resumes_after_a_revision(http: Http, name: str, resume: str) -> None:
     revisions = [await put(http, f"{name}/{n}", str(n)) for n in range(5)]
     query = f"prefix={name}/" + (f"&after={revisions[1]}" if resume == "after" else "")
     headers = LINES | ({} if resume == "after" else {"Last-Event-ID": str(revisions[1])})
@@ -124,7 +124,7 @@ async def test_a_watch_goes_on_behind_a_revision(http: Http, name: str, resume: 
         assert await stream.revisions(1) == [again]
 
 
-async def test_initial_tells_what_is_there_and_then_what_changes(http: Http, name: str) -> None:
+async def test_initial_sends_the_current_state_and_then_changes(http: Http, name: str) -> None:
     expected = {f"{name}/{n:03}": str(n) for n in range(watch.PAGE_ITEMS + 10)}
     for key, value in expected.items():
         last = await put(http, key, value)
@@ -146,7 +146,7 @@ async def test_previous_and_types(http: Http, name: str) -> None:
         assert (message["revision"], message["changes"][0]["previous"]["value"]) == (gone, "2")
 
 
-async def test_0_is_before_the_first_change_while_nothing_was_forgotten(node: Node) -> None:
+async def test_revision_0_precedes_the_first_change_until_compaction(node: Node) -> None:
     node.consensus.keep_history()
     first = await put(node.http, "a", "")
     async with watching(node.http, "key=a&after=0") as stream:
@@ -157,7 +157,7 @@ async def test_0_is_before_the_first_change_while_nothing_was_forgotten(node: No
         assert (await node.http("GET", target)).json["code"] == "compacted"
 
 
-async def test_too_long_ago_is_410_and_on_an_open_stream_its_end(node: Node) -> None:
+async def test_a_compacted_revision_returns_410_or_ends_an_open_stream(node: Node) -> None:
     node.consensus.keep_history()
     for n in range(10):
         await put(node.http, f"k{n}", "")
@@ -183,14 +183,14 @@ async def test_too_long_ago_is_410_and_on_an_open_stream_its_end(node: Node) -> 
         assert await stream.data() == b""
 
 
-async def test_progress_says_how_far_everything_was_sent(node: Node) -> None:
+async def test_progress_reports_the_last_delivered_revision(node: Node) -> None:
     node.consensus.keep_history()
     async with watching(node.http, "key=a") as stream:
         revision = await put(node.http, "b", "1")
         assert await progress(node, stream) == {"revision": revision}
 
 
-async def test_one_who_reads_slowly_holds_nobody_up_and_misses_nothing(node: Node) -> None:
+async def test_a_slow_reader_blocks_nobody_and_misses_nothing(node: Node) -> None:
     node.consensus.keep_history(1 << 30)
     value = "x" * 50_000
     async with watching(node.http, "prefix=") as slow, watching(node.http, "prefix=") as quick:
@@ -204,7 +204,7 @@ async def test_one_who_reads_slowly_holds_nobody_up_and_misses_nothing(node: Nod
         assert await slow.revisions(count) == list(range(2, count + 2))
 
 
-async def test_those_who_read_nothing_share_the_memory_for_unread_answers() -> None:
+async def test_stalled_readers_share_the_response_memory_limit() -> None:
     """Each has a range of its own, and so messages of its own."""
     most = 16 << 20
     limits = Limits(value_bytes_max=4 << 20, buffered_body_bytes_max=most)
@@ -225,7 +225,7 @@ async def test_those_who_read_nothing_share_the_memory_for_unread_answers() -> N
     await node.api.close()
 
 
-async def test_watches_end_in_order_when_the_node_goes(node: Node) -> None:
+async def test_watches_end_cleanly_on_shutdown(node: Node) -> None:
     node.consensus.keep_history()
     async with watching(node.http, "prefix=") as stream, watching(node.http, "key=a") as idle:
         revision = await put(node.http, "b", "1")
@@ -236,9 +236,7 @@ async def test_watches_end_in_order_when_the_node_goes(node: Node) -> None:
     assert node.service.watches.count == node.api.connections_open == 0
 
 
-async def test_each_watch_gets_all_before_the_node_closes(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_each_watch_is_drained_before_shutdown(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "TURN_WORK", 1)
     node.consensus.keep_history()
     async with AsyncExitStack() as stack:
@@ -251,7 +249,7 @@ async def test_each_watch_gets_all_before_the_node_closes(
         await closing
 
 
-async def test_who_hangs_up_is_forgotten(node: Node) -> None:
+async def test_a_disconnected_watcher_is_removed(node: Node) -> None:
     node.consensus.keep_history()
     held = node.holder.service.watches
     async with watching(node.http, "prefix="):
@@ -260,7 +258,7 @@ async def test_who_hangs_up_is_forgotten(node: Node) -> None:
     assert not len(node.holder.followers)
 
 
-async def test_progress_never_goes_back_at_a_node_that_lags(node: Node) -> None:
+async def test_progress_never_regresses_on_a_lagging_node(node: Node) -> None:
     """Whoever resumed behind it would get changes twice."""
     node.consensus.keep_history()
     async with watching(node.http, "prefix=&after=9&consistency=stale") as stream:
@@ -268,7 +266,7 @@ async def test_progress_never_goes_back_at_a_node_that_lags(node: Node) -> None:
 
 
 @pytest.mark.parametrize("limits", [Limits(exports_max=1)])
-async def test_what_there_is_needs_room_only_where_it_is_long(
+async def test_only_a_large_initial_state_needs_reserved_memory(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     node.consensus.keep_history()
@@ -320,7 +318,7 @@ async def test_changes_begin_after_the_initial_items(node: Node, monkeypatch: py
 
 
 @pytest.mark.parametrize("target", ["/v1/kv/{}?", "/v1/kv?prefix={}&"])
-async def test_a_long_poll_answers_as_soon_as_something_changed(http: Http, name: str, target: str) -> None:
+async def test_a_long_poll_returns_on_the_first_change(http: Http, name: str, target: str) -> None:
     at = target.format(name)
     revision = await put(http, name, "1")
     assert (await http("GET", f"{at}after={revision - 1}")).status == 200
@@ -340,7 +338,7 @@ async def test_a_long_poll_without_a_change_is_304_and_of_a_deleted_key_404(http
     assert (await http("GET", f"/v1/kv/{name}?after={revision}&timeout=20s")).status == 404
 
 
-async def test_a_poll_ends_when_the_node_goes(node: Node) -> None:
+async def test_a_poll_ends_on_shutdown(node: Node) -> None:
     node.consensus.keep_history()
     await put(node.http, "a", "1")
     waiting = asyncio.create_task(node.http("GET", "/v1/kv/a?after=2&timeout=60s"))

@@ -79,7 +79,7 @@ async def world(issuer: Issuer) -> AsyncIterator[World]:
     await node.api.close()
 
 
-async def test_a_worker_learns_whose_identity_it_is(issuer: Issuer) -> None:
+async def test_a_worker_resolves_an_identity_to_its_token(issuer: Issuer) -> None:
     """Otherwise, each of its requests would take more of the node than without workers."""
     issuers = Issuers({issuer.url: ""}, audience=AUDIENCE, ca_file=issuer.ca)
     node = await start_node(Limits(), fronted=True, security=TOKENS_ON, issuers=issuers)
@@ -163,7 +163,7 @@ def forged(issuer: Issuer) -> dict[str, str]:
     }
 
 
-async def test_what_proves_nothing_is_refused(world: World) -> None:
+async def test_invalid_credentials_are_rejected(world: World) -> None:
     for subject in (SUBJECT, "system:serviceaccount:shop:admin"):
         assert (await world.create(subject)).status == 201
     assert (await world.ask(world.issuer.sign())).status == 200
@@ -219,9 +219,7 @@ async def test_a_key_set_decides_which_signatures_count(
             await identify
 
 
-async def test_a_shown_token_ends_in_time_also_where_it_is_remembered(
-    world: World, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_cached_token_expires_on_time(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     await world.create()
     shown = world.issuer.sign()
     assert (await world.ask(shown)).status == 200
@@ -232,7 +230,7 @@ async def test_a_shown_token_ends_in_time_also_where_it_is_remembered(
         assert (await world.ask(shown)).status == status
 
 
-async def test_new_keys_are_found_and_made_up_names_cost_the_issuer_nothing(world: World) -> None:
+async def test_new_keys_are_fetched_and_unknown_key_ids_do_not_flood_the_issuer(world: World) -> None:
     await world.create()
     issuer = world.issuer
     assert (await world.ask(issuer.sign())).status == 200
@@ -246,7 +244,7 @@ async def test_new_keys_are_found_and_made_up_names_cost_the_issuer_nothing(worl
     assert len(issuer.asked) == asked + 2
 
 
-async def test_nobody_waits_for_an_issuer_that_is_away(
+async def test_an_unavailable_issuer_blocks_no_request(
     issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Neither while a made-up name is looked for, nor once the known keys are old."""
@@ -287,7 +285,7 @@ def test_a_renewed_ca_is_trusted_without_a_restart(issuer: Issuer, tmp_path: Pat
     assert read(f"{issuer.url}/keys") == issuer.document("/keys")
 
 
-async def test_an_issuer_says_nothing_of_this_nodes_files(issuer: Issuer, tmp_path: Path) -> None:
+async def test_an_issuer_cannot_point_to_local_files(issuer: Issuer, tmp_path: Path) -> None:
     file = tmp_path / "keys.json"
     file.write_text(json.dumps(issuer.document("/keys")))
 
@@ -318,7 +316,7 @@ async def test_only_the_first_issuer_sees_the_nodes_token(
     await node.api.close()
 
 
-async def test_only_an_administrator_of_every_key_gives_identities_tokens(world: World) -> None:
+async def test_only_a_global_administrator_binds_identities_to_tokens(world: World) -> None:
     """Whoever takes an identity first keeps others from it."""
     part = admit(make(("admin", b"shop/")), world.node)
     assert (await world.create(by=part)).status == 403
@@ -340,7 +338,7 @@ async def test_keys_in_a_file(issuer: Issuer, tmp_path: Path, place: str) -> Non
     await node.api.close()
 
 
-async def test_a_watch_goes_on_when_its_token_was_renewed(
+async def test_a_watch_continues_after_token_renewal(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As a pod's is: the file is replaced long before the old token expires."""

@@ -42,7 +42,7 @@ def chunks_of(store: Store, manifest: Manifest) -> list[bytes]:
     return [store.read_chunk(manifest.id, number) for number in range(len(manifest.chunks))]
 
 
-def test_a_snapshot_loads_as_the_machine_that_it_was_made_of(store: Store, reopen: Reopen) -> None:
+def test_a_snapshot_restores_the_original_machine(store: Store, reopen: Reopen) -> None:
     machine = a_machine(1)
     manifest = publish(store, machine)
     assert len(manifest.chunks) > 3
@@ -73,7 +73,7 @@ def test_equal_machines_make_equal_chunks(store: Store) -> None:
     )
 
 
-def test_a_change_leaves_all_chunks_equal_but_its_own(store: Store) -> None:
+def test_a_change_affects_only_its_own_chunk(store: Store) -> None:
     """However the image was read."""
     machine = Machine()
     for number in range(2_000):
@@ -91,7 +91,7 @@ def test_a_change_leaves_all_chunks_equal_but_its_own(store: Store) -> None:
         before = after
 
 
-def test_values_of_all_sizes_are_cut_within_bounds(store: Store) -> None:
+def test_values_of_all_sizes_are_chunked_within_bounds(store: Store) -> None:
     machine = Machine()
     for number, size in enumerate((0, 10_000, 3_000_000, 1, 999, 1_500_000) * 3):
         machine.apply(number + 1, 0, Put(b"key/%d" % number, bytes(size)))
@@ -112,7 +112,7 @@ def test_list_is_oldest_first_and_retain_keeps_the_newest(store: Store) -> None:
     assert store.list() == []
 
 
-def test_a_deleted_snapshot_is_gone_whole(store: Store, tmp_path: Path) -> None:
+def test_delete_removes_the_entire_snapshot(store: Store, tmp_path: Path) -> None:
     kept, gone = publish(store, a_machine(1, 5)), publish(store, a_machine(1, 9))
     store.delete(gone.id)
     for ask in (store.manifest, store.delete, lambda name: store.read_chunk(name, 0)):
@@ -123,7 +123,7 @@ def test_a_deleted_snapshot_is_gone_whole(store: Store, tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "..", "../secret", "x", "0000000000000001-00000001-r1"])
-def test_an_id_from_outside_never_becomes_a_path(store: Store, tmp_path: Path, name: str) -> None:
+def test_an_untrusted_id_never_becomes_a_path(store: Store, tmp_path: Path, name: str) -> None:
     (tmp_path / "secret.manifest").write_bytes(b"mine")
     for ask in (store.manifest, store.delete, lambda name: store.read_chunk(name, 0)):
         with pytest.raises(SnapshotMissing):
@@ -142,7 +142,7 @@ def test_a_chunk_is_read_in_parts(store: Store) -> None:
         store.read_chunk(manifest.id, len(manifest.chunks))
 
 
-def test_what_is_unfinished_is_not_listed_and_goes_when_opened(
+def test_an_unfinished_snapshot_is_unlisted_and_removed_on_open(
     store: Store, reopen: Reopen, tmp_path: Path
 ) -> None:
     done = publish(store, a_machine(1, 5))
@@ -169,7 +169,7 @@ def test_an_aborted_publication_leaves_nothing(store: Store, tmp_path: Path) -> 
     assert len(list((tmp_path / "snapshots").iterdir())) == 1 + len(store.list()[0].chunks)
 
 
-def test_a_snapshot_is_never_written_over(store: Store) -> None:
+def test_a_snapshot_is_never_overwritten(store: Store) -> None:
     manifest = publish(store, a_machine(1, 5))
     with pytest.raises(FileExistsError):
         store.begin(manifest.id)
@@ -251,7 +251,7 @@ def test_a_snapshot_is_received_chunk_by_chunk(store: Store, sent: tuple[Manifes
     assert dump(load_machine(store, manifest.id)) == dump(a_machine(5))
 
 
-def test_a_bad_chunk_is_refused_and_may_come_again(store: Store, sent: tuple[Manifest, list[bytes]]) -> None:
+def test_a_bad_chunk_is_rejected_and_can_be_resent(store: Store, sent: tuple[Manifest, list[bytes]]) -> None:
     manifest, chunks = sent
     receiver = store.receive(manifest)
     for number in range(len(chunks)):
@@ -268,7 +268,7 @@ def test_a_bad_chunk_is_refused_and_may_come_again(store: Store, sent: tuple[Man
     verify(store, manifest.id)
 
 
-def test_receiving_goes_on_where_it_was(
+def test_an_interrupted_transfer_resumes(
     store: Store, sent: tuple[Manifest, list[bytes]], tmp_path: Path
 ) -> None:
     manifest, chunks = sent
@@ -285,7 +285,7 @@ def test_receiving_goes_on_where_it_was(
     verify(store, manifest.id)
 
 
-def test_what_arrived_of_a_snapshot_goes_when_another_one_comes(
+def test_a_new_transfer_discards_a_partial_one(
     store: Store, sent: tuple[Manifest, list[bytes]], tmp_path: Path
 ) -> None:
     """The leader may have deleted the first one half way. On a full disk there is no room for both."""
@@ -304,7 +304,7 @@ def test_what_arrived_of_a_snapshot_goes_when_another_one_comes(
     verify(store, newer.id)
 
 
-def test_an_aborted_receiver_starts_anew(store: Store, sent: tuple[Manifest, list[bytes]]) -> None:
+def test_an_aborted_receiver_starts_over(store: Store, sent: tuple[Manifest, list[bytes]]) -> None:
     manifest, chunks = sent
     receiver = store.receive(manifest)
     receiver.write_chunk(0, chunks[0])

@@ -144,7 +144,7 @@ async def test_a_failed_request_is_a_failed_span(
     assert span.status.code == span.status.STATUS_CODE_ERROR
 
 
-async def test_what_the_caller_does_not_sample_is_not_sent(
+async def test_unsampled_requests_are_not_exported(
     traced: tuple[Node, Callable[[], None]], collector: Collector
 ) -> None:
     node, send = traced
@@ -155,7 +155,7 @@ async def test_what_the_caller_does_not_sample_is_not_sent(
     assert collector.spans == []
 
 
-async def test_a_request_that_is_passed_on_is_one_trace(collector: Collector) -> None:
+async def test_a_forwarded_request_is_one_trace(collector: Collector) -> None:
     spans = {name: spans_of(name, collector) for name in ("n1", "n2")}
     leader = await start_node(Limits(), "n1", requests=RequestLog(spans=spans["n1"]))
     follower = await start_node(Limits(), "n2", requests=RequestLog(spans=spans["n2"]))
@@ -173,7 +173,9 @@ async def test_a_request_that_is_passed_on_is_one_trace(collector: Collector) ->
     assert {span.trace_id.hex() for span in of.values()} == {TRACE_ID}
 
 
-async def test_without_a_collector_the_context_goes_on_as_it_came(caplog: pytest.LogCaptureFixture) -> None:
+async def test_without_a_collector_the_context_is_propagated_unchanged(
+    caplog: pytest.LogCaptureFixture,
+) -> None:
     leader = await start_node(Limits(), "n1", requests=RequestLog(slow_s=0.0))
     follower = await start_node(Limits(), "n2")
     try:
@@ -212,9 +214,7 @@ async def test_slow_and_failed_requests_are_in_the_log(
     assert "secret-key" not in caplog.text
 
 
-def test_no_client_fills_the_log_by_its_tracestate(
-    collector: Collector, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_tracestate_cannot_flood_the_log(collector: Collector, caplog: pytest.LogCaptureFixture) -> None:
     spans = spans_of("n1", collector)
     span, _ = spans.begin("GET", "/v1/kv/{key}", TraceContext(TRACE_ID, CALLER, 1, "BAD KEY=1"))
     span.end()
@@ -222,7 +222,7 @@ def test_no_client_fills_the_log_by_its_tracestate(
     assert caplog.messages == []
 
 
-def test_a_real_node_sends_its_spans_before_it_ends(collector: Collector, tmp_path: Path) -> None:
+def test_a_real_node_flushes_its_spans_on_exit(collector: Collector, tmp_path: Path) -> None:
     with LocalCluster(
         tmp_path,
         nodes=1,

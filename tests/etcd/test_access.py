@@ -183,7 +183,7 @@ async def test_every_method_by_every_caller(name: str) -> None:
     await node.api.close()
 
 
-async def test_a_method_that_says_nothing_is_refused_to_everybody(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_method_without_an_access_rule_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
     async def answer(request: Request, asked: etcd.RangeRequest) -> etcd.RangeResponse:
         return etcd.RangeResponse()
 
@@ -215,7 +215,7 @@ async def test_a_user_is_a_token() -> None:
     await node.api.close()
 
 
-async def test_a_watch_shows_nothing_to_a_token_that_was_revoked() -> None:
+async def test_a_watch_sends_nothing_to_a_revoked_token() -> None:
     """Not even what was on its way."""
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
     node.consensus.keep_history()
@@ -250,7 +250,7 @@ async def test_opening_a_watch_with_a_revoked_token_is_unauthenticated() -> None
     await node.api.close()
 
 
-async def test_a_client_that_reads_no_answers_can_not_pile_them_up() -> None:
+async def test_unread_responses_are_bounded() -> None:
     node = await start_node(Limits(), other=etcd_api())
     node.consensus.keep_history()
     watching = WatchStream(node.service, lambda _: None, lambda: None)
@@ -269,7 +269,7 @@ async def test_a_client_that_reads_no_answers_can_not_pile_them_up() -> None:
     await node.api.close()
 
 
-async def test_watches_take_up_places_as_connections_do() -> None:
+async def test_watches_use_connection_slots() -> None:
     """They take memory, and each one makes writes slower."""
     node = await start_node(Limits(connections_max=3), other=etcd_api())
     node.consensus.keep_history()
@@ -295,7 +295,7 @@ async def test_watches_take_up_places_as_connections_do() -> None:
         (WATCH, ("x", "y"), b"\xff"),
     ],
 )
-async def test_what_can_not_be_read_is_answered(path: str, header: tuple[str, str], message: bytes) -> None:
+async def test_a_malformed_request_gets_an_error(path: str, header: tuple[str, str], message: bytes) -> None:
     node = await start_node(Limits(), other=etcd_api())
     body = b"\0" + len(message).to_bytes(4, "big") + message
     async with Client("127.0.0.1", node.api.port) as client:

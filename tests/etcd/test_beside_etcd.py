@@ -67,7 +67,7 @@ async def both(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[
     await node.api.close()
 
 
-async def test_a_node_answers_as_etcd_does(both: tuple[Caller, Caller]) -> None:
+async def test_a_node_responds_as_etcd_does(both: tuple[Caller, Caller]) -> None:
     ours, theirs = both
     for seed in range(ROUNDS):
         requests = Requests(Random(seed))
@@ -253,7 +253,7 @@ def note(response: Any, seen: dict[int, list[str]]) -> None:
         seen[response.watch_id].append(line(event))
 
 
-async def test_streams_of_watches_answer_alike(both: tuple[Caller, Caller]) -> None:
+async def test_watch_streams_respond_as_in_etcd(both: tuple[Caller, Caller]) -> None:
     """A last watch on each stream shows that everything before it was answered."""
     for seed in range(ROUNDS):
         requests = Requests(Random(seed))

@@ -32,7 +32,7 @@ async def node() -> AsyncIterator[Node]:
     await made.api.close()
 
 
-async def test_puts_that_keep_a_value_all_happen_once(node: Node) -> None:
+async def test_puts_with_ignore_value_are_each_applied_once(node: Node) -> None:
     """Each reads what the key has, and others change it meanwhile. A node repeats what it has forwarded."""
     await node.http("PUT", "/v1/kv/a", b"kept")
     body = b'{"key": "YQ==", "ignore_value": true, "ignore_lease": true}'
@@ -62,7 +62,7 @@ async def test_a_long_range_is_deleted_in_parts(node: Node, monkeypatch: pytest.
     assert node.consensus.machine.keys == 0
 
 
-async def test_a_client_that_no_longer_waits_for_a_lock_leaves_its_place_and_no_error(node: Node) -> None:
+async def test_a_cancelled_lock_request_leaves_the_queue_without_an_error(node: Node) -> None:
     errors: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: errors.append(context))
     caller = Caller(node.api.port)
@@ -91,7 +91,7 @@ async def test_range_gets_a_response_while_the_leader_holds_a_read_lease(node: N
     assert (await node.http("GET", "/v1/kv/a")).body == b"1"
 
 
-async def test_a_probe_of_grpc_finds_the_node_serving(node: Node) -> None:
+async def test_the_grpc_health_check_reports_serving(node: Node) -> None:
     """Kubernetes sends it to a container, for example."""
     caller = Caller(node.api.port)
     made = [
@@ -102,7 +102,7 @@ async def test_a_probe_of_grpc_finds_the_node_serving(node: Node) -> None:
     await caller.close()
 
 
-async def test_health_is_the_clusters_or_that_of_the_node_alone(node: Node) -> None:
+async def test_health_checks_the_cluster_or_only_the_node(node: Node) -> None:
     """A probe that was written for etcd asks as kubeadm's does."""
     alone = "/health?exclude=NOSPACE&serializable=true"
     assert [(await node.http("GET", path)).status for path in ("/health", alone)] == [200, 200]
@@ -110,7 +110,7 @@ async def test_health_is_the_clusters_or_that_of_the_node_alone(node: Node) -> N
     assert [(await node.http("GET", path)).status for path in ("/health", alone)] == [503, 200]
 
 
-async def test_a_watch_goes_on_when_its_client_has_no_more_requests(node: Node) -> None:
+async def test_a_watch_continues_after_the_client_half_closes(node: Node) -> None:
     """Simple clients, such as grpcurl, send one request and end their side of the stream."""
     caller = Caller(node.api.port)
     stream = caller.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
@@ -125,7 +125,7 @@ async def test_a_watch_goes_on_when_its_client_has_no_more_requests(node: Node) 
     await caller.close()
 
 
-async def test_members_are_listed_without_a_leader_unless_the_list_must_be_the_newest(node: Node) -> None:
+async def test_member_list_needs_a_leader_only_if_linearizable(node: Node) -> None:
     caller = Caller(node.api.port)
     node.consensus.follow(None, None)
     for newest in (False, True):
@@ -165,7 +165,7 @@ async def test_a_transaction_reads_a_bounded_number_of_keys(
     await caller.close()
 
 
-async def test_all_that_a_transaction_holds_counts(node: Node) -> None:
+async def test_every_part_of_a_transaction_counts_toward_its_limits(node: Node) -> None:
     """A few bytes can stand for millions of operations, and the node looks at each of them."""
     most = 3 * Limits().transaction_operations_max
     caller = Caller(node.api.port)
@@ -183,7 +183,7 @@ async def test_all_that_a_transaction_holds_counts(node: Node) -> None:
         ("/v3/auth/authenticate", b'{"name":"' + b"x" * 5_000 + b'"}'),  # needs no token
     ],
 )
-async def test_a_body_that_takes_long_to_read_is_refused_before(node: Node, path: str, body: bytes) -> None:
+async def test_an_expensive_body_is_rejected_before_decoding(node: Node, path: str, body: bytes) -> None:
     """The parser of JSON takes 10 s for 4 MiB, and the loop waits."""
     answer = await node.http("POST", path, body)
     assert (answer.status, b"it is too long" in answer.body or b"too many parts" in answer.body) == (
@@ -192,7 +192,7 @@ async def test_a_body_that_takes_long_to_read_is_refused_before(node: Node, path
     )
 
 
-async def test_numbers_that_have_no_meaning_are_refused(node: Node) -> None:
+async def test_meaningless_numbers_are_rejected(node: Node) -> None:
     """Of a client that is newer than the node, say."""
     caller = Caller(node.api.port)
     for asked in ({"sort_target": 9}, {"sort_order": 9}):

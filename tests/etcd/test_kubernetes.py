@@ -42,7 +42,7 @@ pytestmark = [
 @pytest.mark.parametrize(
     ("config_maps", "pods"), [(600, 100), pytest.param(2000, PODS_MAX, marks=pytest.mark.soak)]
 )
-async def test_kubernetes_keeps_everything_in_raftkv_and_goes_on_without_its_leader(
+async def test_kubernetes_runs_on_raftkv_and_survives_leader_loss(
     config_maps: int, pods: int, tmp_path: Path
 ) -> None:
     ca = tmp_path / "nodes" / "tls" / "ca.pem"
@@ -73,7 +73,7 @@ async def test_kubernetes_keeps_everything_in_raftkv_and_goes_on_without_its_lea
             await run_deployment(pods, kubernetes, nodes, raftkv)
 
 
-def test_the_page_leads_to_a_kubernetes_that_outlives_raftkvs_leader(tmp_path: Path) -> None:
+def test_the_documented_kubernetes_setup_survives_leader_loss(tmp_path: Path) -> None:
     """In a network of its own, where the API server's port is free."""
     path = os.pathsep.join([str(Path(sys.executable).parent), PLACES])
     with Network([]) as links, links.entered(), Walk(tmp_path, environment={"PATH": path}) as walk:

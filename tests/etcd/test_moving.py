@@ -30,7 +30,7 @@ LEASE_SECONDS = 600
 pytestmark = pytest.mark.skipif(ETCD is None, reason="needs the package etcd-server")
 
 
-def test_the_page_leads_from_etcd_to_raftkv(tmp_path: Path) -> None:
+def test_the_documented_migration_from_etcd_works(tmp_path: Path) -> None:
     """In a network of its own, where etcd's port is free."""
     with Network([]) as links, links.entered(), Walk(tmp_path, environment={"PATH": PATH}) as walk:
         assert walk.through(RAFTKV_RUNS + PAGE.read_text()) >= 8
@@ -69,7 +69,7 @@ async def line_to(port: int) -> AsyncIterator[tuple[Line, int]]:
         line.cut()
 
 
-async def test_raftkv_has_what_etcd_has_whoever_writes_meanwhile(tmp_path: Path) -> None:
+async def test_migration_matches_etcd_under_concurrent_writes(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "nodes", nodes=1, base_port=find_base_port()) as nodes:
         nodes.start_all()
         nodes.wait_ready()

@@ -81,7 +81,7 @@ async def test_etcdctl_works_at_every_node(nodes: LocalCluster) -> None:
         assert await run(nodes, "n1", "get", "leased") == ""
 
 
-async def test_both_sides_exclude_each_other(nodes: LocalCluster) -> None:
+async def test_locks_of_both_apis_exclude_each_other(nodes: LocalCluster) -> None:
     """etcdctl waits for a lock that our client holds, and then it is the other way round."""
     async with asyncio.timeout(4 * PATIENCE_S), client_of(nodes) as client:
         async with client.lock("shared", ttl_s=30):
@@ -98,7 +98,7 @@ async def test_both_sides_exclude_each_other(nodes: LocalCluster) -> None:
             assert lock.token
 
 
-async def test_a_watch_goes_on_while_the_leader_dies(nodes: LocalCluster) -> None:
+async def test_a_watch_survives_leader_loss(nodes: LocalCluster) -> None:
     async with asyncio.timeout(4 * PATIENCE_S), client_of(nodes) as client:
         leader = nodes.wait_leader()
         follower = next(name for name in nodes.names if name != leader)

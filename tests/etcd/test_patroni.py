@@ -29,7 +29,7 @@ WHY_NOT = unavailable()
 needs_patroni = pytest.mark.skipif(WHY_NOT is not None, reason=str(WHY_NOT))
 
 
-async def test_the_version_is_told_to_who_sends_a_body_with_a_get() -> None:
+async def test_version_accepts_a_get_with_a_body() -> None:
     """As Patroni does."""
     node = await start_node(Limits(), other=etcd_api())
     try:
@@ -60,14 +60,14 @@ AFTER = commit("b", 2, "db2", 2, 2, 3)
         (commit("c", 2, "db2", 2, 4, 5), "a number was given twice"),
     ],
 )
-def test_a_second_primary_is_found(third: Commit, broken: str) -> None:
+def test_a_second_primary_is_detected(third: Commit, broken: str) -> None:
     commits = [BEFORE, AFTER, third]
     found = judge(commits, {each.key: (each.counter, each.value) for each in commits})
     assert len(found) == bool(broken)
     assert all(each.startswith(broken) for each in found)
 
 
-def test_a_lost_transaction_is_found() -> None:
+def test_a_lost_transaction_is_detected() -> None:
     (found,) = judge([BEFORE, AFTER], {"a": (0, 1)})
     assert found.startswith("lost: Commit(key='b'")
 
@@ -75,7 +75,7 @@ def test_a_lost_transaction_is_found() -> None:
 @pytest.mark.slow
 @needs_patroni
 @pytest.mark.soak  # the page above moves a PostgreSQL too
-def test_postgresql_moves_when_its_primary_dies_and_not_when_raftkvs_leader_does() -> None:
+def test_postgresql_fails_over_on_primary_loss_but_not_on_raftkv_leader_loss() -> None:
     report = failover.run(["kill-store-leader", "kill-primary"], seed=1, databases=2)
     print("\n".join(report.lines()))
     assert report.violations == []
@@ -84,7 +84,7 @@ def test_postgresql_moves_when_its_primary_dies_and_not_when_raftkvs_leader_does
 
 @pytest.mark.slow
 @needs_patroni
-def test_the_page_leads_from_installation_to_a_failover() -> None:
+def test_the_documented_setup_reaches_a_failover() -> None:
     """In a network of its own, where the ports of the page are free."""
     with tempfile.TemporaryDirectory(prefix="raftkv-patroni-") as name, Network([]) as links, links.entered():
         directory = Path(name)

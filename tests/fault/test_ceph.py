@@ -111,7 +111,7 @@ def assert_whole(ceph: Ceph, location: Location, listed: list[Manifest]) -> None
 # --- daemons that die or hang ------------------------------------------------------------------------------
 
 
-def test_an_osd_killed_in_the_middle_and_back_costs_a_pause(
+def test_an_osd_restart_only_delays_publication(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
     """Or another attempt, where it took longer to come back than a call may last."""
@@ -128,7 +128,7 @@ def test_an_osd_killed_in_the_middle_and_back_costs_a_pause(
     assert_whole(ceph, location, [made])
 
 
-def test_an_osd_that_stays_away_is_said_in_time_and_the_next_attempt_succeeds(
+def test_an_osd_outage_times_out_and_the_next_attempt_succeeds(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
     made = publish(local, a_machine(1))
@@ -141,7 +141,7 @@ def test_an_osd_that_stays_away_is_said_in_time_and_the_next_attempt_succeeds(
     assert_whole(ceph, location, [made])
 
 
-def test_a_paused_osd_that_applies_late_what_timed_out_does_no_harm(
+def test_a_late_write_from_a_paused_osd_is_harmless(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
     """A write that timed out is applied when the OSD resumes; so is a change of the index."""
@@ -194,7 +194,7 @@ def test_with_the_monitor_down_an_open_handle_works_and_a_new_one_is_refused_in_
     assert_whole(ceph, location, [made])
 
 
-def test_a_write_that_failed_among_others_is_not_taken_for_done(location: Location) -> None:
+def test_a_failure_among_concurrent_writes_is_not_missed(location: Location) -> None:
     """Each completion has its own result; nothing else tells of this one."""
     bucket = RadosBucket(location)
     objects = [("a", b"1"), ("x" * 3_000, b"2"), ("b", b"3")]  # a name that no OSD takes
@@ -215,7 +215,7 @@ def refusal(location: Location) -> StoreUnavailable:
     return caught.value
 
 
-def test_each_refusal_says_what_is_wrong(ceph: Ceph, location: Location, tmp_path: Path) -> None:
+def test_each_error_names_its_cause(ceph: Ceph, location: Location, tmp_path: Path) -> None:
     other = ceph.user("other", "allow rwx pool=raftkv")
     garbage = tmp_path / "garbage"
     garbage.write_text("[client.raftkv]\n\tkey = nonsense\n")
@@ -236,7 +236,9 @@ def test_each_refusal_says_what_is_wrong(ceph: Ceph, location: Location, tmp_pat
     assert unknown.reason in ("wrong_key", "bad_keyring")
 
 
-def test_without_caps_it_says_which_are_needed(ceph: Ceph, location: Location, local: DirectoryStore) -> None:
+def test_a_permission_error_names_the_required_caps(
+    ceph: Ceph, location: Location, local: DirectoryStore
+) -> None:
     made = publish(local, a_machine(1, 5))
     capless = ceph.user("capless", "allow rwx pool=another")
     error = refusal(replace(location, keyring=str(capless), user="capless"))
@@ -250,7 +252,7 @@ def test_without_caps_it_says_which_are_needed(ceph: Ceph, location: Location, l
     assert_whole(ceph, location, [])
 
 
-def test_a_full_pool_refuses_at_once_and_lets_room_be_made(
+def test_a_full_pool_rejects_writes_immediately_and_allows_deletes(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
     there = [publish(local, a_machine(1, 5))]
@@ -293,7 +295,7 @@ def until(condition: Callable[[], object], timeout_s: float = 120.0) -> None:
         assert time.monotonic() < deadline, "it never came true"
 
 
-def test_doctor_names_each_and_finds_a_sound_one_sound(
+def test_doctor_diagnoses_each_problem_and_passes_a_healthy_store(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
     def doctor(where: Location) -> tuple[int, list[str]]:
@@ -319,7 +321,7 @@ def test_doctor_names_each_and_finds_a_sound_one_sound(
         assert word in lines[-1]
 
 
-def test_handles_that_are_given_up_are_closed(ceph: Ceph, location: Location) -> None:
+def test_abandoned_handles_are_closed(ceph: Ceph, location: Location) -> None:
     """Each has a dozen threads. A refusal leaves one in doubt, so the next operation makes another."""
     capless = ceph.user("capless", "allow rwx pool=another")
     bucket = RadosBucket(replace(location, keyring=str(capless), user="capless"))
@@ -385,7 +387,7 @@ print(manifest.bytes >> 20, (peak_kb() - before) >> 10)
 
 
 @pytest.mark.parametrize("seed", range(3))
-def test_a_publisher_killed_at_any_time_leaves_nothing_half(
+def test_a_killed_publisher_leaves_no_partial_snapshot(
     ceph: Ceph, location: Location, local: DirectoryStore, tmp_path: Path, seed: int
 ) -> None:
     """SIGKILL at a random moment, several terms in a row; each next publisher goes on."""

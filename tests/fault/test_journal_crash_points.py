@@ -144,7 +144,7 @@ def test_a_failure_of_every_operation_is_fatal_and_loses_nothing_acknowledged(
             check(number, attempt, disk)
 
 
-def test_a_journal_takes_nothing_after_a_failure() -> None:
+def test_a_journal_rejects_writes_after_a_failure() -> None:
     disk = MemoryDisk(random.Random(5))
     wal = open_wal(disk)
     wal.add(b"a", 1, 1)
@@ -183,12 +183,12 @@ def start_and_lose_power(disks: list[MemoryDisk]) -> None:
         assert restarted(disk)[0] == FRAME, "a start reported it"
 
 
-def test_what_a_failed_sync_left_in_the_page_cache_is_written_anew_by_the_next_start() -> None:
+def test_restart_rewrites_pages_left_by_a_failed_sync() -> None:
     """The cache shows the frame, the disk may not have it, and no later sync of that file would write it."""
     start_and_lose_power([disk_after_a_failed_sync(seed) for seed in range(20)])
 
 
-def test_a_full_disk_says_which_directory_and_how_much() -> None:
+def test_a_full_disk_error_names_the_directory_and_size() -> None:
     disk = MemoryDisk(random.Random(6), capacity_bytes=3 * SEGMENT_BYTES)
     wal = open_wal(disk)
     with pytest.raises(DiskFull, match=rf"no room left in memory: making .* wanted {SEGMENT_BYTES} bytes"):
@@ -223,22 +223,22 @@ def power_cuts_after_the_workload(disk_type: type[MemoryDisk] = MemoryDisk) -> N
         check(0, attempt, attempt.disk)
 
 
-def test_the_workload_survives_as_it_is() -> None:
+def test_the_unmodified_workload_passes() -> None:
     power_cuts_after_the_workload()
 
 
-def test_a_directory_that_is_never_synced_is_noticed() -> None:
+def test_a_missing_directory_sync_is_detected() -> None:
     with pytest.raises((AssertionError, JournalDamaged)):
         power_cuts_after_the_workload(NoDirectorySync)
 
 
-def test_a_file_that_is_never_synced_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_file_sync_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Writer, "_sync", lambda writer, file: None)
     with pytest.raises((AssertionError, JournalDamaged)):
         power_cuts_after_the_workload()
 
 
-def test_a_start_that_does_not_write_anew_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_missing_rewrite_on_start_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     disks = [disk_after_a_failed_sync(seed) for seed in range(20)]
     monkeypatch.setattr(Writer, "begin", lambda writer, groups, last_index: None)
     monkeypatch.setattr(Writer, "remove", lambda writer, names: None)

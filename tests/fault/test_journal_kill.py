@@ -106,7 +106,7 @@ def test_a_failing_call_stops_the_process_and_loses_nothing_acknowledged(
 
 
 @pytest.mark.parametrize(("call", "error"), [("io_setup", "EPERM"), ("io_submit", "EINVAL")])
-def test_a_thread_syncs_where_the_kernel_refuses_to(
+def test_sync_falls_back_to_a_thread_without_kernel_support(
     call: str, error: str, states: list[State], tmp_path: Path
 ) -> None:
     directory = tmp_path / "journal"
@@ -116,9 +116,7 @@ def test_a_thread_syncs_where_the_kernel_refuses_to(
     check_restart(directory, result.stdout, states, f"{call} refused")
 
 
-def test_a_journal_grows_as_it_is_written_where_nothing_can_be_preallocated(
-    states: list[State], tmp_path: Path
-) -> None:
+def test_a_journal_grows_on_write_without_preallocation(states: list[State], tmp_path: Path) -> None:
     directory = tmp_path / "journal"
     result = traced(directory, "-e", "trace=fallocate", "-e", "inject=fallocate:error=EOPNOTSUPP")
     assert result.returncode == 0, result.stderr

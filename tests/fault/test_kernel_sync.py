@@ -44,7 +44,7 @@ def full_device(tmp_path: Path) -> Iterator[int]:
         subprocess.run(["umount", tmp_path], check=True)
 
 
-def test_a_failing_disk_is_told_once_as_by_fdatasync(full_device: int) -> None:
+def test_a_disk_error_is_reported_once_as_by_fdatasync(full_device: int) -> None:
     loop = Loop()
     kernel_sync = KernelSync.open(loop)
     assert kernel_sync is not None
@@ -67,7 +67,7 @@ def test_a_failing_disk_is_told_once_as_by_fdatasync(full_device: int) -> None:
     kernel_sync.close()
 
 
-def test_what_the_kernel_cannot_sync_is_refused_at_once() -> None:
+def test_an_unsupported_kernel_sync_fails_immediately() -> None:
     kernel_sync = KernelSync.open(Loop())
     assert kernel_sync is not None
     reading, writing = os.pipe()

@@ -22,7 +22,7 @@ def log_archive(cluster: LocalCluster) -> dict[str, Any]:
     return {**status["log_archive"], "applied": status["applied_index"]}
 
 
-def test_an_osd_that_is_away_delays_no_write_and_leaves_no_gap(tmp_path: Path, ceph: Ceph) -> None:
+def test_an_osd_outage_delays_no_write_and_leaves_no_gap(tmp_path: Path, ceph: Ceph) -> None:
     location = ceph.new_location()
     words = ("--snapshots", ceph.url(location))
     with (

@@ -18,7 +18,7 @@ MINUTES = 0.15
 
 
 @pytest.mark.parametrize(("secure", "workers"), [(False, 0), (True, 2)], ids=["plain", "tls-tokens-workers"])
-def test_no_promise_is_broken_under_overlapping_faults(tmp_path: Path, secure: bool, workers: int) -> None:
+def test_guarantees_hold_under_overlapping_faults(tmp_path: Path, secure: bool, workers: int) -> None:
     report = nemesis.run(tmp_path, nodes=3, seed=SEED, minutes=MINUTES, secure=secure, workers=workers)
     print("\n".join(report.lines()))
     assert report.violations == []
@@ -34,9 +34,7 @@ def test_writes_resume_soon_after_each_kill_of_the_leader(tmp_path: Path) -> Non
     assert max(report.elections_s) < HANG_S
 
 
-def test_no_promise_is_broken_while_members_come_and_go(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_guarantees_hold_during_membership_changes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(churn, "WRITE_GAP_SECONDS_MAX", HANG_S)
     report = churn.run(tmp_path, seed=3, minutes=0.12)  # a partition comes early
     print("\n".join(report.lines()))

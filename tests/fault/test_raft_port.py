@@ -118,7 +118,7 @@ def test_a_bad_frame_ends_its_connection_and_nothing_else(
     assert "peer=n3" in caplog.text
 
 
-def test_an_oversized_frame_is_refused_before_its_bytes_are_kept(loop: str) -> None:
+def test_an_oversized_frame_is_rejected_before_it_is_buffered(loop: str) -> None:
     """Only the four bytes of its length have to arrive."""
 
     async def main() -> None:
@@ -153,7 +153,7 @@ def test_a_slow_handshake_ends_at_its_deadline(loop: str, caplog: pytest.LogCapt
     assert "no handshake within its deadline" in caplog.text
 
 
-def test_a_slow_answer_to_a_call_ends_at_its_deadline(loop: str) -> None:
+def test_a_slow_handshake_response_ends_at_its_deadline(loop: str) -> None:
     async def main() -> None:
         arrived = asyncio.Event()
 
@@ -175,7 +175,7 @@ def test_a_slow_answer_to_a_call_ends_at_its_deadline(loop: str) -> None:
     run(loop, main())
 
 
-def test_the_oldest_of_too_many_strangers_goes_and_members_still_get_in(loop: str) -> None:
+def test_the_oldest_unauthenticated_connection_is_evicted_and_members_connect(loop: str) -> None:
     async def main() -> None:
         async with Node("n1", limits=Limits(unauthenticated_connections_max=5)) as n1, Node("n2") as n2:
             strangers = []
@@ -192,7 +192,7 @@ def test_the_oldest_of_too_many_strangers_goes_and_members_still_get_in(loop: st
     run(loop, main())
 
 
-def test_a_flood_from_one_address_pushes_out_nobody_else(loop: str) -> None:
+def test_a_flood_from_one_address_evicts_no_other(loop: str) -> None:
     async def main() -> None:
         async with Node("n1", limits=Limits(unauthenticated_connections_max=5)) as n1, Node("n2") as n2:
             introduce(n1, n2, dial=False)
@@ -214,7 +214,9 @@ def test_a_flood_from_one_address_pushes_out_nobody_else(loop: str) -> None:
     run(loop, main())
 
 
-def test_a_flood_of_strangers_does_not_flood_the_log(loop: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_unauthenticated_connections_do_not_flood_the_log(
+    loop: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async def main() -> None:
         async with Node("n1") as n1:
             for _ in range(200):

@@ -43,7 +43,7 @@ def events(bucket: S3Bucket) -> Any:
 
 
 @pytest.mark.parametrize("header", ["If-None-Match", "If-Match"])
-def test_a_server_that_ignores_a_condition_gets_no_store(bucket: S3Bucket, header: str) -> None:
+def test_a_server_that_ignores_conditions_is_rejected(bucket: S3Bucket, header: str) -> None:
     def leave_out(params: dict[str, Any], **_: object) -> None:
         params["headers"].pop(header, None)
 
@@ -55,7 +55,7 @@ def test_a_server_that_ignores_a_condition_gets_no_store(bucket: S3Bucket, heade
     assert bucket.names("") == []
 
 
-def test_a_server_that_lets_writes_at_once_through_gets_no_store(bucket: S3Bucket) -> None:
+def test_a_server_with_non_atomic_conditional_writes_is_rejected(bucket: S3Bucket) -> None:
     """As SeaweedFS before 4.18: it honours the condition only between writes that follow each other."""
     together = threading.Barrier(s3_module.AT_ONCE, timeout=30)
 
@@ -99,7 +99,7 @@ def lose_answers(request: Any, **_: object) -> None:
     raise ReadTimeoutError(endpoint_url=request.url)
 
 
-def test_a_write_whose_answer_is_lost_is_not_taken_for_somebody_elses(bucket: S3Bucket) -> None:
+def test_a_write_with_a_lost_response_is_not_mistaken_for_a_conflict(bucket: S3Bucket) -> None:
     events(bucket).register("before-send.s3.PutObject", lose_answers)
     with pytest.raises(StoreUnavailable) as caught:
         bucket.create("claim", b"mine")
@@ -109,7 +109,7 @@ def test_a_write_whose_answer_is_lost_is_not_taken_for_somebody_elses(bucket: S3
     assert (bucket.read("claim"), bucket.read("register")) == (b"mine", b"mine")
 
 
-def test_what_is_safe_to_repeat_survives_a_lost_answer(bucket: S3Bucket) -> None:
+def test_idempotent_requests_survive_a_lost_response(bucket: S3Bucket) -> None:
     left = ["once"]
 
     def lose_one(request: Any, **_: object) -> None:
@@ -122,7 +122,7 @@ def test_what_is_safe_to_repeat_survives_a_lost_answer(bucket: S3Bucket) -> None
     assert (left, bucket.read("a")) == ([], b"1")
 
 
-def test_a_damaged_object_is_read_so_that_it_can_be_told_as_damaged(bucket: S3Bucket) -> None:
+def test_a_damaged_object_is_returned_so_that_damage_can_be_reported(bucket: S3Bucket) -> None:
     def give_another_checksum(request: Any, **_: object) -> Any:
         answer = URLLib3Session().send(request)
         answer.headers["x-amz-checksum-crc32"] = "AAAAAA=="
@@ -133,7 +133,7 @@ def test_a_damaged_object_is_read_so_that_it_can_be_told_as_damaged(bucket: S3Bu
     assert bucket.read("chunk") == b"rot"
 
 
-def test_several_objects_are_on_their_way_and_few_in_memory(bucket: S3Bucket) -> None:
+def test_transfers_are_concurrent_with_bounded_memory(bucket: S3Bucket) -> None:
     taken = stored = most = 0
 
     def count(**_: object) -> None:
@@ -153,7 +153,7 @@ def test_several_objects_are_on_their_way_and_few_in_memory(bucket: S3Bucket) ->
     assert len(bucket.names("")) == 20
 
 
-def test_a_store_under_this_one_is_not_listed(s3: S3Server) -> None:
+def test_a_nested_store_is_not_listed(s3: S3Server) -> None:
     url = s3.new_url()
     outer, inner, beside = (open_bucket(url + end, {}) for end in ("", "/prod", "0"))
     for each in (inner, beside):
@@ -258,7 +258,7 @@ def test_renewed_credentials_are_found(s3: S3Server, monkeypatch: pytest.MonkeyP
     assert bucket.load("store") is None
 
 
-def test_doctor_finds_a_sound_one_sound(s3: S3Server) -> None:
+def test_doctor_passes_a_healthy_store(s3: S3Server) -> None:
     shown = CliRunner().invoke(cli, ["doctor", "--snapshots", s3.new_url()])
     assert (shown.exit_code, "no snapshot yet" in shown.stdout) == (0, True), shown.stdout
 
@@ -281,13 +281,13 @@ def test_without_boto3_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> No
         "s3://raftkv/a//b",
     ],
 )
-def test_a_wrong_url_is_refused_and_not_repeated(url: str) -> None:
+def test_an_invalid_url_is_rejected_and_not_echoed(url: str) -> None:
     with pytest.raises(ConfigError, match="s3://BUCKET/PREFIX") as caught:
         open_bucket(url, {})
     assert "secret" not in str(caught.value)
 
 
-def test_a_url_is_told_as_it_was_given() -> None:
+def test_a_url_round_trips() -> None:
     for url in ("s3://raftkv", "s3://raftkv/prod", "s3://my.bucket/a/b_c-1.x"):
         assert open_bucket(url, {}).url == open_bucket(url + "/", {}).url == url
 

@@ -120,7 +120,7 @@ def operations(sent: tuple[Manifest, list[bytes]]) -> int:
 
 
 @pytest.mark.parametrize("power", [False, True])
-def test_a_crash_at_any_operation_leaves_whole_snapshots(
+def test_a_crash_at_any_operation_leaves_only_complete_snapshots(
     sent: tuple[Manifest, list[bytes]], power: bool
 ) -> None:
     total = operations(sent)
@@ -137,7 +137,7 @@ def test_a_crash_at_any_operation_leaves_whole_snapshots(
             assert run.check_restart() == found, f"operation {at}, seed {seed}"
 
 
-def test_a_snapshot_is_received_though_any_operation_failed_the_first_time(
+def test_receiving_recovers_from_a_failure_of_any_operation(
     sent: tuple[Manifest, list[bytes]],
 ) -> None:
     """And is durable then, whatever the kernel said of syncs after the failure."""
@@ -158,7 +158,7 @@ def test_a_snapshot_is_received_though_any_operation_failed_the_first_time(
 
 
 @pytest.mark.parametrize("code", [errno.EIO, errno.ENOSPC])
-def test_a_failure_of_any_operation_leaves_whole_snapshots(
+def test_a_failure_of_any_operation_leaves_only_complete_snapshots(
     sent: tuple[Manifest, list[bytes]], code: int
 ) -> None:
     failed = 0
@@ -176,7 +176,7 @@ def test_a_failure_of_any_operation_leaves_whole_snapshots(
     assert failed > 40
 
 
-def test_a_start_in_the_middle_of_cleaning_up_goes_on(sent: tuple[Manifest, list[bytes]]) -> None:
+def test_a_restart_resumes_an_interrupted_cleanup(sent: tuple[Manifest, list[bytes]]) -> None:
     for at in range(1, 12):
         run = Run(MemoryDisk(random.Random(at)), sent)
         run.disk.crash_at = 30

@@ -189,7 +189,7 @@ NEWER: dict[str, tuple[Callable[[Path], None], str, str, str]] = {
 
 
 @pytest.mark.parametrize("name", NEWER)
-def test_what_is_newer_is_refused_with_both_versions_and_what_to_do(name: str, tmp_path: Path) -> None:
+def test_a_newer_format_is_rejected_with_both_versions_and_a_remedy(name: str, tmp_path: Path) -> None:
     read, theirs, ours, do = NEWER[name]
     with pytest.raises((ValueError, HandshakeFailed, RaftkvError)) as caught:
         read(tmp_path)

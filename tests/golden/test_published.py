@@ -21,7 +21,7 @@ PUBLISHED = Path(__file__).parent / "published_1"
 WITHOUT_SHARING = Path(__file__).parent / "published_2"
 
 
-def test_a_store_of_format_1_is_read_and_goes_on(tmp_path: Path) -> None:
+def test_a_store_of_format_1_is_read_and_extended(tmp_path: Path) -> None:
     shutil.copytree(PUBLISHED, tmp_path / "store")
     bucket = DirectoryBucket(tmp_path / "store")
     store = BackupStore(bucket)
