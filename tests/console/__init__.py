@@ -1,1 +1,1 @@
-"""The web console in a real browser, at real nodes."""
+"""Tests of the web console in a real browser, against real nodes."""

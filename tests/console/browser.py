@@ -1,4 +1,4 @@
-"""Debian's Chromium, driven by Playwright, which could not fetch a browser of its own everywhere."""
+"""Playwright drives Debian's Chromium, because it cannot download its own browser everywhere."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CHROMIUM = shutil.which("chromium")
 
 @contextmanager
 def chromium() -> Iterator[Browser]:
-    """Meanwhile no other event loop can run in this thread."""
+    """No other event loop can run in this thread while the browser is open."""
     with sync_playwright() as playwright:
         browser = playwright.chromium.launch(executable_path=CHROMIUM)
         yield browser

@@ -1,6 +1,6 @@
-"""Nodes with some data, and pages of a browser to look at them with.
+"""Fixtures for nodes with sample data, and for browser pages.
 
-Playwright waits for each condition by itself. Its deadline is only a guard against hangs.
+Playwright waits for each condition by itself. Its deadline only guards against hangs.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
 @pytest.fixture(scope="module")
 def browser() -> Iterator[Browser]:
-    """Only for one file at a time: asynchronous tests can't run beside it."""
+    """Lasts for one module, because asynchronous tests cannot run while it is open."""
     expect.set_options(timeout=DEADLINE_MS)
     with chromium() as started:
         yield started
@@ -53,14 +53,14 @@ def client(nodes: LocalCluster) -> Iterator[SyncClient]:
 
 @pytest.fixture
 def open_page(browser: Browser) -> Iterator[Open]:
-    """`open_page(url, key="app/limits")`, or `view="locks"`; other arguments are Playwright's for a context.
+    """`open_page(url, key="app/limits")`, or `view="locks"`. Other arguments go to Playwright's context.
 
-    At the end no page may have seen an error in a script or a breach of its policy.
+    The test fails if a page has had a script error or a policy violation.
     """
     contexts, errors = [], []
 
     def note(message: ConsoleMessage) -> None:
-        # Answers such as 404 and 412 are part of the work.
+        # Responses such as 404 and 412 are expected.
         if message.type == "error" and "Failed to load resource" not in message.text:
             errors.append(message.text)
 

@@ -1,4 +1,4 @@
-"""The console while members fail: it says what is wrong, keeps trying, and goes on without a reload."""
+"""While members fail, the console reports the problem, retries, and recovers without a reload."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from tests.console.test_keys import edit
 def test_a_value_is_saved_while_the_leader_dies(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
-    """The write waits for the next leader, and happens once."""
+    """The write waits for the next leader, and is applied once."""
     client.put("app/saved", "before")
     leader = nodes.wait_leader()
     follower = next(name for name in nodes.names if name != leader)

@@ -1,4 +1,4 @@
-"""Keys in the console: found, read, changed and restored, without losing a byte or what others write."""
+"""The console finds, reads, edits and restores keys without losing a byte or a concurrent write."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ CONFLICT = "Somebody else changed this key"
 
 
 def edit(page: Page, text: str) -> None:
-    """Replaces the value, and confirms the difference."""
+    """Replaces the value, and confirms the diff."""
     page.get_by_role("textbox", name="Value").fill(text)
     save(page)
 
@@ -59,7 +59,7 @@ def test_a_conflict_shows_both_values_and_overwrites_only_on_confirmation(
     expect(value).to_have_value("first")
     value.fill("mine")
     client.put("app/conflict", "theirs")
-    expect(page.get_by_text(f"{CONFLICT} meanwhile")).to_be_visible()  # told without asking
+    expect(page.get_by_text(f"{CONFLICT} meanwhile")).to_be_visible()  # reported unprompted
     expect(value).to_have_value("mine")
     page.get_by_role("button", name="Save…").click()
     dialog = page.get_by_role("dialog", name=CONFLICT)
@@ -77,7 +77,7 @@ def test_a_conflict_shows_both_values_and_overwrites_only_on_confirmation(
 def test_a_conflict_may_end_while_it_is_shown(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
-    """Somebody else writes just what the person has typed."""
+    """Another client writes exactly what the user has typed."""
     client.put("app/agreed", "first")
     page = open_page(nodes.api_url("n1"), key="app/agreed")
     value = page.get_by_role("textbox", name="Value")
@@ -116,7 +116,7 @@ def test_a_late_response_does_not_hide_a_newer_value(
     else:
         page.get_by_role("button", name="Delete…").click()
         page.get_by_role("dialog").get_by_role("button", name="Delete", exact=True).click()
-    expect(page.get_by_text("Changed at")).to_be_visible()  # as a watch says
+    expect(page.get_by_text("Changed at")).to_be_visible()  # reported by a watch
     client.put("app/late-answer", "theirs")
     expect(value).to_have_value("theirs")
     ((route, answer),) = answers
@@ -132,7 +132,7 @@ def test_an_unnoticed_conflict_is_detected_by_the_node(
     page = open_page(nodes.api_url("n1"), key="app/late")
     page.get_by_role("textbox", name="Value").fill("mine")
     page.get_by_role("button", name="Save…").click()
-    client.put("app/late", "theirs")  # while the difference is shown
+    client.put("app/late", "theirs")  # while the diff is shown
     page.get_by_role("dialog").get_by_role("button", name="Save", exact=True).click()
     expect(page.get_by_role("dialog", name=CONFLICT)).to_be_visible()
     assert client.get("app/late").value == b"theirs"
@@ -152,7 +152,7 @@ VALUES = {
 
 
 def test_an_edit_preserves_all_other_bytes(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
-    """Once with only another type, and once with one byte more, in the form in which it is shown."""
+    """One edit changes only the type, and another adds a byte in the displayed form."""
     page = open_page(nodes.api_url("n1"), key="app/bytes")
     kind = page.get_by_role("combobox", name="Type")
     for name, before in VALUES.items():
@@ -257,7 +257,7 @@ def test_a_deleted_value_is_restored_from_the_history(
     client.put("app/restored", "worth keeping", content_type="text/plain")
     page = open_page(nodes.api_url("n1"), key="app/restored")
     page.get_by_role("button", name="Delete…").click()
-    assert client.get("app/restored").value == b"worth keeping"  # it asks first
+    assert client.get("app/restored").value == b"worth keeping"  # it asks for confirmation
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
     expect(page.get_by_text("Deleted.")).to_be_visible()
     page.locator("summary", has_text="deleted").click()

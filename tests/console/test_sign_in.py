@@ -1,4 +1,4 @@
-"""The console at nodes that ask for tokens: it shows what a token permits, and no errors about the rest."""
+"""With authentication on, the console shows what a token permits, and no errors about the rest."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The views beside the keys. And axe looks at every view, light and dark, wide and narrow."""
+"""The views other than keys, and axe's checks of every view: light and dark, wide and narrow."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def test_locks_show_who_holds_them_and_who_waits(
 def test_one_lease_or_name_does_not_hide_the_others(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
-    """A lease may end between the list and the look at it. And no URL can have a lock's name `..`."""
+    """A lease may end between the list and its lookup, and no URL can name a lock called `..`."""
 
     def add_ended(route: Route) -> None:
         answer = route.fetch()
@@ -69,7 +69,7 @@ def test_changes_appear_as_they_happen(nodes: LocalCluster, client: SyncClient, 
 def test_the_cluster_shows_members_rates_and_snapshots(
     nodes: LocalCluster, client: SyncClient, open_page: Open
 ) -> None:
-    """At a follower, which has to ask the leader how far the others are behind."""
+    """Runs on a follower, which must ask the leader for the other members' lag."""
     follower = next(name for name in nodes.names if name != nodes.wait_leader())
     page = open_page(nodes.api_url(follower), view="cluster")
     members = page.get_by_role("region", name="Members").get_by_role("row")
@@ -148,7 +148,7 @@ def test_axe_finds_no_violations(nodes: LocalCluster, client: SyncClient, open_p
 
 
 def faults(page: Page, *rules: str) -> list[str]:
-    """What axe finds, by all its rules or only by these."""
+    """Returns axe's violations of the given rules, or of all rules."""
     only = {"runOnly": {"type": "rule", "values": rules}} if rules else {}
     found = Axe().run(page, options=only).response["violations"]
     return [f"{each['id']}: {node['html']}" for each in found for node in each["nodes"]]

@@ -1,7 +1,7 @@
-"""A node to speak HTTP to.
+"""Fixtures that provide a node with an HTTP API.
 
-`http` is a node with a state machine and no cluster behind it, or the node that `CONTRACT_URL` names: then
-the same tests run against a real cluster, and those that set up what a cluster does to a node are skipped.
+`http` is a node with a state machine but no cluster, or the node at `CONTRACT_URL`. In the second case the
+same tests run against a real cluster, and those that simulate cluster events are skipped.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.contract.plain import Http
 __all__ = ["place"]
 
 EXTERNAL = os.environ.get("CONTRACT_URL")
-# With `--workers`, another process speaks HTTP, so these run there as well.
+# With `--workers`, a worker process serves HTTP, so these modules also run in that mode.
 ALSO_FRONTED = {"test_bad_requests", "test_http", "test_http_watch"}
 
 
@@ -44,7 +44,7 @@ class Node:
 
     @property
     def holder(self) -> ApiServer:
-        """Who has the clients' connections."""
+        """Returns the server that owns the client connections."""
         return self.api if self.fronted is None else self.fronted.front
 
     @property
@@ -99,7 +99,7 @@ def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
 
 @pytest.fixture
 def fronted() -> bool:
-    """Whether another process serves the node's clients."""
+    """Whether a worker serves the node's clients."""
     return False
 
 

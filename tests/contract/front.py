@@ -15,7 +15,7 @@ OF_THE_NODE = ("audit", "issuers", "metrics", "ops", "other")  # `worker.py` has
 
 
 class Fronted:
-    """Pass `listen` to `ApiServer.open`. `options`: as `ApiServer` has them."""
+    """Pass `listen` to `ApiServer.open`. `options` are those of `ApiServer`."""
 
     front: WorkerServer
 
@@ -32,5 +32,5 @@ class Fronted:
         return int(listening.getsockname()[1])
 
     async def ended(self) -> None:
-        """After the node's server was closed."""
+        """Call this after closing the node's server."""
         await self.front.closed.wait()

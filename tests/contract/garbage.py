@@ -1,5 +1,5 @@
-"""What only the garbage collector would free. It runs by the number of objects, so a few large ones could
-fill the memory before."""
+"""Finds objects that only the garbage collector would free. It is triggered by object count, so a few large
+objects could exhaust memory before it runs."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The same requests over HTTP/2, with a client that knows nothing of the server: the package `h2`."""
+"""An independent HTTP/2 client for the contract tests, built on the `h2` package."""
 
 from __future__ import annotations
 
@@ -47,8 +47,8 @@ class Client:
     port: int
     tls: Any = None
     h2: H2Connection = field(init=False)
-    events: list[Event] = field(default_factory=list)  # that nobody has asked for yet
-    reads_bodies: bool = True  # or the server's windows stay closed
+    events: list[Event] = field(default_factory=list)  # not yet consumed
+    reads_bodies: bool = True  # if False, the server's send windows stay closed
 
     async def __aenter__(self) -> Client:
         self.reader, self.writer = await asyncio.open_connection(self.host, self.port, ssl=self.tls)
@@ -85,7 +85,7 @@ class Client:
                 await self.receive()
 
     async def receive(self) -> None:
-        """Waits for the next bytes. Raises ConnectionError at their end."""
+        """Waits for more bytes. Raises ConnectionError at EOF."""
         async with asyncio.timeout(DEADLINE_S):
             data = await self.reader.read(1 << 16)
         if not data:
@@ -107,7 +107,7 @@ class Client:
             await self.receive()
 
     async def answer(self, stream: int) -> Response:
-        """The whole answer. Raises ConnectionResetError if the stream is reset."""
+        """Returns the complete response. Raises ConnectionResetError if the stream is reset."""
         answer = Response()
         while True:
             event = await self.event(OF_ANSWERS, stream)
@@ -125,7 +125,7 @@ class Client:
                 return answer
 
     async def ask(self, headers: Headers, body: bytes = b"") -> Response:
-        """The whole answer, perhaps before the whole body was sent."""
+        """Returns the complete response, which may arrive before the whole body is sent."""
         stream = self.open(headers, ends=not body)
         if body:
             with suppress(ConnectionError, ProtocolError):
@@ -136,7 +136,7 @@ class Client:
         return await self.ask(grpc_headers(path), body)
 
     async def closed(self) -> int | None:
-        """Waits until the server closes the connection. Returns the code that it gave as the reason."""
+        """Waits until the server closes the connection, and returns its error code."""
         with suppress(ConnectionError):
             while True:
                 await self.receive()
@@ -181,12 +181,12 @@ class Http2(Http):
 
 
 def translated(data: bytes) -> tuple[Headers, bytes] | None:
-    """A request of HTTP/1.1 as HTTP/2 has it: its headers and its body. None: there is no such request."""
+    """Converts an HTTP/1.1 request to HTTP/2 headers and a body, or returns None if that is impossible."""
     head, found, body = data.partition(b"\r\n\r\n")
     try:
         first, *lines = head.decode().split("\r\n")
         body = unchunked(body) if b"\r\nTransfer-Encoding: chunked" in head else body
-    except ValueError:  # no UTF-8, while the client's package sends text; or broken chunks
+    except ValueError:  # invalid UTF-8, which h2 cannot send as text, or malformed chunks
         return None
     words = first.split(" ")
     pairs = [(name.lower(), value.strip()) for name, _, value in (line.partition(":") for line in lines)]

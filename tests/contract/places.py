@@ -1,4 +1,4 @@
-"""Stores of every kind, for the tests of what they promise."""
+"""Stores of every kind, for the contract tests."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from tests.ceph import Ceph
 
 
 class Place:
-    """Somewhere that buckets can be opened on, and looked into behind their backs."""
+    """A location on which tests can open buckets, and whose objects they can inspect directly."""
 
     def bucket(self) -> Bucket:
         raise NotImplementedError
 
     def names(self) -> set[str]:
-        """Of all objects, known to the index or not."""
+        """Returns the names of all objects, indexed or not."""
         raise NotImplementedError
 
     def overwrite(self, name: str, data: bytes) -> None:
@@ -61,7 +61,7 @@ class EncryptedDirectory(Directory):
 
 class TriedS3Bucket(S3Bucket):
     def prepare(self) -> None:
-        """`tests/fault/test_s3.py` tries the server's conditions. SeaweedFS takes seconds for that."""
+        """Skips the probe of conditional writes, which is slow on SeaweedFS. See `tests/fault/test_s3.py`."""
 
 
 class S3(Place):

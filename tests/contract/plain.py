@@ -1,4 +1,4 @@
-"""HTTP as bytes on a socket: for requests that no HTTP library would send, and answers read strictly."""
+"""A raw HTTP client, which sends requests that no library would and parses responses strictly."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from typing import Any
 
 import pytest
 
-DEADLINE_S = 60.0  # against a hang alone
+DEADLINE_S = 60.0  # only guards against hangs
 
 
 @dataclass(frozen=True)
 class Reply:
-    """Header names in lower case; `continued`: a 100 came first; `ended`: its body came whole."""
+    """Header names are lowercase. `continued`: a 100 came first. `ended`: the body is complete."""
 
     status: int
     headers: Mapping[str, str]
@@ -59,7 +59,7 @@ class Connection:
         self.writer.write(data)
 
     def end(self) -> None:
-        """Nothing more will be sent. Over TLS asyncio can't say so and go on reading."""
+        """Half-closes the connection, which asyncio cannot do over TLS."""
         if self.tls is not None:
             pytest.skip("no half-closed connections over TLS")
         self.writer.write_eof()
@@ -74,7 +74,7 @@ class Connection:
             return Reply(status, headers, body, continued, ended)
 
     async def closed(self) -> bool:
-        """Waits for the other side to close, reading away what comes."""
+        """Discards input until the peer closes the connection."""
         async with asyncio.timeout(DEADLINE_S):
             with suppress(ConnectionError):
                 await self.reader.read()
@@ -132,14 +132,14 @@ def request(
 
 
 def read_together(keys: Sequence[str], headers: Sequence[tuple[str, str]] = ()) -> bytes:
-    """A request whose answer has all of them, and is made whole."""
+    """Returns a request that reads all of the keys in one buffered response."""
     body = json.dumps({"success": [{"get": {"key": key}} for key in keys]}).encode()
     return request("POST", "/v1/txn", headers, body)
 
 
 @dataclass(frozen=True)
 class Http:
-    """Requests to one node, each on a connection of its own. `headers` go with every one of them."""
+    """Sends each request to one node on a new connection, adding `headers` to all of them."""
 
     host: str
     port: int

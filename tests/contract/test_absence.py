@@ -1,4 +1,4 @@
-"""A process that was away does nothing that was asked of it before."""
+"""A process that was paused does not execute requests from before the pause."""
 
 from __future__ import annotations
 
@@ -51,7 +51,7 @@ def test_a_connection_opened_after_a_pause_is_not_stale() -> None:
 
 @pytest.mark.skipif(not hasattr(time, "CLOCK_BOOTTIME"), reason="the system can't tell")
 def test_the_clock_advances_during_system_suspend(monkeypatch: pytest.MonkeyPatch) -> None:
-    """CLOCK_MONOTONIC doesn't. A request that is an hour old would look new."""
+    """CLOCK_MONOTONIC does not, so a request that is an hour old would look new."""
     clock, slept = time.clock_gettime, {time.CLOCK_BOOTTIME: 3600.0}
     monkeypatch.setattr(time, "clock_gettime", lambda which: clock(which) + slept.get(which, 0.0))
     now_s = runpy.run_path(str(ROOT / "raftkv/system/clock.py"))["now_s"]
@@ -66,7 +66,7 @@ async def node(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
 
 
 def leave(node: Node, seconds: float = 30.0) -> None:
-    """As if the process had not run for so long."""
+    """Simulates a pause of the process."""
     node.api.presence.seen_at -= seconds
 
 
@@ -87,14 +87,14 @@ async def test_a_request_buffered_during_a_pause_is_dropped(node: Node) -> None:
 
 
 async def test_a_request_in_flight_before_a_pause_is_dropped(node: Node) -> None:
-    """A body half read, and a write that would be passed on to whoever leads now."""
+    """Covers a partly read body, and a write that would be forwarded to the new leader."""
     leader = await start_node(Limits(), "n2")
     async with node.http.connect() as half, node.http.connect() as waiting:
         half.send(WRITE[:-2])
         node.consensus.hold()
         waiting.send(request("PUT", "/v1/kv/b", [], b"late"))
         async with asyncio.timeout(DEADLINE_S):
-            while not node.consensus.proposed:  # noqa: ASYNC110  # it tells nobody
+            while not node.consensus.proposed:  # noqa: ASYNC110  # no event to wait for
                 await asyncio.sleep(0)
         leave(node)
         node.api.check_timeouts()
@@ -105,7 +105,7 @@ async def test_a_request_in_flight_before_a_pause_is_dropped(node: Node) -> None
         assert await half.closed()
         assert await waiting.closed()
     async with asyncio.timeout(DEADLINE_S):
-        while node.api._tasks or node.api.requests_in_flight:  # noqa: ASYNC110  # they tell nobody
+        while node.api._tasks or node.api.requests_in_flight:  # noqa: ASYNC110  # no event to wait for
             await asyncio.sleep(0)
     assert leader.consensus.proposed == []
     await leader.api.close()
@@ -113,7 +113,7 @@ async def test_a_request_in_flight_before_a_pause_is_dropped(node: Node) -> None
 
 @pytest.mark.parametrize("node", [False], indirect=True)
 async def test_a_request_deferred_before_a_pause_is_dropped(node: Node) -> None:
-    """The first thing that runs afterwards may be the timer that ends a connection's rest."""
+    """The first callback after the pause may be the timer that unthrottles a connection."""
     node.consensus.read_error = Overloaded("full")
     async with node.http.connect() as connection:
         connection.send(ALIVE + WRITE)
@@ -124,11 +124,11 @@ async def test_a_request_deferred_before_a_pause_is_dropped(node: Node) -> None:
 
 
 async def test_a_connection_that_waited_long_to_be_accepted_is_reset(node: Node) -> None:
-    """The kernel takes connections, and what comes on them, for a process that does not run."""
+    """The kernel accepts connections and buffers their data while a process is paused."""
     node.api.presence.away_s = 0.05
     with closing(socket.create_connection(("127.0.0.1", node.api.port))) as client:
         client.sendall(WRITE)
-        time.sleep(0.1)  # noqa: ASYNC251  # nothing of this process runs, that's the point
+        time.sleep(0.1)  # noqa: ASYNC251  # blocks the process on purpose
         client.setblocking(False)
         async with asyncio.timeout(DEADLINE_S):
             with suppress(ConnectionResetError):
@@ -201,7 +201,7 @@ uvloop.run(main())
 
 @pytest.fixture
 def process() -> Iterator[tuple[int, int]]:
-    """Its id, and its port."""
+    """Provides the pid and the port."""
     with subprocess.Popen([sys.executable, "-c", SERVER], cwd=ROOT, stdout=subprocess.PIPE) as started:
         assert started.stdout is not None
         yield started.pid, int(started.stdout.readline())
@@ -215,7 +215,7 @@ def test_a_paused_process_drops_requests_buffered_in_its_sockets(process: tuple[
         return HTTPConnection("127.0.0.1", port, timeout=DEADLINE_S)
 
     def status(client: HTTPConnection) -> int | None:
-        """None: the connection ended without an answer."""
+        """Returns None if the connection ended without a response."""
         with suppress(ConnectionError):
             client.request("GET", "/v1/kv/a")
             with client.getresponse() as response:
@@ -236,9 +236,7 @@ def test_a_paused_process_drops_requests_buffered_in_its_sockets(process: tuple[
             client.getresponse()
         client.close()
     answers: list[int | None] = []
-    while (
-        answers[-1:] in ([], [None]) and len(answers) < 100
-    ):  # a slow machine may let it wait for as long again
+    while answers[-1:] in ([], [None]) and len(answers) < 100:  # a slow machine may delay it as long again
         with closing(connect()) as client:
             answers.append(status(client))
     assert answers[-1] == 404

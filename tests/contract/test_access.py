@@ -1,8 +1,8 @@
-"""Who is let in to what: every route, role and prefix, on both paths of the server, and passed on.
+"""Authorization for every route, role and prefix, on both server paths and when forwarded.
 
-`requests_of` makes requests for each route of the table, so a new route is tested by itself. What a request
-needs beyond that, because of its query or body, is said by hand, and so is which routes need no more than a
-token. `permits` says by hand what a token gives. `tests/etcd/test_access.py` does the same for etcd's API.
+`requests_of` generates requests from the route table, so new routes are tested automatically. Written by hand
+are the permissions that a query or body requires, the routes that accept any token, and what a token grants
+(`permits`). `tests/etcd/test_access.py` does the same for etcd's API.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ SOME_WRITE: tuple[Need, ...] = (("some write", b""),)
 
 @dataclass(frozen=True)
 class Case:
-    """`inner`: the needs are those of the body's operations, found out when it is read."""
+    """`inner` means that the required permissions are known only after the body is parsed."""
 
     method: str
     target: str
@@ -142,7 +142,7 @@ TRANSACTIONS = [
     for target, value in (("value", "v"), ("exists", True), ("version", 1), ("mod_revision", 1))
 ]
 TRANSACTIONS += [
-    # The branch that would not run counts, wherever the one bad operation stands among good ones.
+    # The branch that is not taken is checked too, wherever the forbidden operation is.
     txn(
         {
             "compare": [{"key": "app/k", "target": "exists", "op": "==", "value": exists}],
@@ -183,7 +183,7 @@ OTHERS = [
         )
     ),
     Case("GET", "/readyz?verbose", OPEN),
-    # What is not there is nobody's business who has no token.
+    # Even a 404 requires a token.
     Case("GET", "/v1/nothing", ANY),
     Case("GET", "/nothing", ANY),
     Case("PATCH", "/v1/kv/app/k", ANY, b""),
@@ -207,8 +207,8 @@ NAMED = {"{id}": "beef", "{number}": "0"}
 
 
 def requests_of(route: Route) -> Iterator[Case]:
-    """A request for each key or prefix, with what the route's `access` says that it needs."""
-    method = "HEAD" if EVENTS in route.produces else route.method  # HEAD, where the answer has no end
+    """Generates a request for each key or prefix, with the permissions that the route's `access` requires."""
+    method = "HEAD" if EVENTS in route.produces else route.method  # for endless responses
     body = b"" if method in ("POST", "PUT") else None
     path = "/console/main.js" if route.name == "console_file" else route.template
     for name, value in NAMED.items():
@@ -238,7 +238,7 @@ def requests_of(route: Route) -> Iterator[Case]:
                 target = path.replace("{name}", name.replace("/", "%2F"))
                 yield Case(method, target, reads(name.encode() + b"/"), body)
         case "operations":
-            pass  # only the body tells: see `test_operation_routes_reject_a_token_without_grants`
+            pass  # depends on the body: see `test_operation_routes_reject_a_token_without_grants`
         case "nobody":
             yield Case(method, path, (("nobody", b""),), body)
 
@@ -321,7 +321,7 @@ def test_few_routes_are_for_operators() -> None:
 
 
 def test_operation_routes_reject_a_token_without_grants() -> None:
-    """At least one case must say so, for each of them: its handler has to check what the body asks for."""
+    """Each such route needs a case, because its handler must authorize the operations in the body."""
     refused = {
         match(case.method, case.target.partition("?")[0].encode(), []).route.name
         for case in (*TRANSACTIONS, *OTHERS)
@@ -450,7 +450,7 @@ async def test_revoking_a_token_ends_its_batch(guarded: Node) -> None:
         connection.send(request("POST", "/v1/batch", head))
         connection.send(b"%x\r\n%b\r\n" % (len(line), line))
         async with asyncio.timeout(20):
-            while not guarded.consensus.machine.get(b"a"):  # noqa: ASYNC110  # the machine tells nobody
+            while not guarded.consensus.machine.get(b"a"):  # noqa: ASYNC110  # no event to wait for
                 await asyncio.sleep(0.001)
         revoke(token, guarded)
         connection.send(b"%x\r\n%b\r\n0\r\n\r\n" % (len(line), line))
@@ -490,7 +490,7 @@ HOPS = {"forward": {}, "redirect": {"Raftkv-Route": "redirect"}, "local": {"Raft
 @pytest.mark.parametrize("hop", HOPS)
 @pytest.mark.parametrize("name", ["reads app", "writes app", "admin of app", "nothing"])
 async def test_a_follower_authorizes_before_forwarding(pair: tuple[Node, Node], name: str, hop: str) -> None:
-    """What only the body tells is checked by a follower that reads it, which one that redirects does not."""
+    """A follower checks the operations in the body only if it reads the body, so not when it redirects."""
     follower, leader = pair
     grants = CALLERS[name]
     admit(make(("admin", b"")), follower, leader)
@@ -511,7 +511,7 @@ async def test_a_follower_authorizes_before_forwarding(pair: tuple[Node, Node], 
 
 
 async def test_a_forwarded_request_is_authorized_again() -> None:
-    """A node that asks for no tokens is in front of one that does: nothing gets through it without one."""
+    """A node without authentication forwards to one with it, which must still require a token."""
     leader = await start_node(LIMITS, "n1", security=TOKENS_ON)
     careless = await start_node(LIMITS, "n2")
     careless.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
@@ -569,7 +569,7 @@ async def test_a_token_is_hashed_once_and_then_needs_no_task(monkeypatch: pytest
 async def test_a_token_lookup_at_the_leader_obeys_the_request_timeout(
     monkeypatch: pytest.MonkeyPatch, guarded: Node, method: str
 ) -> None:
-    """This node may not have heard of it yet. The request has its own time, whatever that takes."""
+    """This node may not know the token yet, but the request's own timeout still applies."""
     monkeypatch.setattr(app, "TOKEN_REFRESH_S", 3600.0)
     admit(make(("admin", b"")), guarded)
     guarded.consensus.read_error = TimeoutError()
@@ -602,7 +602,7 @@ async def test_a_revoked_token_is_rejected_on_an_existing_connection(guarded: No
 
 
 async def test_a_linearizable_read_rejects_a_previously_revoked_token(guarded: Node) -> None:
-    """The node learns of it while the read waits for its read index."""
+    """The node learns of the revocation while the read waits for its read index."""
     admit(make(("admin", b"")), guarded)
     token = admit(make(("read", b"")), guarded)
     assert (await guarded.http("GET", "/v1/kv/a", headers=token.headers)).status == 404
@@ -611,7 +611,7 @@ async def test_a_linearizable_read_rejects_a_previously_revoked_token(guarded: N
         await guarded.http("GET", "/v1/kv/a", headers=token.headers)
         waiting = asyncio.create_task(guarded.http("GET", target, headers=token.headers))
         async with asyncio.timeout(20):
-            while not guarded.service.reads.in_flight:  # noqa: ASYNC110  # it tells nobody
+            while not guarded.service.reads.in_flight:  # noqa: ASYNC110  # no event to wait for
                 await asyncio.sleep(0)
         revoke(token, guarded)
         assert (await waiting).status == 401
@@ -702,7 +702,7 @@ async def test_a_prefix_administrator_cannot_exhaust_the_token_limit(guarded: No
 
 
 async def test_a_token_can_revoke_its_parent(guarded: Node) -> None:
-    """Such as that of an attacker, who has made it."""
+    """The parent may belong to an attacker."""
     admit(make(("admin", b"")), guarded)
     maker = admit(make(("admin", b"app/")), guarded)
     made = (await create(guarded, maker, [{"role": "admin", "prefix": "app/"}])).json
@@ -715,7 +715,7 @@ async def test_a_token_can_revoke_its_parent(guarded: Node) -> None:
 async def test_a_dependent_token_does_not_count_as_the_last_administrator(
     guarded: Node,
 ) -> None:
-    """Whoever has the rights by a role, a certificate or an issuer makes such ones."""
+    """Callers whose rights come from a role, a certificate or an issuer create such tokens."""
     boss = admit(make(("admin", b"")), guarded)
     deputy = admit(make(("admin", b""), expires_ms=int(time.time() * 1000) + 3_600_000), guarded)
     made = (await create(guarded, deputy, [{"role": "admin", "prefix": ""}])).json
@@ -841,7 +841,7 @@ async def test_denials_and_administrators_are_audited_by_route_alone(
     await guarded.http("DELETE", "/v1/cluster/members/n9", headers=reader.headers)
     await guarded.http("DELETE", "/v1/cluster/members/n9", headers=admin.headers)
     made = (await create(guarded, admin, [{"role": "read", "prefix": "planted-prefix"}])).json
-    await guarded.http("GET", "/v1/kv/planted-key", headers=admin.headers)  # no administrator's request
+    await guarded.http("GET", "/v1/kv/planted-key", headers=admin.headers)  # not an admin request
     said = [record.getMessage() for record in caplog.records if record.name == "raftkv.audit"]
     denials = [each.split(" request_id=")[0] for each in said if each.startswith("denied")]
     assert denials == [
@@ -878,7 +878,7 @@ async def test_an_administrator_cannot_forge_audit_lines(
 
 
 async def test_lease_operations_require_write_access_to_its_keys(guarded: Node) -> None:
-    """And learns of none of them, nor of the lease by its lock."""
+    """Without that access, the caller learns neither the keys nor, through its lock, the lease."""
     guarded.consensus.keep_history()
     http, owner, other = (
         guarded.http,
@@ -905,7 +905,7 @@ async def test_lease_operations_require_write_access_to_its_keys(guarded: Node) 
 
 
 async def test_lease_pages_omit_leases_that_the_caller_cannot_read(guarded: Node) -> None:
-    """Whoever knows the id of a lease without keys could end it."""
+    """Anyone who knows the id of a lease without keys can revoke it."""
     guarded.consensus.keep_history()
     everything, one = (admit(make(("admin", prefix)), guarded).headers for prefix in (b"", b"app/"))
     http = guarded.http

@@ -1,4 +1,4 @@
-"""What a request is answered with is counted before it is built, and nobody uses up what all share."""
+"""A response's size is checked before it is built, and no client can exhaust shared resources."""
 
 from __future__ import annotations
 

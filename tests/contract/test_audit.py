@@ -1,4 +1,4 @@
-"""The audit log has each use of a key once, whichever way it was asked for."""
+"""The audit log records each access to a key once, through any API."""
 
 from __future__ import annotations
 
@@ -43,13 +43,13 @@ async def start(path: Path, name: str = "n1", **options: Any) -> Node:
 
 
 async def lines_of(node: Node) -> list[Line]:
-    """All that was recorded. Ends the node."""
+    """Stops the node and returns all recorded lines."""
     await node.api.close()
     file = node.api.admission.audit.file
     assert file is not None
     file.stop()
     text = file.path.read_text()
-    assert text.isascii()  # and so without anything that controls a terminal
+    assert text.isascii()  # so it has no terminal control characters
     lines = text.splitlines()
     found = [FORM.fullmatch(line) for line in lines if "data_access" in line]
     assert all(each is not None and each[1].endswith(":t") for each in found)
@@ -97,7 +97,7 @@ async def test_each_kind_of_key_access_is_recorded_once(node: Node) -> None:
 
 
 async def test_each_line_of_a_repeated_batch_is_recorded_once_more(node: Node) -> None:
-    """Their outcomes are known, so they are answered one by one."""
+    """Their outcomes are known, so they are replayed one by one."""
     headers = {**admin(node).headers, "Idempotency-Key": "again"}
     for _ in range(2):
         reply = await node.http(
@@ -108,7 +108,7 @@ async def test_each_line_of_a_repeated_batch_is_recorded_once_more(node: Node) -
 
 
 async def test_a_write_is_recorded_though_its_client_left_before_the_outcome(node: Node) -> None:
-    """Which is that it may yet happen."""
+    """The recorded outcome is that the write may yet be applied."""
     headers, consensus = admin(node).headers, node.consensus
     await node.http("GET", "/v1/status", headers=headers)  # from now on, the token is known
     consensus.commit_error = CommitTimeout("the write was not committed in time")
@@ -150,7 +150,7 @@ async def test_etcds_api_is_recorded_too(node: Node) -> None:
 
 
 async def test_the_leader_records_forwarded_requests(tmp_path: Path) -> None:
-    """A client can claim that another node sent its request, and is recorded all the same."""
+    """A client that claims to be a forwarding node is recorded too."""
     leader, follower = await start(tmp_path / "leader"), await start(tmp_path / "follower", "n2")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     headers = admin(leader, follower).headers
@@ -173,7 +173,7 @@ async def test_keys_may_be_recorded_as_keyed_hashes(tmp_path: Path) -> None:
 
 
 async def test_a_request_that_cannot_be_audited_is_rejected(tmp_path: Path) -> None:
-    """By each way to write. Reads, which are not recorded here, and the life of leases go on."""
+    """This holds for every kind of write. Reads, which are not audited here, and keepalives continue."""
     node = await start(tmp_path / "audit.log", recorded="writes", required=True)
     node.api.admission.audit.file._report_failure = lambda failure: (
         None

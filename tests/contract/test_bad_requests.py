@@ -1,8 +1,7 @@
-"""Broken requests: each gets the right status and a problem that says what is wrong and what is allowed,
-and the node goes on.
+"""Each bad request gets the right status and a problem that explains the error, and the node keeps serving.
 
-A case is what a client sends, the status and code of the answer, and words that its detail must hold. Where
-the bytes themselves are broken, the case is the bytes.
+A case has a request, the expected status and code, and words that the detail must contain. Malformed requests
+are given as raw bytes.
 """
 
 # ruff: noqa: E501  # tables: one case a line where it fits
@@ -548,7 +547,7 @@ def test_there_are_at_least_a_hundred_cases() -> None:
 @pytest.mark.parametrize("case", ALL, ids=lambda case: case.what)
 async def test_a_bad_request_is_rejected_with_a_helpful_problem(http: Http, case: Bad) -> None:
     raw = case.raw
-    if b"Raftkv-Route" not in raw:  # a follower would send it on before it looked at its body
+    if b"Raftkv-Route" not in raw:  # a follower would forward it without parsing the body
         raw = raw.replace(HOST, HOST + b"".join(f"{n}: {v}\r\n".encode() for n, v in http.headers), 1)
     reply = await http.raw(raw, method=case.method, half_close=case.half_close)
     problem = reply.json

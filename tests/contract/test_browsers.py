@@ -1,4 +1,4 @@
-"""What web pages can do with a node: those of its own origin everything, others nothing."""
+"""Same-origin web pages have full access to a node, and other pages have none."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ async def node(limits: Limits) -> AsyncIterator[Node]:
     "sender",
     [
         FOREIGN,
-        {**PAGE, "Origin": "null"},  # a sandboxed page, as stored HTML is one
+        {**PAGE, "Origin": "null"},  # a sandboxed page, such as stored HTML
         {**PAGE, "Origin": "http://10.0.0.1:3000"},
         {"Host": "10.0.0.1:8400", "Sec-Fetch-Site": "cross-site"},
         {"Host": "10.0.0.1:8400", "Sec-Fetch-Site": "same-site"},
@@ -77,7 +77,7 @@ async def test_same_origin_pages_and_non_browser_clients_are_allowed(
 
 
 async def test_an_allowed_origin_is_treated_as_same_origin() -> None:
-    """Their browser asks first, without a token, and shows them only answers that name their origin."""
+    """The browser sends a preflight without a token, and exposes only responses that name the origin."""
     node = await start_node(Limits(), origins=("https://app.example",), security=Security(auth="tokens"))
     app = {"Host": "n1:8400", "Origin": "https://app.example", "Sec-Fetch-Site": "cross-site"}
     other = {**app, "Origin": "https://app.example.org"}

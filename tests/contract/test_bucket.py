@@ -1,5 +1,4 @@
-"""What every kind of store does for a backup: objects that are written once, registers that nobody
-overruns."""
+"""The contract of every kind of bucket: write-once objects, and registers with compare-and-swap."""
 
 from __future__ import annotations
 
@@ -69,7 +68,7 @@ def test_a_register_that_was_damaged_can_be_replaced(place: Place) -> None:
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_files_written_by_root_belong_to_the_node_user(tmp_path: Path) -> None:
-    """After a `sudo raftkv backup rekey`, they could read nothing of their backup."""
+    """Otherwise the nodes could not read their backup after `sudo raftkv backup rekey`."""
     nodes = 12345
     os.chown(tmp_path, nodes, nodes)
     bucket = DirectoryBucket(tmp_path / "made" / "store")
@@ -83,7 +82,7 @@ def test_files_written_by_root_belong_to_the_node_user(tmp_path: Path) -> None:
 
 
 def test_everything_can_be_encrypted_again_with_another_key(place: Place) -> None:
-    """Objects too, which are otherwise written once."""
+    """This includes objects, which are otherwise write-once."""
     old, new = b"o" * 32, b"n" * 32
     encrypted = EncryptedBucket(place.bucket(), [old])
     encrypted.write([("a", b"written")])
@@ -104,8 +103,8 @@ def test_everything_can_be_encrypted_again_with_another_key(place: Place) -> Non
 
 
 def test_concurrent_changes_all_take_effect(place: Place) -> None:
-    """Threads that each add a letter, again where another was quicker: none is lost. A busy server may leave
-    a thread without an answer, which then looks whether its letter is there."""
+    """Each thread appends a letter and retries on a conflict, and no letter is lost. If a busy server does
+    not respond, the thread checks whether its letter was written."""
     place.bucket().swap("r", b".", None)
 
     def work(letter: bytes) -> None:

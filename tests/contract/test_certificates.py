@@ -1,4 +1,4 @@
-"""Clients that are known by their TLS certificate, at the leader and through a follower."""
+"""Authentication by TLS client certificate, at the leader and through a follower."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class World:
         return Http("127.0.0.1", node.api.port, tls=client_context(self.certificates.ca, *pair))
 
     async def let_in(self, name: str) -> str:
-        """On both nodes, as the log would."""
+        """Adds the token to both nodes, as the log would."""
         identity = {"issuer": "certificate", "subject": name}
         grants = [{"role": "read", "prefix": "app/"}, {"role": "write", "prefix": "app/"}]
         body = json.dumps({"name": "x", "grants": grants, "identity": identity}).encode()
@@ -109,7 +109,7 @@ async def test_a_certificate_signs_in_the_user_with_its_common_name(world: World
 
 
 async def test_a_member_is_not_taken_for_the_client_whose_request_it_passes_on(world: World) -> None:
-    """It shows its own certificate on the way to the leader."""
+    """A follower presents its own certificate to the leader."""
     await world.let_in("n2")
     member = world.client(world.leader, "n2")
     assert (await member("GET", "/v1/kv/app/x")).status == 404
@@ -136,7 +136,7 @@ async def test_only_members_vouch_for_a_certificate(world: World) -> None:
         assert (await bob("GET", "/v1/kv/app/x", headers=shown)).status == status, note
     caller = world.leader.api.admission.guard.caller(f"Bearer {good}")  # type: ignore[union-attr]  # tokens are on
     world.notes.set_secrets([NEW, OLD])
-    world.leader.api.admission.recheck_token(caller)  # of a watch: a rotation begins, and it goes on
+    world.leader.api.admission.recheck_token(caller)  # as for a watch, which survives a rotation
     world.notes.set_secrets([NEW])
     assert (await bob("GET", "/v1/kv/app/x", headers={"Authorization": f"Bearer {good}"})).status == 401
     with pytest.raises(Unauthenticated):
@@ -146,7 +146,7 @@ async def test_only_members_vouch_for_a_certificate(world: World) -> None:
 async def test_an_expired_certificate_resumes_no_session(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A client of TLS 1.2 shows its certificate only the first time."""
+    """A TLS 1.2 client presents its certificate only in the first handshake."""
     client = world.client(world.leader, "alice").tls
     assert client is not None
     client.maximum_version = ssl.TLSVersion.TLSv1_2

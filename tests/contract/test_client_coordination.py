@@ -1,4 +1,4 @@
-"""Locks and queues of the Python client, with a node in this process: whatever interrupts their blocks."""
+"""Interruptions of the Python client's locks and queues, with an in-process node."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv.client.synchronous import _LoopThread
 
 
 def test_an_interrupt_does_not_leak_a_lock(client: SyncClient, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The client would keep it for ever."""
+    """Otherwise the client would renew the lock forever."""
     run = _LoopThread.run
 
     def interrupted(thread: _LoopThread, call: Coroutine[Any, Any, Any]) -> None:

@@ -1,5 +1,5 @@
-"""Every call of the client has an example in its docstring, which does what it says. Those of administration
-need a cluster, and are only read."""
+"""Every client method has a working example in its docstring. The administrative ones need a cluster, and are
+only parsed."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The Python client stores the bytes that it was given, and gives back those that are stored."""
+"""The Python client stores and returns bytes unchanged."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def client() -> Iterator[SyncClient]:
 
 
 def batch(client: SyncClient, *operations: dict[str, Any]) -> list[Any]:
-    """The answers."""
+    """Returns the results."""
     results: list[LineResult] = []
     client.batch(operations, results.append)
     assert [each.error for each in results] == [None] * len(operations)

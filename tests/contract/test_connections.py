@@ -45,7 +45,7 @@ _VOLATILE = re.compile(rb'(?m)(^Date: |^Request-Id: |"request_id":")[^"\r]*')
 
 @dataclass(frozen=True)
 class Sent:
-    """What a client sends on one connection; `plain`: no task is made for it."""
+    """What a client sends on one connection. `plain` means that it is served without a task."""
 
     what: str
     data: bytes
@@ -177,8 +177,8 @@ BROKEN = [
 
 @pytest.fixture
 async def both() -> AsyncIterator[tuple[Node, Node]]:
-    """A node that answers plain requests at once, and one that has a task for each, in the same state. They
-    answer for themselves: test_forward.py has what is passed on."""
+    """Two nodes in the same state: one uses the fast path, and one uses a task for every request. Neither
+    forwards; see test_forward.py for that."""
     nodes = [await start_node(Limits(), route="redirect", tasks_only=tasks) for tasks in (False, True)]
     for node in nodes:
         for index, command in enumerate(STORE, 1):
@@ -190,7 +190,7 @@ async def both() -> AsyncIterator[tuple[Node, Node]]:
 
 @pytest.fixture
 def tasks(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """Grows by its target with every request that a task answers."""
+    """Records the target of every request that is served by a task."""
     made: list[bytes] = []
     serve = Pipeline.serve
 
@@ -203,7 +203,7 @@ def tasks(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 
 async def raw_reply(connection: Connection, method: str) -> bytes:
-    """The bytes of an answer, but for what no two answers share."""
+    """Returns the bytes of a response without the parts that always differ."""
     async with asyncio.timeout(DEADLINE_S):
         head = await connection.reader.readuntil(b"\r\n\r\n")
         if head.startswith(b"HTTP/1.1 100 "):
@@ -216,8 +216,8 @@ async def raw_reply(connection: Connection, method: str) -> bytes:
 
 
 async def conversation(node: Node, case: Sent, tasks: list[bytes]) -> tuple[list[bytes], bool]:
-    """The answer to the case, and to a plain read behind it where the connection goes on; and whether a task
-    answered the first."""
+    """Returns the responses to the case and, if the connection stays open, to a following read, and whether a
+    task served the first."""
     tasks.clear()
     async with node.http.connect() as connection:
         connection.send(case.data)
@@ -225,7 +225,7 @@ async def conversation(node: Node, case: Sent, tasks: list[bytes]) -> tuple[list
             connection.writer.write_eof()
         replies = [await raw_reply(connection, case.method)]
         had_task = bool(tasks)
-        if case.half_close:  # whether its end or its answer was first is a matter of luck
+        if case.half_close:  # its EOF races with its response
             replies[0] = replies[0].replace(b"Connection: close\r\n", b"")
             return replies, had_task
         if b"Connection: close" in replies[0] or b"HTTP/1.0" in case.data:
@@ -332,8 +332,8 @@ async def node() -> AsyncIterator[Node]:
 
 
 async def test_pipelined_responses_keep_request_order(node: Node) -> None:
-    """Reads behind writes see them, and writes behind reads are not seen by these; also beyond the number
-    that goes on at once, and across one that needs a task."""
+    """Reads see earlier writes but not later ones, even beyond the pipelining limit and across a request that
+    needs a task."""
     async with node.http.connect() as connection:
         data = b""
         for number in range(200):
@@ -363,7 +363,7 @@ async def test_writes_of_one_connection_are_proposed_together(node: Node) -> Non
         await until(lambda: len(node.consensus.proposed) == connections.UNANSWERED_MAX)
         connection.send(request("GET", "/v1/kv/0"))
         await asyncio.sleep(0)
-        assert len(node.consensus.proposed) == connections.UNANSWERED_MAX  # no more than that at once
+        assert len(node.consensus.proposed) == connections.UNANSWERED_MAX  # the concurrency limit
         node.consensus.release()
         for _ in range(connections.UNANSWERED_MAX + 10):
             assert (await connection.reply()).status == 201
@@ -377,7 +377,7 @@ async def test_a_request_may_be_split_anywhere(node: Node, method: str, tasks: l
     for cut in range(1, len(data)):
         async with node.http.connect() as connection:
             connection.send(data[:cut])
-            while not any(each._unparsed for each in node.api.connections):  # noqa: ASYNC110  # until that has come
+            while not any(each._unparsed for each in node.api.connections):  # noqa: ASYNC110  # until it has arrived
                 await asyncio.sleep(0)
             connection.send(data[cut:])
             assert (await connection.reply()).status == 200
@@ -387,7 +387,7 @@ async def test_a_request_may_be_split_anywhere(node: Node, method: str, tasks: l
 async def test_a_late_body_is_read_by_a_task(
     node: Node, monkeypatch: pytest.MonkeyPatch, tasks: list[bytes]
 ) -> None:
-    """Which has deadlines for it; and what came before it is answered first."""
+    """The task enforces the body's deadlines, and earlier requests get their responses first."""
     monkeypatch.setattr(connections, "UNFINISHED_S", 0.0)
     node.consensus.hold()
     async with node.http.connect() as connection:
@@ -407,7 +407,7 @@ def state_of(node: Node) -> State | None:
 
 
 async def test_a_full_queue_throttles_the_connection(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So a client that asks again at once can't keep a full node busy with refusals."""
+    """A client that retries immediately cannot keep an overloaded node busy with rejections."""
     node = await start_node(replace(Limits(), writes_in_flight_max=10))
     monkeypatch.setattr(connections, "THROTTLE_S", 3600.0)
     node.consensus.hold()
@@ -466,7 +466,7 @@ async def test_tasks_are_created_only_when_needed(node: Node, tasks: list[bytes]
 
 
 async def test_a_fast_path_request_waits_behind_a_pending_one(node: Node) -> None:
-    """In one packet, in a packet of its own while the first waits, and in two halves."""
+    """It arrives in the same packet, in its own packet while the first waits, or split in two."""
     plain = request("PUT", "/v1/kv/a", [], b"v")
     append = request("POST", "/v1/kv/a?op=append", [], b"w")
     async with node.http.connect() as connection:
@@ -499,7 +499,7 @@ PLAIN = [request("GET", "/v1/kv/a"), request("PUT", "/v1/kv/a", [], b"v")]
 
 
 async def test_a_connection_continues_or_closes_under_any_event_order(node: Node) -> None:
-    """No event is a surprise in any state, and nothing stays unanswered or counted."""
+    """Every state handles every event, and no request is left pending or counted."""
     surprises: list[object] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: surprises.append(context))
     for seed in range(400):
@@ -508,7 +508,7 @@ async def test_a_connection_continues_or_closes_under_any_event_order(node: Node
 
 
 async def live(node: Node, rng: random.Random) -> None:
-    """One connection, from its first event to its last."""
+    """Runs one connection from its first event to its last."""
     wire, served = Wire(asyncio.get_running_loop()), node.api.connect()
     wire.protocol = served
     served.connection_made(wire)
@@ -558,7 +558,7 @@ async def test_reading_pauses_when_the_client_reads_no_responses(node: Node) -> 
 
 
 async def test_large_responses_are_built_as_the_client_reads(node: Node) -> None:
-    """Otherwise one client could fill the memory with reads that it never reads."""
+    """Otherwise one client could fill the memory with responses that it never reads."""
     large = b"x" * (1 << 20)
     assert (await node.http("PUT", "/v1/kv/a", large)).status == 201
     async with node.http.connect() as connection:
@@ -572,7 +572,7 @@ async def test_large_responses_are_built_as_the_client_reads(node: Node) -> None
 
 
 async def test_a_long_list_is_built_as_the_client_reads(node: Node) -> None:
-    """One that nobody reads costs no time, and counts with all that it is made from."""
+    """An unread list uses no CPU time, and all the data that it retains is accounted for."""
     keys = [f"{number}" for number in range(8)]
     for number, key in enumerate(keys):
         node.consensus.machine.apply(number + 1, 0, Put(key.encode(), b"v" * 1_000_000))
@@ -605,7 +605,7 @@ async def test_a_client_that_never_reads_is_disconnected() -> None:
 
 
 async def test_an_unread_response_holds_its_slot_until_disconnect() -> None:
-    """Also where the connection ends with it. Else it would stay in memory for ever, and count nowhere."""
+    """This holds even for the last response of a connection, which would otherwise leak unaccounted."""
     node = await start_node(replace(Limits(), write_stall_seconds_max=1))
     for number in range(8):
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"v" * 1_000_000))
@@ -621,7 +621,7 @@ async def test_an_unread_response_holds_its_slot_until_disconnect() -> None:
 
 
 async def test_idle_time_starts_at_the_last_response(node: Node) -> None:
-    """Not from its last request on: the next one after a slow write would be met by a reset."""
+    """If it started at the last request, the request after a slow write would get a reset."""
     node.consensus.hold()
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v"))
@@ -664,7 +664,7 @@ async def test_a_disconnect_cancels_pending_requests(node: Node) -> None:
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v") * 3)
         await until(lambda: node.api.requests_in_flight == 3)
-        linger = struct.pack("ii", 1, 0)  # a reset: an orderly end would still wait for the answers
+        linger = struct.pack("ii", 1, 0)  # a reset, since a clean close would wait for the responses
         connection.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
         connection.writer.transport.abort()
     await until(lambda: node.api.requests_in_flight == 0)
@@ -688,8 +688,8 @@ async def test_a_queued_write_is_forwarded_after_leadership_is_lost(node: Node) 
 async def test_bytes_after_a_malformed_body_are_not_parsed_as_a_request(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A proxy may take it for the rest of the body. The answer had begun already, and could not say that the
-    connection ends."""
+    """A proxy may treat them as the rest of the body. The response had already started, so it could not
+    announce the close."""
     broken = asyncio.Event()
 
     async def chunks() -> AsyncIterator[bytes]:
@@ -719,7 +719,7 @@ async def test_bytes_after_a_malformed_body_are_not_parsed_as_a_request(
 async def test_a_protocol_upgrade_waits_until_the_client_reads(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is not told that it has to wait, and would write on without a bound."""
+    """The new protocol does not know that writing is paused, and would buffer without bound."""
     follows: list[bool] = []
 
     async def nothing() -> AsyncIterator[bytes]:
@@ -746,8 +746,8 @@ async def test_a_protocol_upgrade_waits_until_the_client_reads(
 
 
 async def test_a_rejected_request_leaks_no_memory(node: Node) -> None:
-    """An error knows the functions that it went through, and so the call. The collector does not look at
-    calls: one that knew its error as well would stay for ever."""
+    """An error's traceback references the request. The collector does not track requests, so one that also
+    referenced its error would leak."""
 
     def bodies() -> int:
         gc.collect()
@@ -766,7 +766,7 @@ LARGE = 100_000
 
 
 def batch_of(value: bytes) -> bytes:
-    """With a line that is none."""
+    """Includes one invalid line."""
     return b'{"key": "a", "value": "%b"}\n%b' % (value, value)
 
 
@@ -784,8 +784,8 @@ def batch_of(value: bytes) -> bytes:
 async def test_a_large_body_is_freed_with_its_request(
     node: Node, sent: bytes, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Not when the collector happens to run: few requests with large bodies would fill a container's memory."""
-    caplog.set_level(logging.CRITICAL, "raftkv")  # it keeps what is logged, such as errors
+    """Waiting for the collector would let a few large bodies fill a container's memory."""
+    caplog.set_level(logging.CRITICAL, "raftkv")  # caplog retains logged errors
     with leaves_nothing_of(sent[-LARGE:]):
         assert (await node.http.raw(sent, half_close=True)).status >= 200
         await until(lambda: not node.api.connections_open and not node.api._tasks)
@@ -802,7 +802,7 @@ async def test_a_running_request_does_not_retain_the_input_buffer(node: Node) ->
 
 
 async def test_an_abandoned_batch_leaks_no_memory(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its other writes still end, but after that nothing would give their bytes back."""
+    """Its other writes still complete, but nothing would release their bytes afterwards."""
     proposed: list[tuple[Sequence[Command], Done]] = []
     monkeypatch.setattr(
         node.consensus, "propose_soon", lambda commands, done, timeout_s: proposed.append((commands, done))

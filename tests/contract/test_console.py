@@ -1,4 +1,4 @@
-"""The console as files: what a browser is told about them, and how much it has to fetch."""
+"""The console's static files: their headers and their size."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.contract.plain import Http
 
 FOLDER = Path(raftkv.__file__).parent / "console"
 FILES = sorted(path.name for path in FOLDER.iterdir())
-BYTES_MAX = 150_000  # of everything that the first view needs, as it is sent
+BYTES_MAX = 150_000  # transferred for the first view
 
 
 def place(name: str) -> str:
@@ -54,9 +54,9 @@ async def test_total_asset_size_is_small(http: Http) -> None:
 
 
 def test_the_page_preloads_every_module_of_its_first_view() -> None:
-    """Modules that are imported later, by a call, are not among them."""
+    """Dynamically imported modules are excluded."""
     needed = ["main.js"]
-    for name in needed:  # grows
+    for name in needed:  # grows during the loop
         found = re.findall(r"^import .*'\./([\w.]+)';$", (FOLDER / name).read_text(), re.MULTILINE)
         needed += [each for each in found if each not in needed]
     named = re.findall(r'(?:href|src)="/console/([\w.]+)"', (FOLDER / PAGE).read_text())
@@ -65,7 +65,7 @@ def test_the_page_preloads_every_module_of_its_first_view() -> None:
 
 
 def test_scripts_never_insert_text_as_markup() -> None:
-    """Keys and values come from anyone, so no file may use a way that parses them."""
+    """Keys and values are untrusted, so no file may use an API that parses them."""
     ways = re.compile(
         r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|DOMParser|createContextualFragment|eval\("
         r"|setHTML|new Function|srcdoc"

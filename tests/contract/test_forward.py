@@ -1,6 +1,6 @@
-"""What a follower says of a write that it passed on, whatever becomes of the leader's answers.
+"""What a follower reports for a forwarded write, whatever happens to the leader's responses.
 
-The leader is a script, so that answers get lost on demand. The follower is a node.
+The follower is a real node. The leader is scripted, so that responses can be lost on demand.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ from tests.waiting import until
 LOST = Drop()
 REPLAYED = written(7, **{"Raftkv-Replayed": "true"})
 BY_A_WORKER = pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
-# Small writes of one key go the short way, everything else the long one.
+# Small single-key writes take the fast path, and all others the slow path.
 WRITES = {
     "plain": ("PUT", "/v1/kv/a", b"v"),
     "other": ("POST", "/v1/kv/a?op=append", b"v"),
@@ -63,7 +63,7 @@ def keys(leader: FakeNode) -> list[str | None]:
 
 
 async def warm_up(follower: Node, leader: FakeNode) -> None:
-    """From then on a plain write makes its first attempt on the connection that is open."""
+    """Opens the connection on which a fast-path write makes its first attempt."""
     follower.consensus.follow("n1", leader.url)
     assert (await follower.http("PUT", "/v1/kv/a", b"v")).status == 201
     leader.requests.clear()
@@ -74,7 +74,7 @@ async def warm_up(follower: Node, leader: FakeNode) -> None:
 async def test_a_rejection_after_a_lost_response_is_inconclusive(
     follower: Node, write: tuple[str, str, bytes], refusal: Reply
 ) -> None:
-    """The first attempt may have been applied. So the follower asks again under the same key."""
+    """The first attempt may have been applied, so the follower retries with the same key."""
     async with FakeNode(written(), LOST, refusal, REPLAYED) as leader:
         await warm_up(follower, leader)
         reply = await follower.http(*write)
@@ -103,7 +103,7 @@ async def test_a_state_machine_response_resolves_an_unknown_outcome(follower: No
 
 
 async def test_a_definite_rejection_is_relayed_immediately(follower: Node) -> None:
-    """A client decides for itself whether it waits for a node that is full."""
+    """The client decides whether to wait for an overloaded node."""
     for code in ("overloaded", "unauthenticated", "quota_exceeded"):
         async with FakeNode(written(), REFUSALS[code], written()) as leader:
             await warm_up(follower, leader)
@@ -124,7 +124,7 @@ async def test_the_clients_idempotency_key_is_preserved(follower: Node) -> None:
 async def test_a_node_that_becomes_leader_retries_locally_with_the_same_key(
     follower: Node, refused: bool
 ) -> None:
-    """Its own refusals say as little of the lost attempt as another node's."""
+    """A local rejection says as little about the lost attempt as a remote one."""
 
     def lost_for_good(asked: Request) -> Drop:
         follower.consensus.follow("n2", "http://127.0.0.1:1")
@@ -159,7 +159,7 @@ async def test_a_paused_leader_is_abandoned_for_a_new_one(follower: Node) -> Non
 async def test_a_new_leader_is_reached_while_the_names_of_lost_ones_resolve_slowly(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """More of them than a loop has threads for lookups."""
+    """There are more slow lookups than the loop has resolver threads."""
     there, system = threading.Event(), socket.getaddrinfo
 
     def lookup(host: str, *arguments: Any, **more: Any) -> Any:
@@ -202,7 +202,7 @@ async def test_a_request_without_idempotency_support_is_never_retried(
 
 
 async def test_a_request_forwarded_before_a_pause_is_not_retried(follower: Node) -> None:
-    """Its client has turned to another node long ago: see presence.py."""
+    """Its client has long since failed over to another node. See presence.py."""
     async with FakeNode(written(), Silence()) as paused, FakeNode(written()) as leader:
         await warm_up(follower, paused)
         async with follower.http.connect() as connection:
@@ -214,7 +214,7 @@ async def test_a_request_forwarded_before_a_pause_is_not_retried(follower: Node)
             assert await connection.closed()
         await until(
             lambda: not follower.api.pipeline.forwarder._connections._shared
-        )  # the paused leader is left
+        )  # it abandons the paused leader
         await until(lambda: not follower.api._tasks)
         assert leader.requests == []
 
@@ -244,7 +244,7 @@ async def test_forwarded_requests_share_few_connections(
 
 
 async def test_lock_waiters_do_not_block_other_requests(follower: Node) -> None:
-    """Such as the one that keeps the lock for its holder."""
+    """The blocked request could be the holder's keepalive."""
     follower.api.pipeline.forwarder._connections._slots.most = 1
     follower.consensus.keep_history()
 
@@ -264,7 +264,7 @@ async def test_lock_waiters_do_not_block_other_requests(follower: Node) -> None:
 
 @pytest.mark.parametrize("known", [True, False], ids=["at once", "after a connection was opened"])
 async def test_a_request_with_large_headers_gets_its_own_connection(follower: Node, known: bool) -> None:
-    """The leader may find it too long, and would close the connection with the writes of others on it."""
+    """The leader may reject the headers and close the connection, which would fail other clients' writes."""
     async with FakeNode(written()) as leader:
         if known:
             await warm_up(follower, leader)
@@ -280,7 +280,7 @@ async def test_concurrent_forwarded_batches_are_bounded(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     follower.api.pipeline.forwarder._connections._stream_slots.most = 1
-    monkeypatch.setattr(connections, "EVICTION_GRACE_S", math.inf)  # or an idle batch gives way to the next
+    monkeypatch.setattr(connections, "EVICTION_GRACE_S", math.inf)  # or an idle batch is evicted for the next
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     line = b'{"key": "a", "value": "1"}\n'
@@ -297,7 +297,7 @@ async def test_concurrent_forwarded_batches_are_bounded(
 
 
 async def test_a_non_idempotent_request_leaks_no_connection(follower: Node) -> None:
-    """Leases are kept all the time, so these would soon take all files."""
+    """Keepalives are frequent, so they would soon use up all file descriptors."""
     async with FakeNode(Reply(200, b'{"ttl_ms": 1}')) as leader:
         follower.consensus.follow("n1", leader.url)
         for _ in range(3):
@@ -315,7 +315,7 @@ async def test_a_forwarded_read_may_be_retried(follower: Node) -> None:
 async def test_a_batch_ends_when_its_client_disconnects(
     follower: Node, monkeypatch: pytest.MonkeyPatch, answers: bool
 ) -> None:
-    """Before or after the leader began to answer. It would take the place of another one for ever."""
+    """Otherwise it would hold its slot forever. The leader's response may or may not have started."""
     monkeypatch.setattr(pool, "STREAMS_MAX", 1)
     line = b'{"key": "a", "value": "1"}\n'
     asked, gone = asyncio.Event(), asyncio.Event()
@@ -364,7 +364,7 @@ async def test_a_failed_batch_reports_whether_lines_were_forwarded(follower: Nod
 async def test_a_batch_ends_when_the_only_leader_is_unresponsive(
     follower: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It is paused, say, and another node is down."""
+    """For example, the leader is paused and another node is down."""
     monkeypatch.setattr(pool, "SILENCE_S", 0.0)
     async with FakeNode(Silence()) as leader:
         follower.consensus.follow("n1", leader.url)
@@ -402,7 +402,7 @@ async def test_a_batch_gets_a_response_when_the_leader_is_lost_midway(follower: 
 async def test_a_batch_without_100_continue_from_the_leader_is_not_applied(
     follower: Node, monkeypatch: pytest.MonkeyPatch, ends: bool
 ) -> None:
-    """A leader that shuts down may close a connection whose request is on its way."""
+    """A leader that shuts down may close a connection with a request in flight."""
     monkeypatch.setattr(pool, "SILENCE_S", 0.0)
     read = bytearray()
 
@@ -432,7 +432,7 @@ async def test_head_requests_are_forwarded_too(follower: Node) -> None:
 
 
 async def test_a_write_response_is_not_older_than_the_write(follower: Node) -> None:
-    """Clients read their writes elsewhere with min_revision, and this node may not have applied this one."""
+    """Clients use min_revision to read their writes elsewhere, and this node may lag behind the write."""
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     ask = {
@@ -449,7 +449,7 @@ async def test_a_write_response_is_not_older_than_the_write(follower: Node) -> N
 
 
 async def test_writes_of_one_connection_keep_their_order(follower: Node) -> None:
-    """Also where the first has to be repeated: the second waits for it."""
+    """If the first write is retried, the second waits for it."""
     async with FakeNode(written(), LOST, written(2), written(3)) as leader:
         await warm_up(follower, leader)
         async with follower.http.connect() as connection:
@@ -459,7 +459,7 @@ async def test_writes_of_one_connection_keep_their_order(follower: Node) -> None
 
 
 async def test_a_write_that_times_out_in_the_queue_is_not_forwarded(follower: Node) -> None:
-    """Else the last of 64 would wait 64 times as long as it may."""
+    """Otherwise the last of 64 writes would wait for 64 times its timeout."""
 
     def slowly(_: Request) -> Reply:
         (served,) = follower.api.connections
@@ -493,7 +493,7 @@ async def test_writes_of_one_connection_keep_their_order_when_this_node_becomes_
 
 
 async def test_a_malformed_leader_response_counts_as_no_response(follower: Node) -> None:
-    """Without its length nobody could tell where it ends, and the next begins."""
+    """Without a length, the end of the response cannot be found."""
     async with FakeNode(Raw(b"HTTP/1.1 200 OK\r\n\r\nall is well")) as leader:
         follower.consensus.follow("n1", leader.url)
         reply = await follower.http("PUT", "/v1/kv/a?timeout=200ms", b"v")

@@ -1,7 +1,7 @@
-"""What only matters where another process speaks HTTP for a node (`--workers`): what the two know of each
-other, and what becomes of requests when one of them is gone.
+"""Behaviour specific to worker processes (`--workers`): the state that a worker shares with its node, and
+what happens to requests when either dies.
 
-`conftest.py` runs the contract itself in the same way.
+`conftest.py` also runs the general contract with a worker.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ WATCHERS = 50
 
 @pytest.fixture
 def written(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
-    """What the node has written to its fronts, by write. Name this fixture before `node`."""
+    """Records each write from the node to its workers. List this fixture before `node`."""
     writes: list[bytes] = []
 
     class Noted:
@@ -78,7 +78,7 @@ async def test_a_connection_may_mix_all_kinds_of_requests(node: Node) -> None:
     headers = [*admit(make(("admin", b"")), node).headers.items()]
     transaction = b'{"success": [{"get": {"key": "a"}}]}'
     async with node.http.connect() as connection:
-        for number in range(3):  # the node takes those that it must, and gives the connection back
+        for number in range(3):  # the node serves what it must, and hands the connection back
             connection.send(request("PUT", "/v1/kv/a", headers, b"%d" % number))
             connection.send(request("GET", "/v1/kv/a", headers))
             connection.send(request("POST", "/v1/txn", headers, transaction))
@@ -92,7 +92,7 @@ async def test_a_connection_may_mix_all_kinds_of_requests(node: Node) -> None:
 
 
 async def test_worker_responses_include_node_state() -> None:
-    """How long a lease will last, and why there is no leader."""
+    """Examples are a lease's remaining time and the reason why there is no leader."""
     node = await start_node(Limits(), fronted=True)
     node.consensus.keep_history()
     assert (await node.http("PUT", "/v1/kv/a?ttl=60", b"v")).status == 201
@@ -125,7 +125,7 @@ async def test_a_queued_read_is_as_fresh_as_its_headers_claim(node: Node) -> Non
         (slow,) = [each for each in node.fronted.front.connections if isinstance(each, WorkerConnection)]
         reader.send(request("GET", "/v1/kv/a", headers) * PIPELINED)
         async with asyncio.timeout(DEADLINE_S):
-            while not slow.unanswered:  # noqa: ASYNC110  # `until` looks too seldom: they are answered in 1 ms
+            while not slow.unanswered:  # noqa: ASYNC110  # `until` is too slow for responses that take 1 ms
                 await asyncio.sleep(0)
         slow.pause_writing()  # as if its client read nothing
         for _ in range(3):
@@ -136,7 +136,7 @@ async def test_a_queued_read_is_as_fresh_as_its_headers_claim(node: Node) -> Non
 
 
 async def test_values_of_any_size_can_be_read_in_a_row(node: Node) -> None:
-    """Long ones don't wait in the front."""
+    """Large values are not buffered in the worker."""
     headers = [*admit(make(("admin", b"")), node).headers.items()]
     async with node.http.connect() as connection:
         for size in (0, 3_000, 40_000):
@@ -147,13 +147,13 @@ async def test_values_of_any_size_can_be_read_in_a_row(node: Node) -> None:
 
 
 class SlowFront(asyncio.Transport):
-    """The link's other end. It takes a megabyte, and then nothing until `link.resume`."""
+    """The worker's end of the link. It reads a megabyte, and then stalls until `link.resume`."""
 
     link: Link
 
     def __init__(self) -> None:
         super().__init__()
-        self.found: list[int] = []  # the numbers of the reads that were answered
+        self.found: list[int] = []  # the numbers of the completed reads
         self._frames = Frames()
 
     def write(self, data: Any) -> None:
@@ -169,7 +169,7 @@ class SlowFront(asyncio.Transport):
 
 
 async def test_large_values_for_one_client_do_not_block_others() -> None:
-    """All answers for a front go over one connection."""
+    """All responses for a worker share one connection."""
     node = await start_node(Limits())
     for key, size in (("long", 1 << 20), ("short", 1)):
         assert (await node.http("PUT", f"/v1/kv/{key}", bytes(size))).status == 201
@@ -199,7 +199,7 @@ async def test_a_revoked_token_is_rejected_before_the_worker_learns_of_it(node: 
     token = admit(make(("write", b"")), node)
     headers = [*token.headers.items()]
     async with node.http.connect() as connection:
-        for _ in range(2):  # by the second one, the front knows whose token it is
+        for _ in range(2):  # by the second request, the worker knows the token
             connection.send(request("PUT", "/v1/kv/a", headers, b"v"))
             assert (await connection.reply()).status in (200, 201)
         revoke(token, node)
@@ -212,8 +212,8 @@ async def test_a_revoked_token_is_rejected_before_the_worker_learns_of_it(node: 
 
 
 async def test_the_node_knows_the_clients_of_its_workers() -> None:
-    """Without tokens too. Otherwise, a client that is alone would rest after each long request, as if its own
-    short ones were another's."""
+    """This holds without tokens too. Otherwise a lone client would be throttled after each long request, as
+    if its short ones came from another client."""
     for fronted in (False, True):
         node = await start_node(Limits(), fronted=fronted)
         for method in ("PUT", "GET"):
@@ -229,7 +229,7 @@ async def test_a_rate_limit_applies_across_workers(node: Node) -> None:
 
 
 def change(node: Node, value: bytes = b"") -> int:
-    """Without a request. Returns the revision."""
+    """Writes without an HTTP request, and returns the revision."""
     machine = node.consensus.machine
     machine.apply(machine.applied_index + 1, 0, Put(b"a", value))
     node.service.watches.applied()
@@ -258,7 +258,7 @@ async def test_a_change_costs_one_message_for_any_number_of_watchers(
 
 
 async def test_large_changes_are_sent_to_a_worker_one_at_a_time(written: list[bytes], node: Node) -> None:
-    """Short answers to others come in between."""
+    """Short responses to other clients are interleaved."""
     headers = LINES | admit(make(("read", b"")), node).headers
     async with (
         watching(node.http, "key=a", headers) as one,
@@ -326,7 +326,7 @@ async def test_a_watch_ends_if_its_role_is_narrowed_before_the_first_change(node
 
 @pytest.mark.parametrize("lost", ["the link", "the front"])
 async def test_an_in_flight_write_gets_no_response_if_the_peer_process_dies(node: Node, lost: str) -> None:
-    """So its client knows that it may have happened."""
+    """The client then knows that the write may have been applied."""
     headers = [*admit(make(("admin", b"")), node).headers.items()]
     assert node.fronted is not None
     async with node.http.connect() as connection:
@@ -362,7 +362,7 @@ async def test_shutdown_waits_for_worker_requests(node: Node) -> None:
 
 
 def test_a_worker_leaves_file_descriptors_for_handed_over_connections() -> None:
-    """Otherwise, 500 clients with HTTP/2 keep all others out where a process may have 1,024 files."""
+    """Otherwise 500 HTTP/2 clients would lock out all others under a limit of 1,024 files."""
     assert 2 * share_of(Limits(), 1, open_files=1024).connections_max < 1024
 
 
@@ -410,7 +410,7 @@ async def test_a_dead_worker_does_not_block_metrics(node: Node) -> None:
 
 @pytest.mark.parametrize("answers", [True, False])
 async def test_a_hung_worker_is_replaced(answers: bool, node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Otherwise the kernel would go on giving it clients."""
+    """Otherwise the kernel would keep assigning connections to it."""
     monkeypatch.setattr(processes, "LIVENESS_CHECK_S", 0)
     process = await asyncio.create_subprocess_exec("sleep", "60")
     fronts = Workers(1, lambda address, sockets: b"")
@@ -435,7 +435,7 @@ async def test_a_hung_worker_is_replaced(answers: bool, node: Node, monkeypatch:
 
 
 async def test_a_node_whose_workers_cannot_start_is_not_ready() -> None:
-    """Its port for operations would go on saying that it is, and clients would be sent to it."""
+    """Otherwise the ops port would keep reporting readiness, and clients would be routed to the node."""
     node = await start_node(Limits())
     assert (await node.http("GET", "/readyz")).status == 200
     fronts = Workers(1, lambda address, sockets: b"")  # without settings, a worker ends at once
@@ -449,7 +449,7 @@ async def test_a_node_whose_workers_cannot_start_is_not_ready() -> None:
 async def test_workers_do_not_start_after_an_in_place_upgrade(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """It would reset the connections of its clients, for ever. The kernel gives them to the others."""
+    """Such a worker would reset its connections forever. The kernel assigns them to the other workers."""
     node = await start_node(Limits())
     monkeypatch.setattr(processes, "_installed", lambda: "9.9")
     fronts = Workers(1, lambda address, sockets: b"")

@@ -1,4 +1,4 @@
-"""The conformance tests of h2spec, all of them. They need Go, which fetches them as any module."""
+"""The full h2spec conformance suite. It needs Go, which fetches h2spec as a module."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ H2SPEC = "github.com/summerwind/h2spec/cmd/h2spec@latest"
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("go") is None, reason="needs go")
 async def test_h2spec_passes(tmp_path: Path) -> None:
-    """Over TLS: without it, the port answers what is not HTTP/2 as HTTP/1.1."""
+    """Runs over TLS, because the plaintext port treats anything other than HTTP/2 as HTTP/1.1."""
     install = await asyncio.create_subprocess_exec(
         "go", "install", H2SPEC, env={**os.environ, "GOBIN": str(tmp_path)}, stdout=PIPE, stderr=STDOUT
     )

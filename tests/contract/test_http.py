@@ -41,7 +41,7 @@ async def test_a_value_round_trips_with_its_content_type(http: Http, name: str) 
 
 
 async def test_reads_are_not_cacheable_by_proxies(http: Http, name: str) -> None:
-    """Without this header it may, also with a list or with a 404 (RFC 9111 §4.2.2)."""
+    """Without this header a proxy may cache even a list or a 404 (RFC 9111 §4.2.2)."""
     await http("PUT", path(name), b"1")
     for target in (path(name), path(name) + "?format=json", path(name) + "/none", f"/v1/kv?prefix={name}"):
         assert (await http("GET", target)).headers["cache-control"] == "no-cache"
@@ -354,7 +354,7 @@ async def test_ndjson_has_one_item_per_line(http: Http, name: str, many: list[st
 
 
 async def test_a_long_list_has_the_form_of_a_short_one(http: Http, name: str, many: list[str]) -> None:
-    """It is made while it is sent."""
+    """A long list is streamed."""
     values = {f"{name}/{number:02}": f"{number}" * 20_000 for number in range(40)}
     for key, value in values.items():
         await http("PUT", path(key), value.encode())
@@ -509,7 +509,7 @@ async def test_batch_results_are_in_line_order(http: Http, name: str) -> None:
 
 
 async def test_a_batch_returns_a_result_before_the_next_line_is_sent(http: Http, name: str) -> None:
-    """It streams: a client may wait for each answer."""
+    """A client may therefore wait for each result."""
     async with http.connect() as connection:
         headers = [*http.headers, ("Transfer-Encoding", "chunked")]
         connection.send(request("POST", "/v1/batch", headers))
@@ -551,7 +551,7 @@ async def test_a_batch_level_key_makes_the_batch_idempotent(http: Http, name: st
 
 
 async def test_each_line_of_a_long_batch_has_a_key_of_its_own(http: Http, name: str) -> None:
-    """They are numbered through all parts that the batch is cut into."""
+    """Line numbers continue across the parts into which the batch is split."""
     lines: list[object] = [{"op": "incr", "key": name}] * (2 * PART_LINES_MAX + 10)
     lines[PART_LINES_MAX - 5] = {"op": "get", "key": name}
     first = await batch(http, *lines, headers={"Idempotency-Key": name})
@@ -562,7 +562,7 @@ async def test_each_line_of_a_long_batch_has_a_key_of_its_own(http: Http, name: 
 
 
 async def test_a_line_whose_key_is_in_flight_is_reported(http: Http, name: str) -> None:
-    """What may not go on together does not, and keeps its place."""
+    """Lines that cannot run concurrently are serialized and keep their order."""
     line = {"op": "incr", "key": name, "idempotency_key": name + "/1"}
     other = {"op": "incr", "key": name, "by": 2, "idempotency_key": name + "/1"}
     answers = await batch(http, {"op": "incr", "key": name}, line, line, other, {"op": "incr", "key": name})
@@ -629,7 +629,7 @@ async def test_a_repeated_request_gets_the_original_response(http: Http, name: s
 
 
 async def test_an_error_reports_whether_it_came_from_the_state_machine(http: Http, name: str) -> None:
-    """Then it holds for every attempt under the key. Any other says nothing about an attempt before it."""
+    """Such an error holds for every attempt with the key. Others say nothing about earlier attempts."""
     target = f"/v1/kv/{name}"
     await http("PUT", target, b"x" * (1 << 20))
     settled = [
@@ -873,7 +873,7 @@ async def test_100_continue_is_sent_before_the_body(http: Http, name: str) -> No
 
 
 async def test_a_batch_gets_100_continue_before_its_response(http: Http, name: str) -> None:
-    """A 100 within the answer would break it. curl waits for one before it sends a large file."""
+    """A 100 inside the response would corrupt it, and curl waits for one before sending a large file."""
     line = json.dumps({"key": name, "value": "v"}).encode()
     headers = [*http.headers, ("Expect", "100-continue"), ("Content-Length", str(len(line)))]
     async with http.connect() as connection:
@@ -895,7 +895,7 @@ async def test_expect_100_continue_with_an_oversized_body_is_rejected_immediatel
 
 
 async def test_an_unsupported_upgrade_is_ignored(http: Http, name: str) -> None:
-    """Java's client asks for h2c with its first request, whatever that is."""
+    """Java's client requests h2c with its first request of any kind."""
     headers = [
         *http.headers,
         ("Connection", "Upgrade, HTTP2-Settings"),

@@ -1,4 +1,4 @@
-"""HTTP/2 carries the same API: the tests of HTTP/1.1 again, and what only streams can do."""
+"""The HTTP/1.1 tests repeated over HTTP/2, and the behaviour that is specific to streams."""
 
 from __future__ import annotations
 
@@ -57,7 +57,7 @@ VOLATILE = re.compile(rb'("request_id":")[^"]*')
 
 
 def comparable(status: int, headers: Mapping[str, str], body: bytes) -> tuple[int, dict[str, str], bytes]:
-    """An answer but for what no two answers share, and what only HTTP/1.1 says."""
+    """Returns a response without the parts that always differ or are specific to HTTP/1.1."""
     own = {"date", "request-id", "connection", "transfer-encoding", ":status"}
     if headers.get("content-type") == PROBLEM:
         own.add("content-length")  # the request's id is in the body
@@ -77,7 +77,7 @@ async def test_both_versions_return_the_same_response(both: tuple[Node, Node]) -
         async with Client("127.0.0.1", other.api.port) as client:
             try:
                 answer = await client.ask(*request)
-            except ConnectionResetError:  # what HTTP/2 itself forbids has no answer
+            except ConnectionResetError:  # HTTP/2 protocol errors get no response
                 if expected.status not in (400, 413):
                     different[case.what] = expected, None
                 continue
@@ -111,7 +111,7 @@ async def test_a_watch_delivers_changes_alongside_other_streams(node: Node, clie
 async def test_an_unread_watch_does_not_block_other_streams(node: Node, client: Client) -> None:
     watch = client.open(request_headers("GET", "/v1/watch", ("accept", "application/x-ndjson")), ends=True)
     await client.event(ResponseReceived, watch)
-    client.reads_bodies = False  # so the window of the watch stays as it is, and that of the connection grows
+    client.reads_bodies = False  # the watch's window stays fixed, while the connection's grows
     client.h2.increment_flow_control_window(1 << 20)
     client.flush()
     written = [(await node.http("PUT", "/v1/kv/a", b"v" * 30_000)).json["revision"] for _ in range(5)]
@@ -127,8 +127,8 @@ async def test_an_unread_watch_does_not_block_other_streams(node: Node, client: 
 
 
 async def test_a_larger_window_is_acknowledged_before_it_is_used(client: Client) -> None:
-    """Until then the client expects no more than the old one allows: h2 ends the connection."""
-    await client.event(SettingsAcknowledged)  # those of the connection's beginning
+    """Until then the client enforces the old window, and h2 would close the connection."""
+    await client.event(SettingsAcknowledged)  # the initial settings
     client.h2.update_settings({SettingCodes.INITIAL_WINDOW_SIZE: 0})
     client.flush()
     await client.event(SettingsAcknowledged)
@@ -197,13 +197,13 @@ async def test_a_flood_ends_the_connection(node: Node, client: Client, flood: Ca
 
     node.api.grpc = Grpc(serve=never)
     client.writer.write(b"".join(map(flood, range(20_000))))
-    assert await client.closed() in (CALM, None)  # None: a reset was faster than the reason
+    assert await client.closed() in (CALM, None)  # None if a reset overtook the GOAWAY
     await until(lambda: not node.api._tasks and not node.api.connections_open)
     assert begun <= 1000
 
 
 async def read_frames(client: Client, kind: int, flags: int, count: int) -> None:
-    """Reads past the package h2, which knows nothing of the frames that a test wrote by hand."""
+    """Reads frames without h2, which does not know about the frames that a test wrote by hand."""
     while count:
         head = await asyncio.wait_for(client.reader.readexactly(frames.HEAD_BYTES), DEADLINE_S)
         payload = await client.reader.readexactly(int.from_bytes(head[:3], "big"))
@@ -280,7 +280,7 @@ LATE = 1000.0  # seconds; more than every limit
 
 
 async def served_by(node: Node) -> Http2Connection:
-    """The node's side of the only connection."""
+    """Returns the server side of the only connection."""
     await until(lambda: any(isinstance(each, Http2Connection) for each in node.api.connections))
     (served,) = node.api.connections
     assert isinstance(served, Http2Connection)
@@ -331,7 +331,7 @@ async def test_a_response_blocked_by_flow_control_is_reset(node: Node, client: C
 
 
 async def test_an_early_response_is_delivered_in_full(client: Client) -> None:
-    """The rest of the body is read for a while: a reset could destroy the answer."""
+    """The rest of the body is drained for a while, because a reset could destroy the response."""
     stream = client.open(request_headers("PUT", "/nothing"))
     assert (await client.answer(stream)).status == 404
     await client.send(stream, b"v" * 2_000_000, ends=True)
@@ -345,7 +345,7 @@ async def test_an_idle_connection_gets_goaway_and_is_closed(node: Node, client: 
     served = await served_by(node)
     served.check_timeouts(monotonic() + LATE)
     client.open(request_headers("PUT", "/v1/kv/a"))  # before the client knows
-    assert (await client.event(ConnectionTerminated)).last_stream_id == 0  # so it may ask another node
+    assert (await client.event(ConnectionTerminated)).last_stream_id == 0  # so it may retry elsewhere
     await until(lambda: served._newest == 1)
     served.check_timeouts(monotonic())
     assert await client.closed() is None

@@ -1,4 +1,4 @@
-"""An HTTP/2 connection without a socket, and a client that sends anything: bytes, or frames in any order."""
+"""Fuzzes a socketless HTTP/2 connection with arbitrary bytes, and with frames in any order."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.fuzz.http import Wire
 
 
 class World:
-    """A node, and one connection to it after the other."""
+    """A node, and a series of connections to it."""
 
     def __init__(self) -> None:
         self.complaints: list[object] = []
@@ -56,7 +56,7 @@ class World:
             await asyncio.sleep(0)
 
     async def end(self) -> None:
-        """Whatever has happened, nothing may be left of the connection."""
+        """Closes the connection and checks that nothing of it remains."""
         for stream in self.waiting:
             stream.respond(b"late")
         self.waiting.clear()
@@ -68,7 +68,7 @@ class World:
         assert self.complaints == []
 
     def told(self) -> list[tuple[int, int, int, bytes]]:
-        """The frames that the node has sent: type, flags, stream, payload."""
+        """Returns the frames that the node has sent, as (type, flags, stream, payload)."""
         return list(split(bytes(self.wire.written)))
 
 
@@ -169,15 +169,15 @@ def test_a_connection_continues_or_closes_on_any_frames(
 
 
 class Client:
-    """Keeps to the rules, and knows which answers it waits for."""
+    """A conforming client that tracks its pending responses."""
 
     def __init__(self, served: Http2Connection, size: int) -> None:
-        """`size`: of the pieces in which its bytes arrive."""
+        """Its bytes arrive in pieces of `size`."""
         self.served = served
         self.size = size
         self.newest = -1
         self.sending: list[int] = []  # streams whose bodies have not ended
-        self.waiting: list[int] = []  # those without a whole answer
+        self.waiting: list[int] = []  # streams without a complete response
         self._encoder = Encoder()
         self.send(PREFACE + frames.settings({}))
 
@@ -264,7 +264,7 @@ def test_a_conforming_client_gets_every_response(world: World, steps: list[Any],
 
 
 def ended(told: list[tuple[int, int, int, bytes]]) -> set[int]:
-    """The streams whose answers are complete."""
+    """Returns the streams whose responses are complete."""
     return {
         stream
         for kind, flags, stream, _ in told

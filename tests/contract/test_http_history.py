@@ -1,4 +1,4 @@
-"""The past over HTTP: as it was at a revision, the latest changes, and letting go of them."""
+"""The history over HTTP: reads at a revision, recent changes, and compaction."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from tests.contract.plain import Http
 
 
 async def write_some(http: Http, name: str) -> list[int]:
-    """a=1, b=1, a=2, b deleted, c=1: the revision of each."""
+    """Writes a=1, b=1, a=2, deletes b, writes c=1, and returns the revision of each."""
     made = []
     for method, key, value in (
         ("PUT", "a", b"1"),

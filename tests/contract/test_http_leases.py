@@ -41,7 +41,7 @@ async def post(http: Http, target: str, body: object = None, **headers: str) -> 
 
 
 async def gone(http: Http, key: str) -> None:
-    """Waits for it by a long poll."""
+    """Waits for the deletion with a long poll."""
     async with asyncio.timeout(DEADLINE_S):
         while (at := await http("GET", f"/v1/kv/{key}")).status == 200:
             revision = int(at.headers["etag"].strip('"'))
@@ -92,7 +92,7 @@ async def test_keys_live_and_expire_with_their_lease(node: Node) -> None:
 
 
 async def test_durations_may_be_plain_numbers(node: Node) -> None:
-    """The rest of a time has up to 17 digits."""
+    """A computed remaining time has up to 17 digits."""
     http = node.http
     assert (await post(http, "/v1/leases", {"ttl": 1.1 + 2.2})).json["ttl_ms"] == 3300
     held = await post(http, "/v1/locks/jobs", {"ttl": 60 - 0.1 - 0.2, "wait": 0.0})
@@ -187,7 +187,7 @@ async def test_a_write_can_require_holding_a_lock(node: Node) -> None:
 
 
 async def test_a_batch_can_require_holding_a_lock(node: Node) -> None:
-    """All lines that name no lock of their own."""
+    """The lock applies to all lines that do not name their own."""
     token = (await post(node.http, "/v1/locks/jobs", {})).json["token"]
     other = (await post(node.http, "/v1/locks/other", {})).json["token"]
     own = {"key": "b", "value": "1", "lock": "other", "token": other}
@@ -209,7 +209,7 @@ async def test_a_retry_with_the_same_key_keeps_its_queue_position(node: Node) ->
 
 
 async def test_a_lock_on_an_existing_lease_lasts_as_long_as_the_lease(node: Node) -> None:
-    """It is kept in that time while its owner waits, and no answer promises more."""
+    """The lease is renewed while its owner waits, and no response promises a longer TTL."""
     http = node.http
     lease = (await post(http, "/v1/leases", {"ttl": "2s"})).json["id"]
     held = (await post(http, "/v1/locks/jobs", {"ttl": "60s"})).json["token"]
@@ -251,7 +251,7 @@ async def test_a_retried_lock_request_writes_nothing(node: Node) -> None:
 async def test_a_lock_is_rejected_if_its_prefix_has_too_many_keys(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The holder's key may be behind those that were looked at, and the next one would hold it as well."""
+    """The holder's key may lie beyond the scanned ones, so that two clients would hold the lock."""
     monkeypatch.setattr(coordination, "LOCK_KEYS_MAX", 3)
     monkeypatch.setattr(machine, "LOCK_KEYS_MAX", 3)
     token = (await post(node.http, "/v1/locks/jobs", {"lease": "f"})).json["token"]
@@ -263,7 +263,7 @@ async def test_a_lock_is_rejected_if_its_prefix_has_too_many_keys(
 
 
 async def test_writes_that_scan_many_keys_are_serialized(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A batch of 256 lines for the holder of a lock with 10,000 keys kept all nodes for seconds."""
+    """A batch of 256 lines guarded by a lock with 10,000 keys could block all nodes for seconds."""
     http = node.http
     monkeypatch.setattr(calls, "RANGE_KEYS_LONG", 2)
     monkeypatch.setattr(calls, "SECONDS_PER_KEY", 1)
@@ -277,7 +277,7 @@ async def test_writes_that_scan_many_keys_are_serialized(node: Node, monkeypatch
         ("PUT", "/v1/kv/c?lock=a&token=1", b"", []),
         ("PUT", "/v1/kv/c?lock=b&token=1", b"", [3]),
         ("POST", "/v1/batch?lock=b&token=1", b'{"key": "c", "value": ""}\n' * 2, [3, 3]),
-        ("POST", write, {"success": [{"get": {"prefix": "b"}}]}, []),  # only this node looks
+        ("POST", write, {"success": [{"get": {"prefix": "b"}}]}, []),  # only this node scans
         ("POST", write, {"success": [put, {"get": {"prefix": "b"}}]}, [3]),
         (
             "POST",
@@ -297,7 +297,7 @@ async def test_writes_that_scan_many_keys_are_serialized(node: Node, monkeypatch
 
 
 async def test_a_waiter_is_sent_to_another_node_when_this_one_shuts_down(node: Node) -> None:
-    """It keeps its place if it can come back for it."""
+    """It keeps its queue position if it can retry."""
     await post(node.http, "/v1/locks/jobs", {"ttl": "60s", "lease": "a"})
     bodies = ({"wait": "50s"}, {"wait": "50s", "lease": "b"})
     waiting = [asyncio.create_task(post(node.http, "/v1/locks/jobs", body)) for body in bodies]
@@ -310,7 +310,7 @@ async def test_a_waiter_is_sent_to_another_node_when_this_one_shuts_down(node: N
 async def test_a_waiter_rescans_claims_only_when_its_predecessor_leaves(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Or a thousand who wait would look at a million claims, again and again."""
+    """Otherwise a thousand waiters would repeatedly scan a million claims."""
     looks, kept = 0, 0
     often = asyncio.Event()
     look, keep = coordination.claim_records, node.consensus.keep_lease
@@ -334,7 +334,7 @@ async def test_a_waiter_rescans_claims_only_when_its_predecessor_leaves(
     waiting = asyncio.create_task(post(node.http, "/v1/locks/jobs", {"wait": "50s", "ttl": "60s"}))
     async with asyncio.timeout(DEADLINE_S):
         await often.wait()
-    assert looks == 2  # whether it can be a lock, and who is before it
+    assert looks == 2  # to validate the lock, and to find the predecessor
     waiting.cancel()
 
 
@@ -354,7 +354,7 @@ async def test_a_release_is_replayed_after_a_lost_response(node: Node) -> None:
 
 
 async def test_lease_ids_are_unpredictable(node: Node) -> None:
-    """Who knows one that has no keys yet can end it, or hang keys on it."""
+    """Anyone who knows the id of a lease without keys can revoke it or attach keys to it."""
     first, second = [int((await post(node.http, "/v1/leases", {"ttl": 60})).json["id"], 16) for _ in range(2)]
     assert abs(first - second) > 1 << 32
     again = [await post(node.http, "/v1/leases", {"ttl": 60}, **{"Idempotency-Key": "me"}) for _ in range(2)]
@@ -409,7 +409,7 @@ async def test_a_batch_with_leases_requires_support_from_all_members(node: Node)
 
 @pytest.mark.parametrize("limits", [Limits(timeout_seconds_max=600)])
 async def test_a_disconnected_waiter_leaves_the_queue(node: Node) -> None:
-    """Long before the time that it wanted to wait."""
+    """It leaves long before its wait would time out."""
     http = node.http
     token = (await post(http, "/v1/locks/jobs", {"ttl": "60s"})).json["token"]
     impatient = asyncio.create_task(post(http, "/v1/locks/jobs", {"wait": "600s", "ttl": "1s"}))
@@ -423,7 +423,7 @@ async def test_a_disconnected_waiter_leaves_the_queue(node: Node) -> None:
 
 
 async def test_a_client_that_disconnected_early_gets_no_lock(node: Node) -> None:
-    """The node may have been paused, and the client has long had the lock from another one."""
+    """The node may have been paused while the client acquired the lock from another node."""
     reader, writer = await asyncio.open_connection("127.0.0.1", node.api.port)
     writer.write(
         b"POST /v1/locks/jobs HTTP/1.1\r\nHost: n\r\nContent-Length: 15\r\n\r\n" + b'{"ttl": "300s"}'
@@ -456,7 +456,7 @@ async def test_leases_are_rejected_until_every_member_supports_them(node: Node) 
         await post(node.http, "/v1/txn", {"success": [{"delete": {"prefix": "a"}}]}),
     ):
         assert (reply.status, reply.json["code"]) == (503, "not_ready")
-    assert not node.consensus.proposed  # older members would stop at it
+    assert not node.consensus.proposed  # older members could not apply it
 
 
 # --- transactions ----------------------------------------------------------------------------------------
@@ -509,7 +509,7 @@ async def test_a_key_is_touched_in_each_way_that_it_is_written(node: Node) -> No
 
 
 async def test_a_requested_wait_does_not_count_as_a_slow_request(node: Node) -> None:
-    """Neither in the metrics nor in the log of slow requests, which use the same time."""
+    """This holds for the metrics and for the slow request log, which use the same duration."""
     http = node.http
     await post(http, "/v1/locks/jobs", {"ttl": "60s"})
     revision = (await http("PUT", "/v1/kv/a", b"1")).json["revision"]

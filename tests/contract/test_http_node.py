@@ -1,4 +1,4 @@
-"""What a cluster, a slow client or a full queue does to a node, as its clients see it."""
+"""How cluster events, slow clients and full queues affect a node's clients."""
 
 from __future__ import annotations
 
@@ -149,7 +149,7 @@ async def test_forward_generates_a_missing_idempotency_key(pair: tuple[Node, Nod
 
 
 async def test_a_forwarded_request_is_never_forwarded_again(pair: tuple[Node, Node]) -> None:
-    """Two nodes that each take the other for the leader: no loop, and an honest answer."""
+    """Two nodes that each consider the other the leader return an error instead of looping."""
     follower, leader = pair
     leader.consensus.follow("n2", f"http://127.0.0.1:{follower.api.port}")
     reply = await follower.http("PUT", "/v1/kv/a?timeout=200ms", b"v")
@@ -347,7 +347,7 @@ CHANGES: list[tuple[str, str, bytes]] = [
 
 
 async def change(node: Node) -> list[tuple[int, bytes]]:
-    """The answers to all of them, without what says that they were there before."""
+    """Returns the responses to all changes, without the replay markers."""
     replies = [
         await node.http(method, target, body, {"Idempotency-Key": f"k{number}"})
         for number, (method, target, body) in enumerate(CHANGES)
@@ -356,7 +356,7 @@ async def change(node: Node) -> list[tuple[int, bytes]]:
 
 
 async def test_applied_writes_are_replayed_when_the_outcome_table_is_full(node: Node) -> None:
-    """Whichever way it came: a refusal would have the client do it again, once the key is forgotten."""
+    """This holds on every path. After a rejection, the client would repeat the write once its key expired."""
     node.consensus.keep_history()
     first = await change(node)
     node.service.writes.keys.outcomes_max = 0
@@ -446,7 +446,7 @@ async def test_a_batch_buffers_a_bounded_number_of_lines(node: Node) -> None:
 
 
 async def test_lines_that_arrive_together_share_one_timeout(node: Node) -> None:
-    """Otherwise each line that waits for the earlier ones would have all of it again."""
+    """Otherwise each line that waits for earlier ones would get a full timeout of its own."""
     node.consensus.hold()
     lines = b'{"key": "a", "value": "v"}\n{"op": "get", "key": "a"}\n{"key": "b", "value": "v"}\n'
     reply = await node.http("POST", "/v1/batch?timeout=100ms", lines)
@@ -460,7 +460,7 @@ async def test_lines_that_arrive_together_share_one_timeout(node: Node) -> None:
 
 @pytest.mark.parametrize("limits", [replace(DEFAULT, exports_max=1)])
 async def test_exports_over_the_limit_are_rejected(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(connections, "EVICTION_GRACE_S", math.inf)  # or a slow export gives way to the next
+    monkeypatch.setattr(connections, "EVICTION_GRACE_S", math.inf)  # or a slow export is evicted for the next
     for number in range(6000):
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"x" * 5000))
     async with node.http.connect() as connection:
@@ -576,7 +576,7 @@ async def test_the_oldest_idle_connection_is_evicted_at_the_cap(node: Node) -> N
 
 
 async def test_probes_are_served_over_the_cap() -> None:
-    """Else whoever opens connections to the API could have the node restarted."""
+    """Otherwise anyone who can open connections to the API could get the node restarted."""
     node = await start_node(replace(DEFAULT, connections_max=1), ops=("127.0.0.1", 0))
     assert node.api.ops_port is not None
     ops = replace(node.http, port=node.api.ops_port)
@@ -688,7 +688,7 @@ async def test_the_ops_listener_has_probes_and_metrics_only() -> None:
 async def test_a_failed_stream_is_aborted_without_a_terminator(
     node: Node, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Without its last chunk and line, no client can take a part for the whole."""
+    """Without the last chunk and line, no client can mistake a partial response for a complete one."""
     for number in range(3000):
         node.consensus.machine.apply(number + 1, 0, Put(b"%d" % number, b"x"))
     pages = iter([node.consensus.machine.image_of_items().next_page()])
@@ -719,7 +719,7 @@ async def test_a_client_disconnect_is_not_an_error(
     async with node.http.connect() as connection:
         connection.send(data)
         await until(lambda: node.api.requests_in_flight == 1 or len(node.consensus.proposed) == 1)
-        if reset:  # rather than an orderly end
+        if reset:  # rather than a clean close
             linger = struct.pack("ii", 1, 0)
             connection.writer.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
         connection.writer.transport.abort()
@@ -754,7 +754,7 @@ async def test_one_snapshot_at_a_time(node: Node) -> None:
 
 
 async def test_a_batch_closed_between_results_ends_silently(node: Node) -> None:
-    """A client that is gone has the generator closed where it yields: that is no failure of its tasks."""
+    """A disconnect closes the generator at a yield, which is not a failure of its tasks."""
 
     async def one_line_and_no_end() -> AsyncIterator[bytes]:
         yield b'{"key": "a", "value": "1"}\n'

@@ -1,4 +1,4 @@
-"""What the API answers, asked again over TLS: the same tests, with tasks for all requests and without."""
+"""The API tests repeated over TLS, with and without the fast path."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.waiting import until
 
 @pytest.fixture(scope="module")
 def credentials(tmp_path_factory: pytest.TempPathFactory) -> tuple[Credentials, ssl.SSLContext]:
-    """Of the node, and for its clients."""
+    """Provides the credentials of the node and of its clients."""
     certificates = Certificates(tmp_path_factory.mktemp("tls"))
     return certificates.api(), client_context(certificates.ca)
 
@@ -58,7 +58,7 @@ async def http(node: Node) -> Http:
 
 
 async def test_a_half_close_ends_the_connection(node: Node, caplog: pytest.LogCaptureFixture) -> None:
-    """Over TLS asyncio knows no half-closed connections, and complains of who asks for one."""
+    """asyncio does not support half-closed TLS connections, and warns if one is requested."""
     async with node.http.connect() as connection:
         connection.send(request("PUT", "/v1/kv/a", [], b"v") + b"GET /v1/kv/a HT")
         sock = connection.writer.get_extra_info("socket")
@@ -81,7 +81,7 @@ async def test_plain_http_and_old_tls_are_refused_and_counted(
     async with Http("127.0.0.1", node.api.port).connect() as plain:
         plain.send(request("GET", "/v1/status"))
         assert await plain.closed()
-    with pytest.raises(OSError):  # noqa: PT011  # of what kind is OpenSSL's affair
+    with pytest.raises(OSError):  # noqa: PT011  # the type depends on OpenSSL
         await Http("127.0.0.1", node.api.port, tls=old_tls())("GET", "/v1/status")
     await until(lambda: api.refused == before + 2)
     assert "plain HTTP on a port that speaks TLS" in caplog.text
@@ -107,7 +107,7 @@ async def test_handshakes_and_connections_share_one_bound(node: Node) -> None:
         silent = [
             await stack.enter_async_context(Http("127.0.0.1", node.api.port).connect()) for _ in range(12)
         ]
-        assert await silent[0].closed()  # the oldest went
+        assert await silent[0].closed()  # the oldest was evicted
         assert await silent[1].closed()
         good = await stack.enter_async_context(node.http.connect())  # and the next oldest for this one
         good.send(request("GET", "/livez"))
@@ -122,14 +122,14 @@ async def test_handshakes_and_connections_share_one_bound(node: Node) -> None:
 async def test_an_unfinished_tls_shutdown_does_not_block_new_clients(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, begun: bytes
 ) -> None:
-    """Connections that give way have to be gone, not only told."""
+    """Evicted connections must be aborted, not just notified."""
     monkeypatch.setattr("raftkv.http.listeners.TLS_CONNECTIONS_SPARE", 2)
     certificates = Certificates(tmp_path)
     tls = client_context(certificates.ca)
     node = await start_node(Limits(connections_max=10), tls=tls, security=Security(certificates.api()))
 
     def hold() -> ssl.SSLSocket:
-        """It answers nothing by itself."""
+        """Opens a connection that never responds."""
         plain = socket.create_connection(("127.0.0.1", node.api.port), source_address=("127.0.0.2", 0))
         secured = tls.wrap_socket(plain, server_hostname="127.0.0.1")
         secured.sendall(begun)
@@ -182,7 +182,7 @@ async def test_status_reports_that_tls_is_off() -> None:
 
 
 async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_path: Path) -> None:
-    """Each request on a connection of its own, so each under the certificate of its moment."""
+    """Each request uses a new connection, and so the current certificate."""
     certificates = Certificates(tmp_path)
     api = certificates.api()
     cert, key = api.files.cert, api.files.key
@@ -202,7 +202,7 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
                 statuses.append((await connection.reply()).status)
 
     async def kept() -> None:
-        """One connection throughout, which no renewal ends."""
+        """Uses one connection throughout, which no renewal may close."""
         async with made.http.connect() as connection:
             while not ended:
                 connection.send(request("GET", "/v1/kv/0?consistency=stale"))
@@ -214,7 +214,7 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
         group.create_task(kept())
         for number in range(1, 11):
             pair = certificates.authority.node("api")
-            cert.write_bytes(pair.certificate)  # not in one go, as a person would
+            cert.write_bytes(pair.certificate)  # not atomically, like a manual update
             key.write_bytes(pair.key)
             await until(lambda number=number: api.reloads >= number and not api.problem)  # type: ignore[misc]
             before = len(statuses)
@@ -228,7 +228,7 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
 
 @pytest.mark.parametrize("ending", ["", "close"])
 async def test_a_slow_reader_gets_the_complete_response(node: Node, ending: str) -> None:
-    """Beneath TLS, where nobody sees it, waits what the client has not taken; it is not idle for that."""
+    """Unread data is buffered below the TLS layer, and such a connection is not idle."""
     headers = [("Connection", ending)] if ending else []
     for number in range(8):
         node.consensus.machine.apply(number + 1, 0, Put(b"large/%d" % number, os.urandom(1 << 20)))
@@ -253,7 +253,7 @@ async def test_a_slow_reader_gets_the_complete_response(node: Node, ending: str)
         left = int(length) - len(body)
         for _ in range(4):
             for connection in node.api.connections:
-                connection._active_at = -math.inf  # its time is over
+                connection._active_at = -math.inf  # its idle timeout has expired
             node.api.check_timeouts()
             left -= len(await asyncio.to_thread(take, 500_000))
         await asyncio.to_thread(take, left)

@@ -1,4 +1,4 @@
-"""A node without room for more, as its clients see it, on both paths."""
+"""What clients see of a node that is out of capacity, on both server paths."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from tests.contract.conftest import Node, start_node
 
 @pytest.fixture(params=[False, True], ids=["at once", "in tasks"])
 async def full(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
-    """100 bytes are there, and 100 are allowed."""
+    """A node that uses all of its quota of 100 bytes."""
     node = await start_node(Limits(), tasks_only=request.param)
     assert (await node.http("PUT", "/v1/kv/a", b"v" * 99)).status == 201
     node.service.capacity.quota_bytes = 100
@@ -89,7 +89,7 @@ async def test_each_batch_line_is_checked_separately(full: Node) -> None:
     ]
     body = "\n".join(map(json.dumps, lines)).encode()
     first = (await full.http("POST", "/v1/batch", body)).lines
-    # What is in flight counts, and what it deletes does not yet.
+    # In-flight writes count, but the space that they will free does not yet.
     assert [answer["status"] for answer in first] == [507, 200, 507, 507, 507]
     again = (await full.http("POST", "/v1/batch", body)).lines
     assert [answer["status"] for answer in again] == [201, 200, 201, 507, 201]

@@ -1,4 +1,4 @@
-"""Snapshots over HTTP: one of them, its end, its verdict, and who makes one where a store is shared."""
+"""Snapshots over HTTP: manifests, deletion, verification, and creation with a shared store."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Watching over HTTP: nothing missed, doubled or out of order, whatever the client does."""
+"""Watches over HTTP never miss, duplicate or reorder a change, whatever the client does."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ LINES = {"Accept": "application/x-ndjson"}
 
 @dataclass
 class Stream:
-    """A watch that has begun."""
+    """An open watch."""
 
     connection: Connection
     status: int
     headers: dict[str, str]
 
     async def data(self) -> bytes:
-        """The next chunk; empty at the end."""
+        """Returns the next chunk, which is empty at the end."""
         async with asyncio.timeout(DEADLINE_S):
             size = int(await self.connection.reader.readline(), 16)
             data = await self.connection.reader.readexactly(size + 2)
@@ -50,7 +50,7 @@ class Stream:
         return found
 
     async def revisions(self, count: int) -> list[int]:
-        """Of the next changes; progress may come in between."""
+        """Returns the revisions of the next changes, skipping progress messages."""
         found: list[int] = []
         while len(found) < count:
             found += [each["revision"] for each in await self.lines(1) if "changes" in each]
@@ -70,7 +70,7 @@ def followers(node: Node) -> list[watch.WatchStream]:
 
 
 async def progress(node: Node, stream: Stream) -> Any:
-    """What an idle client is told within `PROGRESS_S`."""
+    """Returns the progress that an idle client gets within `PROGRESS_S`."""
     told = asyncio.create_task(stream.lines(1))
     async with asyncio.timeout(20):
         while not told.done():
@@ -259,7 +259,7 @@ async def test_a_disconnected_watcher_is_removed(node: Node) -> None:
 
 
 async def test_progress_never_regresses_on_a_lagging_node(node: Node) -> None:
-    """Whoever resumed behind it would get changes twice."""
+    """A client that resumed from there would get changes twice."""
     node.consensus.keep_history()
     async with watching(node.http, "prefix=&after=9&consistency=stale") as stream:
         assert await progress(node, stream) == {"revision": 9}
@@ -343,14 +343,14 @@ async def test_a_poll_ends_on_shutdown(node: Node) -> None:
     await put(node.http, "a", "1")
     waiting = asyncio.create_task(node.http("GET", "/v1/kv/a?after=2&timeout=60s"))
     async with asyncio.timeout(DEADLINE_S):
-        while not node.service.watches.count:  # noqa: ASYNC110  # it tells nobody
+        while not node.service.watches.count:  # noqa: ASYNC110  # no event to wait for
             await asyncio.sleep(0.001)
     node.api.retire()
     assert (await waiting).status == 304
 
 
 async def test_a_follower_that_lags_waits_for_the_revision(node: Node) -> None:
-    """Resumed with `consistency=stale` at a node that has yet to hear of it."""
+    """The watch resumes with `consistency=stale` on a node that has not yet applied the revision."""
     node.consensus.keep_history()
     async with watching(node.http, "prefix=&after=3&consistency=stale") as stream:
         for n in range(4):

@@ -1,4 +1,4 @@
-"""Clients that show what an identity provider has signed: a real one over HTTPS, and all that is no proof."""
+"""Authentication with tokens from a real identity provider over HTTPS, and with invalid tokens."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ async def world(issuer: Issuer) -> AsyncIterator[World]:
 
 
 async def test_a_worker_resolves_an_identity_to_its_token(issuer: Issuer) -> None:
-    """Otherwise, each of its requests would take more of the node than without workers."""
+    """Otherwise each request would cost the node more than it does without workers."""
     issuers = Issuers({issuer.url: ""}, audience=AUDIENCE, ca_file=issuer.ca)
     node = await start_node(Limits(), fronted=True, security=TOKENS_ON, issuers=issuers)
     node.consensus.keep_history()
@@ -97,7 +97,7 @@ async def test_a_worker_resolves_an_identity_to_its_token(issuer: Issuer) -> Non
 async def test_an_identity_has_what_its_token_permits_until_that_is_revoked(world: World) -> None:
     shown = world.issuer.sign()
     refused = await world.ask(shown)
-    assert (refused.status, SUBJECT in refused.json["detail"]) == (401, True)  # nobody has let it in
+    assert (refused.status, SUBJECT in refused.json["detail"]) == (401, True)  # it is bound to no token
     made = await world.create()
     assert (made.status, "token" in made.json) == (201, False)
     assert made.json["identity"] == {"issuer": world.issuer.url, "subject": SUBJECT}
@@ -115,7 +115,7 @@ async def test_an_identity_has_what_its_token_permits_until_that_is_revoked(worl
 
 
 def forged(issuer: Issuer) -> dict[str, str]:
-    """By what is wrong with it."""
+    """Returns invalid tokens, keyed by their defect."""
     now, good = int(time.time()), issuer.sign()
     head, body, signature = good.split(".")
     stranger = rsa.generate_private_key(public_exponent=65537, key_size=2048)
@@ -247,7 +247,7 @@ async def test_new_keys_are_fetched_and_unknown_key_ids_do_not_flood_the_issuer(
 async def test_an_unavailable_issuer_blocks_no_request(
     issuer: Issuer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Neither while a made-up name is looked for, nor once the known keys are old."""
+    """This holds while an unknown key id is looked up, and after the cached keys become stale."""
     answers, now = threading.Event(), 1000.0
 
     def read(place: str) -> Any:
@@ -302,7 +302,7 @@ async def test_an_issuer_cannot_point_to_local_files(issuer: Issuer, tmp_path: P
 async def test_only_the_first_issuer_sees_the_nodes_token(
     issuer: Issuer, tmp_path: Path, first: bool
 ) -> None:
-    """It is a secret between that one and the node."""
+    """The token is a secret between that issuer and the node."""
     file = tmp_path / "token"
     file.write_text("secret")
     places = {issuer.url: ""} if first else {"https://example.com": "", issuer.url: ""}
@@ -317,7 +317,7 @@ async def test_only_the_first_issuer_sees_the_nodes_token(
 
 
 async def test_only_a_global_administrator_binds_identities_to_tokens(world: World) -> None:
-    """Whoever takes an identity first keeps others from it."""
+    """Whoever binds an identity first excludes everyone else."""
     part = admit(make(("admin", b"shop/")), world.node)
     assert (await world.create(by=part)).status == 403
     assert (await world.create(identity={"issuer": "", "subject": "x"})).status == 400
@@ -326,7 +326,7 @@ async def test_only_a_global_administrator_binds_identities_to_tokens(world: Wor
 
 @pytest.mark.parametrize("place", ["a file", "nowhere"])
 async def test_keys_in_a_file(issuer: Issuer, tmp_path: Path, place: str) -> None:
-    """Without them, the client may try again: it isn't to blame."""
+    """While the keys are missing the client may retry, because it is not at fault."""
     file = tmp_path / "keys.json"
     if place == "a file":
         file.write_text(json.dumps(issuer.document("/keys")))
@@ -341,7 +341,7 @@ async def test_keys_in_a_file(issuer: Issuer, tmp_path: Path, place: str) -> Non
 async def test_a_watch_continues_after_token_renewal(
     world: World, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As a pod's is: the file is replaced long before the old token expires."""
+    """As in a pod, the file is replaced long before the old token expires."""
     monkeypatch.setattr(environment, "TOKEN_READ_SECONDS", 0.0)
     await world.create(grants=[{"role": "read", "prefix": "shop/"}, {"role": "write", "prefix": "shop/"}])
     file = tmp_path / "token"

@@ -1,4 +1,4 @@
-"""Through etcd's API a key may be any bytes. Our own API and the client work with all of them alike."""
+"""etcd's API allows keys of any bytes, so our own API and client must handle them too."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ PIECES = (
 
 @pytest.fixture(params=seeds(3))
 def keys(request: pytest.FixtureRequest) -> list[str]:
-    """In the order of their bytes, which is that of the store. Some are UTF-8, some are not."""
+    """Returns keys in byte order, which is the store's order. Only some are valid UTF-8."""
     random = Random(request.param)
     made = {b"".join(random.choices(PIECES, k=random.randrange(1, 6))) for _ in range(40)}
     return [each.decode(errors="surrogateescape") for each in sorted({*made, b"text", b"\xff\xfe"})]

@@ -113,7 +113,7 @@ async def test_a_claim_is_removed_once_there_is_a_leader_again(node: Node) -> No
 
 
 async def test_a_late_removal_spares_the_claim_of_a_newer_request(node: Node) -> None:
-    """The client has asked again with the same lease, and so with the same key."""
+    """The client has retried with the same lease, and so with the same key."""
     await acquiring(node, 1)
     first = await waiting(node, 2)
     stale = AbandonLock(b"jobs/2", 2, node.service.machine.leases.waiter(2, b"jobs/2") or b"", False)

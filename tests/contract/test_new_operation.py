@@ -1,6 +1,6 @@
-"""A new operation is its own file and its line in the table: then every way to ask for one knows it.
+"""A new operation needs only its own file and a line in the table to be available on every path.
 
-The test makes a copy of raftkv that has `multiply.py` among its operations, and starts a node of that.
+The test adds `multiply.py` to a copy of raftkv, and starts a node from that copy.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ ROOT = HERE.parents[2]
 
 
 def add_multiply(package: Path) -> None:
-    """Makes `package` a raftkv that has it."""
+    """Copies raftkv to `package` and adds the operation."""
     shutil.copytree(ROOT / "raftkv", package, copy_function=os.symlink)
     operations = package / "kv" / "operations"
     (operations / "multiply.py").symlink_to(HERE.with_name("multiply.py"))
@@ -64,7 +64,7 @@ def test_a_new_operation_is_found_everywhere(tmp_path: Path) -> None:
 
 
 async def multiply() -> dict[str, Any]:
-    """What a node answers that is asked in each way."""
+    """Sends the operation on every path, and returns the responses."""
     node = await start_node(Limits(), security=Security(auth="tokens"))
     admin, writer = admit(make(("admin", b"")), node), admit(make(("write", b"")), node)
 

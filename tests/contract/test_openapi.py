@@ -1,4 +1,4 @@
-"""The OpenAPI document against the tables that the server runs on, and the server against the document."""
+"""Checks the OpenAPI document against the server's tables, and the server against the document."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def test_every_route_is_described_with_all_it_takes_and_answers(route: Route) ->
 
 
 def test_every_operation_described_is_dispatched() -> None:
-    """Nothing is described that the server would not take: path, method, query parameters."""
+    """The server accepts every documented path, method and query parameter."""
     for path, method, described in OPERATIONS:
         query = names(described, "query")
         for key_given in {True, False} if path == "/v1/kv" else {False}:
@@ -75,7 +75,7 @@ def test_every_error_of_the_table_is_described_and_nothing_else() -> None:
         for answer in operation["responses"].values()
         for code in answer.get("x-codes", ())
     }
-    # Of operations, which tell it in their result.
+    # Operations report this code in their result.
     beside = {"store_fenced"}
     assert described == {kind.code for kind in TABLE} - beside
 
@@ -88,7 +88,7 @@ def test_one_code_has_one_status() -> None:
 
 
 def test_every_refusal_that_the_tests_provoke_is_described() -> None:
-    """The table of broken requests against the document: status and code, where the route is known."""
+    """The status and code of each bad request with a known route are in the document."""
     for case in ALL:
         if case.raw.count(b" ") < 2:
             continue

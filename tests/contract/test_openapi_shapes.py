@@ -22,7 +22,7 @@ IMPLEMENTED = [route for route in ROUTES if route.responses]
 
 
 def validator(schema: dict[str, Any]) -> Draft202012Validator:
-    """With the document's components, to which references lead."""
+    """Includes the document's components, so that references resolve."""
     return Draft202012Validator({**schema, "components": DOCUMENT["components"]})
 
 

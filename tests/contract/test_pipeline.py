@@ -114,7 +114,7 @@ async def test_a_forwarded_write_does_not_overtake_a_relayed_one(follower: Node,
 
 
 async def test_transactions_that_arrive_together_fit_into_log_entries() -> None:
-    """A worker passes on all that its clients have sent in one turn of its loop."""
+    """A worker forwards everything that its clients sent in one loop iteration."""
     node = await start_node(Limits())
     sizes: list[int] = []
     commands = [Transaction((), (Put(b"a", bytes(40_000)),), ())] * 60

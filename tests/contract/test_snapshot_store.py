@@ -1,4 +1,4 @@
-"""What every snapshot store promises, whatever it stands on."""
+"""The contract of every snapshot store."""
 
 from __future__ import annotations
 
@@ -74,7 +74,7 @@ def test_equal_machines_make_equal_chunks(store: Store) -> None:
 
 
 def test_a_change_affects_only_its_own_chunk(store: Store) -> None:
-    """However the image was read."""
+    """This holds regardless of how the image was read."""
     machine = Machine()
     for number in range(2_000):
         machine.apply(number + 1, 0, Put(b"key/%d" % (2 * number), b"value/%d" % number))

@@ -1,5 +1,5 @@
-"""Requests as OpenTelemetry spans, over real sockets to a collector that decodes what it is sent; the same
-request in the log where it is slow or fails; and trace contexts passed on between nodes."""
+"""Tracing: spans sent over real sockets to a collector, log lines for slow and failed requests, and the
+propagation of trace contexts between nodes."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ TRACEPARENT = f"00-{TRACE_ID}-{CALLER}-01"
 
 
 class Collector:
-    """OTLP over HTTP, as a collector takes it. `spans` are (node, span) in the order of their arrival."""
+    """An OTLP/HTTP collector. `spans` holds (node, span) pairs in arrival order."""
 
     def __init__(self) -> None:
         self.spans: list[tuple[str, Any]] = []
@@ -97,7 +97,7 @@ def spans_of(node: str, collector: Collector) -> OtlpSpans:
 
 @pytest.fixture
 async def traced(collector: Collector) -> AsyncIterator[tuple[Node, Callable[[], None]]]:
-    """A node, and what sends all its spans."""
+    """A node, and a way to flush its spans."""
     spans = spans_of("n1", collector)
     node = await start_node(Limits(), requests=RequestLog(spans=spans))
     yield node, spans.close

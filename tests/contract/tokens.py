@@ -1,4 +1,4 @@
-"""Tokens for nodes under test, with a hash that costs nothing, put into the state as the log would."""
+"""Test tokens with a cheap hash, inserted directly into the state machine."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Grants = tuple[tuple[str, bytes], ...]
 
 @dataclass(frozen=True)
 class Made:
-    """A token, and what is kept of it."""
+    """A token and its stored record."""
 
     text: str
     record: Token

@@ -1,1 +1,1 @@
-"""etcd's API, judged by etcd's own server and clients."""
+"""Tests of etcd's API against etcd's own server and clients."""

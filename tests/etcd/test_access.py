@@ -95,13 +95,13 @@ CASES: list[tuple[str, Any, tuple[Need, ...]]] = [
         for name in (kind + each for each in ("Add", "Get", "List", "Delete", *own))
     ),
     ("health.v1.Health/Check", etcd.HealthCheckRequest(), OPEN),
-    # These have answers of their own for what the caller may not see or keep.
+    # These respond in their own way to what the caller may not see or renew.
     ("Lease/LeaseKeepAlive", etcd.LeaseKeepAliveRequest(ID=1), ANY),
     ("Lease/LeaseTimeToLive", etcd.LeaseTimeToLiveRequest(ID=1, keys=True), ANY),
     ("Lease/LeaseLeases", etcd.LeaseLeasesRequest(), ANY),
 ]
 OPEN_METHODS = ("Auth/Authenticate", "Auth/AuthStatus", "health.v1.Health/Check")
-HOLDS = {"Lock/Lock", "Election/Campaign"}  # who asks for it again has to wait
+HOLDS = {"Lock/Lock", "Election/Campaign"}  # a second request would block
 BY_NAME = {f"{each.service.partition('.')[2]}/{each.name}": each for each in methods()}
 
 
@@ -119,7 +119,7 @@ STREAMS: list[tuple[str, str, Any, tuple[Need, ...]]] = [
 
 
 def test_every_path_is_in_the_table() -> None:
-    """A method, whatever its path, has its own rule, and each has a case."""
+    """Every method has its own access rule and a test case, under any of its paths."""
     assert {name for name, _, _ in CASES} == BY_NAME.keys()
     cases = {path for each in BY_NAME.values() for path in (each.path, *_json_paths(*each.json))}
     cases |= {path for called, json, _, _ in STREAMS for path in (called, *_json_paths(json))}
@@ -139,7 +139,7 @@ def _json_paths(*paths: str) -> list[str]:
 
 @pytest.mark.parametrize("name", CALLERS)
 async def test_every_method_by_every_caller(name: str) -> None:
-    """Over gRPC with the token as etcd's clients send it, and as JSON."""
+    """Covers gRPC, with the token sent as etcd's clients send it, and JSON."""
     grants = CALLERS[name]
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
     node.consensus.keep_history(level=5)
@@ -164,7 +164,7 @@ async def test_every_method_by_every_caller(name: str) -> None:
         if needs != OPEN:
             made = await stranger.ask(found.path, asked, answer)
             assert made == (Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
-    for key in (b"app/e/1", b"other/e/1"):  # who was elected there
+    for key in (b"app/e/1", b"other/e/1"):  # the elected candidates
         node.consensus.machine.apply(
             node.consensus.machine.applied_index + 1, 0, LeasedPut(key, b"", ttl_ms=60_000)
         )
@@ -216,7 +216,7 @@ async def test_a_user_is_a_token() -> None:
 
 
 async def test_a_watch_sends_nothing_to_a_revoked_token() -> None:
-    """Not even what was on its way."""
+    """This includes events that were already queued."""
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
     node.consensus.keep_history()
     admin, token = admit(make(("admin", b"")), node), admit(make(("read", b"")), node)
@@ -270,7 +270,7 @@ async def test_unread_responses_are_bounded() -> None:
 
 
 async def test_watches_use_connection_slots() -> None:
-    """They take memory, and each one makes writes slower."""
+    """Each watch takes memory and slows down writes."""
     node = await start_node(Limits(connections_max=3), other=etcd_api())
     node.consensus.keep_history()
     caller = Caller(node.api.port)
@@ -282,7 +282,7 @@ async def test_watches_use_connection_slots() -> None:
             refused.append((await stream.read()).canceled)
         assert refused == [False] * 2 * WATCHES_PER_SLOT + [True]  # the stream's connection has one
         stream.cancel()
-        while node.api.slots.taken > 1:  # noqa: ASYNC110  # it tells nobody
+        while node.api.slots.taken > 1:  # noqa: ASYNC110  # no event to wait for
             await asyncio.sleep(0.001)
     await caller.close()
     await node.api.close()

@@ -1,7 +1,6 @@
-"""A node and a real etcd get the same random requests, and must answer alike: what is in the answers, and how
-errors are worded.
+"""A node and a real etcd get the same random requests, and must return the same responses and error messages.
 
-Left out of the comparison is what no two clusters share (ids, terms), and what etcd leaves to the moment.
+Cluster-specific fields (ids, terms) and timing-dependent results are not compared.
 """
 
 from __future__ import annotations
@@ -54,7 +53,7 @@ ENDS_SESSIONS = (
 
 @pytest.fixture(params=["installed", pytest.param("newest", marks=pytest.mark.soak)])
 async def both(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator[tuple[Caller, Caller]]:
-    """Ours, and etcd's."""
+    """Provides raftkv and etcd, in that order."""
     program = ETCD if request.param == "installed" else await asyncio.to_thread(newest, "etcd")
     node = await start_node(Limits(), other=etcd_api())
     node.consensus.keep_history(level=5)
@@ -219,7 +218,7 @@ async def test_watches_see_the_same_events(both: tuple[Caller, Caller]) -> None:
 
 
 async def begun(stream: Any, asked: list[Any]) -> dict[int, list[str]]:
-    """Creates the watches, and returns what each has seen until all of them were there."""
+    """Creates the watches, and returns what each has seen by the time that all exist."""
     seen: dict[int, list[str]] = {}
     for request in asked:
         await stream.write(request)
@@ -233,8 +232,8 @@ async def begun(stream: Any, asked: list[Any]) -> dict[int, list[str]]:
 
 
 async def caught_up(stream: Any, seen: dict[int, list[str]], revision: int) -> None:
-    """Returns once all watches have seen everything up to that revision. etcd answers this question only if
-    they have, so it is asked again."""
+    """Waits until all watches have reached the revision. etcd responds to a progress request only once they
+    have, so the request is repeated."""
     reading = asyncio.ensure_future(stream.read())
     response = etcd.WatchResponse()
     while response.watch_id != ALL_WATCHES or response.header.revision < revision:
@@ -254,7 +253,7 @@ def note(response: Any, seen: dict[int, list[str]]) -> None:
 
 
 async def test_watch_streams_respond_as_in_etcd(both: tuple[Caller, Caller]) -> None:
-    """A last watch on each stream shows that everything before it was answered."""
+    """A final watch on each stream shows that all earlier requests were handled."""
     for seed in range(ROUNDS):
         requests = Requests(Random(seed))
         asked = [requests.watch_or_cancel() for _ in range(20)]
@@ -281,7 +280,7 @@ async def test_the_gateway_writes_json_as_etcd_does(both: tuple[Caller, Caller])
             path = PATHS[type(asked)][1]
             made, expected = [await each.ask_json(path, asked) for each in both]
             if "message" in expected:
-                expected.setdefault("error", expected["message"])  # 3.6 and newer say it once
+                expected.setdefault("error", expected["message"])  # 3.6 and newer send only one
             if made != expected:
                 pytest.fail(f"seed {seed}: {path} {line(asked)}\nours:   {made}\ntheirs: {expected}")
             if "error" not in expected:
@@ -289,19 +288,19 @@ async def test_the_gateway_writes_json_as_etcd_does(both: tuple[Caller, Caller])
 
 
 class Requests:
-    """Draws what clients may ask for, sensible or not. `watched`: no transaction both writes and deletes a
-    key. etcd allows it by detours, and tells watches of both; ours hear what came of it."""
+    """Draws valid and invalid requests. With `watched`, no transaction both writes and deletes a key: etcd
+    allows that indirectly and reports both events, while raftkv reports the net result."""
 
     def __init__(self, random: Random, *, watched: bool = False) -> None:
         self.watched = watched
         self._random = random
         self.revision = 1
-        self._leases: set[int] = set()  # that there are
+        self._leases: set[int] = set()  # that exist
         self._leader = etcd.LeaderKey()
         self._readable: list[int] = []  # revisions since the last compaction
 
     def learn(self, asked: Message, answer: Any) -> None:
-        """What etcd answered tells what is worth asking for."""
+        """Uses etcd's response to choose later requests."""
         self.revision = max(self.revision, answer.header.revision)
         self._readable.append(self.revision)
         if isinstance(asked, etcd.LeaseGrantRequest):
@@ -366,7 +365,7 @@ class Requests:
             asked.ignore_value = True
             asked.value = asked.value if self.rarely() else b""
         if asked.ignore_value and asked.lease not in self._leases:
-            asked.lease = 0  # with a key that is not there, both would be wrong
+            asked.lease = 0  # a missing key would cause two errors
         return asked
 
     def delete(self) -> Any:
@@ -389,7 +388,7 @@ class Requests:
         if kind == 0:
             return etcd.RequestOp(request_range=self.range(now=True))
         if kind == 1:
-            # Where a key is gone by then that is to keep something, etcd 3.4 crashes.
+            # etcd 3.4 crashes if a key whose value or lease is to be kept has been deleted by then.
             return etcd.RequestOp(request_put=self.put(keeps=first and not depth))
         if kind == 2:
             delete = self.delete()
@@ -488,7 +487,7 @@ def comparable(request: Message, response: Any) -> str:
 
 
 def shown(answer: Any) -> str:
-    """Without what no two clusters share."""
+    """Returns the response without cluster-specific fields."""
     if not isinstance(answer, Message):
         return str(answer)
     kept = type(answer).FromString(answer.SerializeToString())
@@ -499,7 +498,7 @@ def shown(answer: Any) -> str:
     if isinstance(kept, etcd.AuthRoleGetResponse):
         kept = etcd.AuthRoleGetResponse(perm=sorted(kept.perm, key=line))
     if isinstance(kept, etcd.LeaseTimeToLiveResponse):
-        kept.TTL = min(kept.TTL, 0)  # how much is left depends on the moment
+        kept.TTL = min(kept.TTL, 0)  # the remaining time varies
         kept.keys[:] = sorted(kept.keys)
     if isinstance(kept, etcd.LeaseLeasesResponse):
         kept = etcd.LeaseLeasesResponse(leases=sorted(kept.leases, key=lambda each: each.ID))

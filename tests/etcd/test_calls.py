@@ -1,4 +1,4 @@
-"""What etcd's API promises and random requests don't show (`test_beside_etcd.py`)."""
+"""Guarantees of etcd's API that the random requests of `test_beside_etcd.py` do not cover."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ async def node() -> AsyncIterator[Node]:
 
 
 async def test_puts_with_ignore_value_are_each_applied_once(node: Node) -> None:
-    """Each reads what the key has, and others change it meanwhile. A node repeats what it has forwarded."""
+    """Each put reads the key while others change it, and a node retries what it has forwarded."""
     await node.http("PUT", "/v1/kv/a", b"kept")
     body = b'{"key": "YQ==", "ignore_value": true, "ignore_lease": true}'
 
@@ -52,7 +52,7 @@ async def test_puts_with_ignore_value_are_each_applied_once(node: Node) -> None:
 
 
 async def test_a_long_range_is_deleted_in_parts(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In one, a million keys would hold every node's loop for longer than an election takes."""
+    """Deleting a million keys at once would block every node's loop for longer than an election timeout."""
     monkeypatch.setattr(keys, "RANGE_KEYS_MAX", 3)
     for number in range(8):
         await node.http("PUT", f"/v1/kv/a{number}", b"")
@@ -103,7 +103,7 @@ async def test_the_grpc_health_check_reports_serving(node: Node) -> None:
 
 
 async def test_health_checks_the_cluster_or_only_the_node(node: Node) -> None:
-    """A probe that was written for etcd asks as kubeadm's does."""
+    """The requests are those of kubeadm's probes for etcd."""
     alone = "/health?exclude=NOSPACE&serializable=true"
     assert [(await node.http("GET", path)).status for path in ("/health", alone)] == [200, 200]
     node.consensus.ready = False
@@ -136,7 +136,7 @@ async def test_member_list_needs_a_leader_only_if_linearizable(node: Node) -> No
 
 
 async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(node: Node) -> None:
-    """Each range by itself has room."""
+    """Each range alone is within the limit."""
     node.service.writes.etcd_response_bytes_max = 50
     await node.http("PUT", "/v1/kv/a", b"123")
     caller = Caller(node.api.port)
@@ -150,7 +150,7 @@ async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(node:
 async def test_a_transaction_reads_a_bounded_number_of_keys(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Below level 5, every node does it while nothing else goes on."""
+    """Below level 5, the read blocks the loop of every node."""
     monkeypatch.setattr(operation, "RANGE_KEYS_MAX", 7)
     for number in range(4):
         await node.http("PUT", f"/v1/kv/a{number}", b"")
@@ -166,7 +166,7 @@ async def test_a_transaction_reads_a_bounded_number_of_keys(
 
 
 async def test_every_part_of_a_transaction_counts_toward_its_limits(node: Node) -> None:
-    """A few bytes can stand for millions of operations, and the node looks at each of them."""
+    """A few bytes can encode millions of operations, and the node inspects each of them."""
     most = 3 * Limits().transaction_operations_max
     caller = Caller(node.api.port)
     within = etcd.RequestOp(request_txn=etcd.TxnRequest(success=[etcd.RequestOp()] * 50))
@@ -184,7 +184,7 @@ async def test_every_part_of_a_transaction_counts_toward_its_limits(node: Node) 
     ],
 )
 async def test_an_expensive_body_is_rejected_before_decoding(node: Node, path: str, body: bytes) -> None:
-    """The parser of JSON takes 10 s for 4 MiB, and the loop waits."""
+    """The JSON parser would block the loop for 10 s on 4 MiB."""
     answer = await node.http("POST", path, body)
     assert (answer.status, b"it is too long" in answer.body or b"too many parts" in answer.body) == (
         400,
@@ -193,7 +193,7 @@ async def test_an_expensive_body_is_rejected_before_decoding(node: Node, path: s
 
 
 async def test_meaningless_numbers_are_rejected(node: Node) -> None:
-    """Of a client that is newer than the node, say."""
+    """A client that is newer than the node may send them."""
     caller = Caller(node.api.port)
     for asked in ({"sort_target": 9}, {"sort_order": 9}):
         made = await caller.ask(RANGE, etcd.RangeRequest(key=b"a", **asked), etcd.RangeResponse)

@@ -1,4 +1,4 @@
-"""Kubernetes with raftkv as its only store, whose leader is killed again and again."""
+"""Kubernetes with raftkv as its only store, whose leader is killed repeatedly."""
 
 from __future__ import annotations
 
@@ -74,14 +74,14 @@ async def test_kubernetes_runs_on_raftkv_and_survives_leader_loss(
 
 
 def test_the_documented_kubernetes_setup_survives_leader_loss(tmp_path: Path) -> None:
-    """In a network of its own, where the API server's port is free."""
+    """Runs in a network namespace, where the API server's port is free."""
     path = os.pathsep.join([str(Path(sys.executable).parent), PLACES])
     with Network([]) as links, links.entered(), Walk(tmp_path, environment={"PATH": path}) as walk:
         assert walk.through(RAFTKV_RUNS + PAGE.read_text()) >= 10
 
 
 async def service_accounts(kubernetes: ControlPlane, directory: Path) -> None:
-    """Another raftkv lets them in, and asks the API server for nothing but its keys."""
+    """A second raftkv authenticates service accounts, and fetches only keys from the API server."""
     issuer, path = "https://kubernetes.default.svc", f"{DEFAULT}/serviceaccounts/default/token"
     shown = directory / "shown"
     shown.write_text(ADMIN)
@@ -107,7 +107,7 @@ async def service_accounts(kubernetes: ControlPlane, directory: Path) -> None:
 
 
 async def keep_config_maps(count: int, kubernetes: ControlPlane, nodes: LocalCluster, raftkv: Client) -> None:
-    """Written, listed in pages, and told to who watches: each once, in the same order."""
+    """Config maps are written, listed in pages and watched. Each appears once, in the same order."""
     names = {f"settings-{number:04}" for number in range(count)}
     before = (await kubernetes.ask("GET", f"{DEFAULT}/configmaps"))["metadata"]["resourceVersion"]
     told = asyncio.create_task(first_told(kubernetes, f"{DEFAULT}/configmaps", before, names))
@@ -139,7 +139,7 @@ async def keep_config_maps(count: int, kubernetes: ControlPlane, nodes: LocalClu
 
 
 async def first_told(kubernetes: ControlPlane, path: str, revision: str, names: set[str]) -> dict[str, str]:
-    """The revision of each of these objects, in the order in which the watch told of them."""
+    """Returns the revision of each object, in the order in which the watch reported them."""
     found: dict[str, str] = {}
     async for event in kubernetes.watch(path, revision):
         name = event["object"]["metadata"]["name"]
@@ -153,7 +153,7 @@ async def first_told(kubernetes: ControlPlane, path: str, revision: str, names: 
 
 
 async def run_deployment(count: int, kubernetes: ControlPlane, nodes: LocalCluster, raftkv: Client) -> None:
-    """Controllers make them, the scheduler places them, and both go on without raftkv's leader."""
+    """Controllers create the pods and the scheduler places them, even when raftkv loses its leader."""
     container = {"name": "main", "image": "none"}
     deployment = {
         "metadata": {"name": "trial"},
@@ -171,7 +171,7 @@ async def run_deployment(count: int, kubernetes: ControlPlane, nodes: LocalClust
         await until_ready(kubernetes, at_least=count)
         await kubernetes.ask("PATCH", f"{DEPLOYMENTS}/trial", {"spec": {"replicas": 0}}, MERGE)
         replace_leader(nodes)
-        while (await kubernetes.ask("GET", f"{DEFAULT}/pods?limit=1"))["items"]:  # noqa: ASYNC110  # no event tells
+        while (await kubernetes.ask("GET", f"{DEFAULT}/pods?limit=1"))["items"]:  # noqa: ASYNC110  # no event to wait for
             await asyncio.sleep(0.2)
     assert [item.key async for item in raftkv.export("/registry/pods/default/")] == []
 
@@ -185,7 +185,7 @@ async def until_ready(kubernetes: ControlPlane, *, at_least: int) -> None:
 
 
 def replace_leader(nodes: LocalCluster) -> None:
-    """The killed one comes back, as a follower."""
+    """The killed leader rejoins as a follower."""
     leader = nodes.wait_leader()
     nodes.kill(leader)
     nodes.start(leader)
@@ -228,7 +228,7 @@ async def heartbeat(kubernetes: ControlPlane, name: str, more: dict[str, Any]) -
 
 
 async def run_pods(kubernetes: ControlPlane) -> None:
-    """Does what each placed pod needs next, once."""
+    """Advances each scheduled pod by one step."""
     done: set[tuple[str, str]] = set()
     found = await kubernetes.ask("GET", f"{DEFAULT}/pods")
     assert found["items"] == []

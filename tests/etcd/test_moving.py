@@ -31,13 +31,13 @@ pytestmark = pytest.mark.skipif(ETCD is None, reason="needs the package etcd-ser
 
 
 def test_the_documented_migration_from_etcd_works(tmp_path: Path) -> None:
-    """In a network of its own, where etcd's port is free."""
+    """Runs in a network namespace, where etcd's port is free."""
     with Network([]) as links, links.entered(), Walk(tmp_path, environment={"PATH": PATH}) as walk:
         assert walk.through(RAFTKV_RUNS + PAGE.read_text()) >= 8
 
 
 class Line:
-    """Between the command and etcd. `cut` breaks every connection."""
+    """A proxy between the command and etcd. `cut` breaks every connection."""
 
     def __init__(self, port: int) -> None:
         self._to = port
@@ -93,7 +93,7 @@ async def test_migration_matches_etcd_under_concurrent_writes(tmp_path: Path) ->
             assert command.stderr is not None
             try:
                 copied = asyncio.create_task(command.stderr.readline())
-                while not copied.done():  # the first copy meets writes, too
+                while not copied.done():  # writes also race with the first copy
                     await writer.write()
                 assert b"keys are copied" in copied.result()
                 for number in range(WRITES):
@@ -122,7 +122,7 @@ async def test_migration_matches_etcd_under_concurrent_writes(tmp_path: Path) ->
 
 
 class Writer:
-    """Writes whatever etcd takes."""
+    """Writes arbitrary data that etcd accepts."""
 
     def __init__(self, caller: Caller, random: Random) -> None:
         self._caller = caller

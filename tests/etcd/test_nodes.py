@@ -1,4 +1,4 @@
-"""etcd's own command line at three real nodes, over TLS and with tokens, beside our own client."""
+"""etcdctl and our own client against three real nodes, with TLS and tokens."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 async def start(nodes: LocalCluster, name: str, *words: str) -> asyncio.subprocess.Process:
-    """etcdctl at one node."""
+    """Starts etcdctl against one node."""
     assert ETCDCTL is not None
     assert nodes.token is not None
     _, user, secret = nodes.token.split("_", 2)

@@ -1,4 +1,4 @@
-"""Patroni keeps PostgreSQL alive by raftkv. `tests/campaigns/failover.py` has more faults, for longer."""
+"""Patroni manages PostgreSQL through raftkv. `tests/campaigns/failover.py` runs longer, with more faults."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ needs_patroni = pytest.mark.skipif(WHY_NOT is not None, reason=str(WHY_NOT))
 
 
 async def test_version_accepts_a_get_with_a_body() -> None:
-    """As Patroni does."""
+    """Patroni sends such a request."""
     node = await start_node(Limits(), other=etcd_api())
     try:
         async with aiohttp.ClientSession() as session:
@@ -74,7 +74,7 @@ def test_a_lost_transaction_is_detected() -> None:
 
 @pytest.mark.slow
 @needs_patroni
-@pytest.mark.soak  # the page above moves a PostgreSQL too
+@pytest.mark.soak  # the test of the manual also covers a failover
 def test_postgresql_fails_over_on_primary_loss_but_not_on_raftkv_leader_loss() -> None:
     report = failover.run(["kill-store-leader", "kill-primary"], seed=1, databases=2)
     print("\n".join(report.lines()))
@@ -85,7 +85,7 @@ def test_postgresql_fails_over_on_primary_loss_but_not_on_raftkv_leader_loss() -
 @pytest.mark.slow
 @needs_patroni
 def test_the_documented_setup_reaches_a_failover() -> None:
-    """In a network of its own, where the ports of the page are free."""
+    """Runs in a network namespace, where the documented ports are free."""
     with tempfile.TemporaryDirectory(prefix="raftkv-patroni-") as name, Network([]) as links, links.entered():
         directory = Path(name)
         directory.chmod(0o777)
@@ -98,7 +98,7 @@ def test_the_documented_setup_reaches_a_failover() -> None:
             with Walk(directory, environment={"PATH": path}, left_out=LEFT_OUT) as walk:
                 assert walk.through(RAFTKV_RUNS + PAGE.read_text()) >= 10
         finally:
-            for left in directory.glob("db*/postmaster.pid"):  # the killed one's, or the page failed
+            for left in directory.glob("db*/postmaster.pid"):  # left by the kill, or by a failure
                 pid = int(left.read_text().split()[0])
                 if os.path.realpath(f"/proc/{pid}/cwd") == str(left.parent):
                     os.kill(pid, signal.SIGKILL)

@@ -1,5 +1,7 @@
-"""A process that publishes snapshots to a Ceph until it is killed: `python -m tests.fault.ceph_publisher URL
-LOCAL TERM`. Prints a line for each snapshot that it has published."""
+"""Publishes snapshots to Ceph until it is killed, and prints a line for each.
+
+Usage: `python -m tests.fault.ceph_publisher URL LOCAL TERM`.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +19,7 @@ def main(url: str, directory: str, term: int) -> None:
     local, store = DirectoryStore.open(Path(directory)), opened(open_bucket(url, {}))
     snapshots = [each.id for each in local.list()]
     print("ready", flush=True)
-    for _ in range(1_000):  # more than its killer waits for
+    for _ in range(1_000):  # more than the test waits for
         for snapshot in snapshots:
             try:
                 store.publish(local, snapshot, term=term, publisher=f"p{term}")

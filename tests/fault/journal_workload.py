@@ -1,6 +1,6 @@
-"""A workload that asks a journal for all that it can do. The same seed stages the same records.
+"""A workload that exercises every journal operation. The same seed stages the same records.
 
-Run as a program it works on a real directory and writes a line when a group commit has returned:
+As a program, it uses a real directory and prints a line after each group commit:
 
     python -m tests.fault.journal_workload DIRECTORY SEED COMMITS
 
@@ -27,7 +27,7 @@ from raftkv.journal.wal import Batch, Wal
 SEGMENT_BYTES = 8192
 THREAD_EVERY = 3  # group commits, also where the kernel could sync
 LIVES = 3
-COMMITS = 10  # in each life, unless told
+COMMITS = 10  # per run, by default
 KEYS = (b"one key" * 4, b"another" * 4)
 State = tuple[list[tuple[bytes, int, int]], int, str | None, int]
 
@@ -39,7 +39,7 @@ def state_of(wal: Wal) -> State:
 
 
 def open_wal(disk: Disk, life: int = 0) -> Wal:
-    """Each life keeps the disk in another way: not encrypted, with one key, with the other."""
+    """Each restart uses different encryption: none, the first key, or the second key."""
     keys = DiskKeys(KEYS if life % 3 < 2 else KEYS[::-1], encrypts=life % 3 > 0)
     return Wal.open(disk, SEGMENT_BYTES, clock=lambda: 0.0, draw_id=lambda size: b"j" * size, keys=keys)
 
@@ -54,8 +54,8 @@ def run(
     encrypts: bool = True,
     wait: Callable[[], None] = lambda: None,
 ) -> None:
-    """`cut` and `synced` are told the state that the batch brings. `encrypts`: some lives do. `wait`: for the
-    kernel, which syncs without a thread."""
+    """`cut` and `synced` are called with the state after the batch. `encrypts` enables encryption after some
+    restarts. `wait` waits for a kernel sync, which uses no thread."""
     rng = random.Random(seed)
     last = NOTHING_YET
     for life in range(LIVES):
@@ -76,7 +76,7 @@ def run(
 
 
 def write_without_thread(wal: Wal, batch: Batch, wait: Callable[[], None] = lambda: None) -> bool:
-    """False where `write` has to do it. Raises as that does."""
+    """Returns False if the caller must use `write` instead. Raises the same errors as `write`."""
     told: list[JournalFailed | None] = []
     if not wal.begin_write(batch, told.append):
         return False
@@ -105,7 +105,7 @@ def stage_something(wal: Wal, rng: random.Random) -> None:
             wal.reset((wal[-1][1] if len(wal) else 0) + rng.randint(1, 50), term + 1, a_payload(rng))
         case "clear":
             wal.deleteEntriesFrom(0)
-    # As PySyncObj, which tells its commit index again with every message.
+    # PySyncObj sets its commit index again with every message.
     wal.setRaftCommitIndex(rng.choice(wal[:])[1] if len(wal) else 1)
 
 
@@ -138,7 +138,7 @@ def main(directory: str, seed: str, commits: str) -> None:
             lambda _: None,
             lambda _: acknowledge(),
             int(commits),
-            encrypts=False,  # that needs a library, which takes a sweep too long to load
+            encrypts=False,  # the library loads too slowly for a sweep
             wait=loop.wait,
         )
     except JournalFailed as failure:

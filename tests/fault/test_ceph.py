@@ -1,6 +1,6 @@
-"""A real Ceph that is killed, paused, full or refusing: what a publisher sees, and what is there afterwards.
+"""Publishing to a real Ceph that is killed, paused, full or denying access.
 
-Runs with shorter timeouts than a node's, so that each case takes seconds.
+The timeouts are shorter than a node's, so that each case takes seconds.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def location(ceph: Ceph) -> Iterator[Location]:
-    """Afterwards the cluster is as it was, whatever the test did to it."""
+    """Restores the cluster after the test."""
     yield ceph.new_location()
     ceph.run("start")
 
@@ -73,7 +73,7 @@ def local(tmp_path: Path) -> DirectoryStore:
 
 
 class During:
-    """A local store, at one of whose reads something happens to the cluster."""
+    """A local store that injects a fault into the cluster at one of its reads."""
 
     def __init__(self, local: DirectoryStore, at: int, happens: Callable[[], object]) -> None:
         self._local = local
@@ -95,7 +95,7 @@ class During:
 
 
 def assert_whole(ceph: Ceph, location: Location, listed: list[Manifest]) -> None:
-    """What is listed is whole, and after the next leader's prune there is nothing else."""
+    """Checks that all listed snapshots are complete, and that the next leader's prune leaves nothing else."""
     bucket = RadosBucket(location)
     successor = opened(bucket)
     assert manifests(successor) == listed
@@ -114,7 +114,7 @@ def assert_whole(ceph: Ceph, location: Location, listed: list[Manifest]) -> None
 def test_an_osd_restart_only_delays_publication(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
-    """Or another attempt, where it took longer to come back than a call may last."""
+    """It costs a retry if the restart takes longer than the call's timeout."""
     made = publish(local, a_machine(1))
 
     def fall() -> None:
@@ -195,9 +195,9 @@ def test_with_the_monitor_down_an_open_handle_works_and_a_new_one_is_refused_in_
 
 
 def test_a_failure_among_concurrent_writes_is_not_missed(location: Location) -> None:
-    """Each completion has its own result; nothing else tells of this one."""
+    """Only the result of its own completion reports the failure."""
     bucket = RadosBucket(location)
-    objects = [("a", b"1"), ("x" * 3_000, b"2"), ("b", b"3")]  # a name that no OSD takes
+    objects = [("a", b"1"), ("x" * 3_000, b"2"), ("b", b"3")]  # no OSD accepts this name
     with pytest.raises(StoreUnavailable, match=f"errno {errno.ENAMETOOLONG}"):
         bucket.write(objects)
     with pytest.raises(StoreUnavailable, match=f"errno {errno.ENAMETOOLONG}"):
@@ -322,7 +322,7 @@ def test_doctor_diagnoses_each_problem_and_passes_a_healthy_store(
 
 
 def test_abandoned_handles_are_closed(ceph: Ceph, location: Location) -> None:
-    """Each has a dozen threads. A refusal leaves one in doubt, so the next operation makes another."""
+    """Each has a dozen threads. An error makes a handle suspect, so the next operation opens another."""
     capless = ceph.user("capless", "allow rwx pool=another")
     bucket = RadosBucket(replace(location, keyring=str(capless), user="capless"))
     before = len(os.listdir("/proc/self/task"))
@@ -342,7 +342,7 @@ def test_without_the_binding_the_package_is_named(monkeypatch: pytest.MonkeyPatc
 
 
 def test_memory_is_bounded_whatever_the_size(ceph: Ceph, location: Location, tmp_path: Path) -> None:
-    """300 MB that don't compress; in its own process, since the peak of a process never falls."""
+    """Uses 300 MB of incompressible data, in a new process because peak memory never decreases."""
     program = """
 import os, sys
 from pathlib import Path
@@ -390,7 +390,7 @@ print(manifest.bytes >> 20, (peak_kb() - before) >> 10)
 def test_a_killed_publisher_leaves_no_partial_snapshot(
     ceph: Ceph, location: Location, local: DirectoryStore, tmp_path: Path, seed: int
 ) -> None:
-    """SIGKILL at a random moment, several terms in a row; each next publisher goes on."""
+    """Sends SIGKILL at a random moment in several consecutive terms, and each successor continues."""
     rng = random.Random(seed)
     for keys in (10, 20, 30):
         publish(local, a_machine(1, keys))
@@ -412,7 +412,7 @@ def test_a_killed_publisher_leaves_no_partial_snapshot(
         assert child.stdout is not None
         assert child.stdout.readline() == b"ready\n"
         head = threading.Event()
-        head.wait(rng.uniform(0.0, 0.4))  # the moment of its death, not a synchronisation
+        head.wait(rng.uniform(0.0, 0.4))  # a random delay, not synchronisation
         os.kill(child.pid, signal.SIGKILL)
         said = child.stdout.read().split()
         child.stdout.close()

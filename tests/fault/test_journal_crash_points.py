@@ -1,11 +1,9 @@
-"""A crash at every disk operation of the journal, and what a restart must find.
+"""Crashes the journal at every disk operation, and checks what a restart finds.
 
-One workload does all that a journal can be asked for: appends, votes, truncations, rotation, compaction, a
-reset, restarts. It is run again and again, each time stopped in the middle of another operation; then the
-machine loses its power, or only the process dies. Whatever is left must be the state at the last group commit
-that `synced` reported, or at the one that was being written: what was acknowledged is there, what was never
-staged is not, a term or vote never goes back, and half a batch does not exist. Recovery is swept the same
-way, since it writes too.
+One workload covers appends, votes, truncations, rotation, compaction, a reset and restarts. Each run stops in
+a different operation, with a power loss or a process crash. A restart must find the state at the last group
+commit that `synced` reported, or at the one in progress: acknowledged records exist, unstaged ones do not,
+terms and votes never go back, and batches are atomic. Recovery also writes, so it is swept in the same way.
 """
 
 from __future__ import annotations
@@ -28,7 +26,7 @@ from tests.sim.disk import Crash, MemoryDisk, sync_at_once
 
 @dataclass
 class Run:
-    """One run of the workload. `allowed`: the states that a restart may find; the last one is the newest."""
+    """One run of the workload. `allowed` lists the states that a restart may find, oldest first."""
 
     disk: MemoryDisk
     allowed: list[State] = field(default_factory=lambda: [NOTHING_YET])
@@ -49,7 +47,7 @@ def operations(seed: int, **disk: bool) -> list[str]:
 
 
 def crashed_runs(seed: int, *, preallocates: bool = True) -> Iterator[tuple[int, Run]]:
-    """A run for every operation at which it can stop, the fault not yet inflicted."""
+    """Yields a run stopped at each operation, before the fault is injected."""
     for number in range(1, len(operations(seed, preallocates=preallocates)) + 1):
         attempt = Run(MemoryDisk(random.Random(f"{seed} {number}"), preallocates=preallocates))
         attempt.disk.crash_at = number
@@ -66,7 +64,7 @@ def restarted(disk: MemoryDisk) -> State:
 
 
 def check(number: int, attempt: Run, disk: MemoryDisk) -> None:
-    """A restart finds an allowed state, and has made it durable before it says so."""
+    """Checks that a restart finds an allowed state, and makes it durable before reporting it."""
     found = restarted(disk)
     assert found in attempt.allowed, f"operation {number}"
     assert len(disk.names()) == 1, "unfinished and superseded segments are gone"

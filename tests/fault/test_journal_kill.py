@@ -1,7 +1,7 @@
-"""A real process on a real directory, killed with SIGKILL at every system call that changes the disk.
+"""Kills a real process with SIGKILL at every system call that changes its directory.
 
-strace ends it on entry to the Nth call. What it wrote to its pipe before was acknowledged; a restart must
-find that state, or the one of the batch that was on its way.
+strace kills it on entry to the Nth call. Whatever it has written to its pipe was acknowledged, so a restart
+must find that state or the state after the batch in progress.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""What the kernel says of a sync that no thread waits for, beside what fdatasync says."""
+"""Compares the results of threadless kernel syncs with those of fdatasync."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ PAGE = bytes(4096)
 
 @pytest.fixture
 def full_device(tmp_path: Path) -> Iterator[int]:
-    """A block device whose writes fail, since what lies below it is full. Open for writing."""
+    """A block device, open for writing, whose writes fail because its backing store is full."""
     if os.geteuid() != 0 or shutil.which("losetup") is None:
         pytest.skip("needs root, and losetup for a disk that fails")
     if subprocess.run(["mount", "-t", "tmpfs", "-o", "size=256k", "tmpfs", tmp_path], check=False).returncode:
@@ -59,7 +59,7 @@ def test_a_disk_error_is_reported_once_as_by_fdatasync(full_device: int) -> None
     error = sync()
     assert error is not None
     assert error.errno == errno.EIO
-    assert sync() is None  # fsyncgate: nobody may try it again
+    assert sync() is None  # fsyncgate: a retry would falsely succeed
     os.pwrite(full_device, PAGE, 2 << 20)
     with pytest.raises(OSError, match=os.strerror(errno.EIO)):
         os.fdatasync(full_device)

@@ -1,4 +1,4 @@
-"""The log on its way to a real Ceph whose only OSD is killed: no write waits, nothing is missing after."""
+"""Archives the log to a real Ceph whose only OSD is killed. No write waits, and no entry is lost."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_an_osd_outage_delays_no_write_and_leaves_no_gap(tmp_path: Path, ceph: C
         written = 0
 
         def write_until(condition: Callable[[], bool], what: str) -> None:
-            """Writes all the while."""
+            """Writes continuously until the condition holds."""
             nonlocal written
             deadline = time.monotonic() + 120
             while not condition():
@@ -45,7 +45,7 @@ def test_an_osd_outage_delays_no_write_and_leaves_no_gap(tmp_path: Path, ceph: C
 
         write_until(lambda: log_archive(cluster)["index"] > 20, "a first range")
         ceph.run("kill-osd")
-        try:  # each write within the client's 10 s, though the store answers nothing
+        try:  # each write meets the client's 10 s timeout, although the store is down
             write_until(lambda: log_archive(cluster)["state"] in ("lagging", "failing"), "an alarm")
         finally:
             ceph.run("start-osd")

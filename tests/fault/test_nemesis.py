@@ -1,5 +1,5 @@
-"""A share of the fault campaign; `scripts/soak` runs long ones, and says how long writes were held up. The
-machine may be busy here, so seconds are bounded against a hang alone."""
+"""A short fault campaign. `scripts/soak` runs long ones, and reports how long writes were delayed. The
+machine may be busy here, so time limits only guard against hangs."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ HANG_S = 60.0
 OPERATIONS_MIN = 50  # fewer prove little
 
 
-SEED = 1899  # in nine seconds: kill the leader, split, isolate, pause the leader, one into the other
+SEED = 1899  # overlapping in nine seconds: kill the leader, split, isolate, pause the leader
 MINUTES = 0.15
 
 

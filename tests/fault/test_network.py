@@ -1,4 +1,4 @@
-"""Links between real processes in namespaces: cut means silence, one way or both, and healed means healed."""
+"""Links between network namespaces can be cut in one or both directions, and healed."""
 
 from __future__ import annotations
 
@@ -77,8 +77,8 @@ def nodes(links: Network) -> Iterator[dict[str, Node]]:
 
 
 def arrives(links: Network, nodes: dict[str, Node], source: str, to: str) -> bool:
-    """A datagram on the link, then one that surely arrives, from the third node: what was not there before
-    it was dropped, for the bridge keeps the order in which we send."""
+    """Sends a datagram on the link, and then a marker from the third node. The bridge preserves order, so a
+    datagram that has not arrived before the marker was dropped."""
     witness = next(name for name in links.names if name not in (source, to))
     nodes[source].send(nodes[to], "probe")
     nodes[witness].send(nodes[to], "witness")

@@ -1,4 +1,4 @@
-"""Strangers at the raft port: whatever they send, nothing changes, and members go on talking."""
+"""No input from unauthenticated peers on the Raft port changes state or disturbs the members."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ ECHO = b"\x01" + messages.encode(Echo(1, 1))
 
 
 async def still_serving(n1: Node, n2: Node) -> None:
-    """The link that stood still stands, and a new member is let in."""
+    """Checks that the existing link is still up, and that a new member can connect."""
     assert n1.links == ["+n2"]
     assert n2.links == ["+n1"]
     before = len(n1.messages)
@@ -35,7 +35,7 @@ async def still_serving(n1: Node, n2: Node) -> None:
 
 
 async def members(n1: Node, n2: Node) -> None:
-    """n1 and n2 talk; n3 is known but away."""
+    """n1 and n2 are connected, and n3 is a member but is down."""
     async with Node("n3") as n3:
         introduce(n1, n2, n3, dial=False)
         two = (n1.member, n2.member)
@@ -45,7 +45,7 @@ async def members(n1: Node, n2: Node) -> None:
 
 
 def garbage(seed: int) -> bytes:
-    """Random bytes, often behind a beginning that looks right."""
+    """Returns random bytes, often after a valid prefix."""
     rng = random.Random(seed)
     greeting = b"RAFTKV\x01D" + rng.randbytes(32)
     start = rng.choice((b"", greeting[:6], greeting[:8], greeting, b"GET / HTTP/1.1\r\n"))
@@ -97,7 +97,7 @@ def _after_handshake() -> dict[str, Callable[[BarePeer], bytes]]:
 def test_a_bad_frame_ends_its_connection_and_nothing_else(
     loop: str, fault: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Even from one that holds the secret. What was good before it still counts; what follows does not."""
+    """This holds for authenticated peers too. Earlier frames are delivered, and later ones are not."""
 
     async def main() -> None:
         async with Node("n1") as n1, Node("n2") as n2:

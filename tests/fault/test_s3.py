@@ -1,5 +1,4 @@
-"""What S3 adds to the stores' contract: lost answers, servers that ignore conditions, and settings that are
-wrong."""
+"""Cases specific to S3: lost responses, servers that ignore conditions, and wrong settings."""
 
 from __future__ import annotations
 
@@ -35,7 +34,7 @@ def bucket(s3: S3Server) -> Iterator[S3Bucket]:
 
 
 def events(bucket: S3Bucket) -> Any:
-    """Where boto3 lets others change a request on its way."""
+    """Returns boto3's event hooks, which can modify requests."""
     return bucket._connected().meta.events
 
 
@@ -56,7 +55,7 @@ def test_a_server_that_ignores_conditions_is_rejected(bucket: S3Bucket, header: 
 
 
 def test_a_server_with_non_atomic_conditional_writes_is_rejected(bucket: S3Bucket) -> None:
-    """As SeaweedFS before 4.18: it honours the condition only between writes that follow each other."""
+    """SeaweedFS before 4.18 honours the condition only for sequential writes."""
     together = threading.Barrier(s3_module.AT_ONCE, timeout=30)
 
     def leave_out_together(params: dict[str, Any], **_: object) -> None:
@@ -213,7 +212,7 @@ def test_tls_needs_the_ca_and_no_more(s3: S3Server, monkeypatch: pytest.MonkeyPa
 
 
 def test_the_log_has_no_session_token(s3: S3Server) -> None:
-    """In a process of its own, since the log is the process's."""
+    """Runs in a new process, because logging is configured per process."""
     program = """
 import sys
 from raftkv.backup.s3 import S3Bucket

@@ -1,9 +1,8 @@
-"""A crash, or a failing disk, at every operation of the snapshot store, and what a restart must find.
+"""Injects a crash or disk failure at every operation of the snapshot store, and checks what a restart finds.
 
-One workload publishes, receives, deletes, and encrypts what is there. Stopped anywhere, the next start lists
-each snapshot whose commit had returned and whose deletion had not begun, lists nothing else but what was
-under way, can load all it lists, and leaves no file of anything else. What it lists is durable: a power cut
-later takes none of it.
+One workload publishes, receives, deletes and encrypts snapshots. After any interruption, a restart lists each
+snapshot whose commit had returned and whose deletion had not begun, and at most the one in progress besides.
+Every listed snapshot loads and survives a later power cut, and no other file remains.
 """
 
 from __future__ import annotations
@@ -47,7 +46,7 @@ def sent() -> tuple[Manifest, list[bytes]]:
 
 @dataclass
 class Run:
-    """`there`: indexes of snapshots that a restart must list; `maybe`: of the one under way."""
+    """`there` holds the indexes of the snapshots that a restart must list, `maybe` of the one in progress."""
 
     disk: MemoryDisk
     sent: tuple[Manifest, list[bytes]]
@@ -55,7 +54,7 @@ class Run:
     maybe: set[int] = field(default_factory=set)
 
     def workload(self) -> int:
-        """How many steps ended in an OSError; the next goes on with the same store, as a node would."""
+        """Returns how many steps raised OSError. Like a node, it continues with the same store."""
         store = DirectoryStore(self.disk, clock=lambda: 5.0, keys=PLAIN)
         failed = 0
         steps: tuple[Callable[[], None], ...] = (
@@ -140,7 +139,7 @@ def test_a_crash_at_any_operation_leaves_only_complete_snapshots(
 def test_receiving_recovers_from_a_failure_of_any_operation(
     sent: tuple[Manifest, list[bytes]],
 ) -> None:
-    """And is durable then, whatever the kernel said of syncs after the failure."""
+    """The snapshot is then durable, whatever the kernel reported for syncs after the failure."""
     at = failed = 0
     while failed == at:
         at += 1
@@ -168,7 +167,7 @@ def test_a_failure_of_any_operation_leaves_only_complete_snapshots(
         failed += run.workload()
         run.disk.power_cut()
         found = run.check_restart()
-        # The next life publishes as if nothing had been.
+        # After a restart, publishing works normally.
         store = DirectoryStore(run.disk, clock=lambda: 7.0, keys=PLAIN)
         later = a_machine(1, 20)
         publish(store, later)

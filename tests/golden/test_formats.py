@@ -1,6 +1,6 @@
-"""Small files that the first release wrote: this one reads them, and writes the same.
+"""This release reads the small files that the first release wrote, and writes identical ones.
 
-Made once by `python -m tests.golden.test_formats`, which leaves alone what is there.
+`python -m tests.golden.test_formats` generates missing files, and never overwrites one.
 """
 
 from __future__ import annotations
@@ -64,7 +64,7 @@ def write_identity(directory: Path) -> identity.Stored:
 
 
 def without_place(found: Range) -> object:
-    """All but how zstd packed it, which may differ from release to release."""
+    """Ignores zstd's output, which may differ between releases."""
     return found.head, found.entries
 
 

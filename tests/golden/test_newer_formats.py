@@ -1,4 +1,4 @@
-"""Every format says its version, and what is newer is refused, with both versions and what to do."""
+"""Every format has a version. A newer one is rejected with both versions and a remedy."""
 
 from __future__ import annotations
 
@@ -94,7 +94,7 @@ def manifest(_: Path) -> None:
 
 
 def own_snapshot(tmp_path: Path) -> None:
-    """It is not damaged: the advice for damaged ones would cost a node its data."""
+    """It must not be reported as damaged, because following that advice would lose the node's data."""
     shutil.copytree(HERE / "snapshot_1", tmp_path / "snapshots")
     (path,) = (tmp_path / "snapshots").glob("*.manifest")
     text = path.read_bytes().partition(b"\n")[0].replace(b'"format":1', b'"format":9')

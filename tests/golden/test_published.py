@@ -1,4 +1,4 @@
-"""Stores as earlier releases wrote them: every later one reads them."""
+"""Every release reads the stores that earlier releases wrote."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_a_store_of_format_1_is_read_and_extended(tmp_path: Path) -> None:
     (manifest,) = manifests(snapshots)
     assert dump(recover(store, Target(manifest.id)).machine) == dump(a_machine())
     assert {path.name for path in (tmp_path / "store").rglob("*")} == before
-    # From here on a leader of this release writes to it, and one of the release before finds that out.
+    # Once a leader of this release writes to the store, a leader of the previous release detects it.
     opened(bucket)
     assert manifests(snapshots) == [manifest]
     assert verify(snapshots, manifest.id) == manifest
@@ -45,7 +45,7 @@ def test_a_store_of_format_1_is_read_and_extended(tmp_path: Path) -> None:
 
 
 def test_a_store_of_format_2_is_read_and_then_shares(tmp_path: Path) -> None:
-    """Its snapshots have chunks that were cut in another way, but this small state has only one."""
+    """That format split chunks differently, but this small state has only one."""
     shutil.copytree(WITHOUT_SHARING, tmp_path / "store")
     bucket = DirectoryBucket(tmp_path / "store")
     snapshots = PublishedSnapshots(BackupStore(bucket), CLUSTER)

@@ -1,7 +1,7 @@
-"""Bytes that older releases wrote, kept for ever: this release must read them, and write the same.
+"""This release reads the bytes that older releases wrote, and writes identical ones.
 
-Made once by `python -m tests.golden.test_state_formats`, which leaves alone what is there: a format that
-changes gets a new version and files of its own beside these.
+`python -m tests.golden.test_state_formats` generates missing files, and never overwrites one. A changed
+format gets a new version and new files beside these.
 """
 
 from __future__ import annotations
@@ -243,13 +243,13 @@ def test_log_entries_of_version_1() -> None:
 
 
 def test_snapshots_of_format_1(tmp_path: Path) -> None:
-    """Raw bytes are compared: zstd may pack them otherwise from release to release."""
+    """Compares uncompressed bytes, because zstd's output may differ between releases."""
     shutil.copytree(SNAPSHOT, tmp_path / "snapshot")
     store = DirectoryStore.open(tmp_path / "snapshot")
     (manifest,) = store.list()
     loaded = load_machine(store, manifest.id)
     assert dump(loaded) == dump(a_machine())
-    assert loaded.state() == replace(a_machine().state(), hash=b"")  # they knew no state hash yet
+    assert loaded.state() == replace(a_machine().state(), hash=b"")  # format 1 had no state hash
     (chunk,) = manifest.chunks
     assert decompress(chunk, store.read_chunk(manifest.id, 0)) == dump(a_machine())
     again = publish(store, loaded)
@@ -268,7 +268,7 @@ def test_outcomes_of_format_1_are_replayed(tmp_path: Path) -> None:
 
 
 def write() -> None:
-    """What is not there yet."""
+    """Writes only the missing files."""
     for path, commands in (
         (ENTRY, COMMANDS),
         (ENTRY_WITH_TOKENS, TOKEN_COMMANDS),
