@@ -35,7 +35,7 @@ def write(trio: Trio, leader: Node, numbers, value: bytes = VALUE) -> None:
 
 
 @pytest.mark.parametrize("keys", [20, 200])
-def test_snapshots_cost_the_same_per_write_at_any_size_and_the_log_in_memory_stays_short(keys: int) -> None:
+def test_snapshot_cost_per_write_is_constant_and_the_in_memory_log_stays_short(keys: int) -> None:
     trio = Trio(LIMITS)
     leader = trio.elect()
     write(trio, leader, range(keys))
@@ -50,7 +50,7 @@ def test_snapshots_cost_the_same_per_write_at_any_size_and_the_log_in_memory_sta
         assert 0.5 <= rewritten_keys / writes <= 2.0
 
 
-def test_the_older_snapshot_makes_room_before_a_new_one_is_written() -> None:
+def test_the_older_snapshot_is_deleted_before_a_new_one_is_written() -> None:
     """With the long journal, the disk then holds three times the data at most, as it does for a small one."""
     trio = Trio(LIMITS)
     leader = trio.elect()
@@ -206,7 +206,7 @@ def assert_complete(opened) -> None:
     assert (opened.wal.getCurrentTerm(), opened.wal.getVotedForNodeId()) == (1, "n1")
 
 
-def test_a_restart_holds_only_the_end_of_a_long_journal() -> None:
+def test_a_restart_keeps_only_the_tail_of_a_long_journal_in_memory() -> None:
     opened = start(*long_journal())
 
     assert_complete(opened)
@@ -221,7 +221,7 @@ def test_a_restart_applies_nothing_that_is_not_known_to_be_committed() -> None:
 
 
 @pytest.mark.parametrize("victim", [0, 1], ids=["journal", "snapshots"])
-def test_a_power_cut_at_any_step_of_that_restart_loses_nothing(victim: int) -> None:
+def test_power_loss_at_any_step_of_a_restart_loses_nothing(victim: int) -> None:
     original = long_journal()
     for step in itertools.count():
         disks = copy.deepcopy(original)
@@ -237,7 +237,7 @@ def test_a_power_cut_at_any_step_of_that_restart_loses_nothing(victim: int) -> N
     assert step > 3
 
 
-def test_a_restart_without_room_for_the_snapshot_says_so_and_loses_nothing() -> None:
+def test_a_restart_without_space_for_the_snapshot_reports_it_and_loses_nothing() -> None:
     journal, snapshots = long_journal()
     snapshots.capacity_bytes = 100
     with pytest.raises(DiskFull, match="Free some space"):

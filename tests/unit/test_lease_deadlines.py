@@ -64,7 +64,7 @@ def leader() -> Leader:
     return Leader()
 
 
-def test_a_lease_ends_when_its_time_is_up_and_no_sooner(leader: Leader) -> None:
+def test_a_lease_expires_at_its_deadline_and_no_sooner(leader: Leader) -> None:
     lease = leader.grant(5)
     began = leader.now
     leader.wait(4.9)
@@ -75,7 +75,7 @@ def test_a_lease_ends_when_its_time_is_up_and_no_sooner(leader: Leader) -> None:
     assert leader.deadlines.left_ms(lease) is None
 
 
-def test_one_that_is_kept_goes_on(leader: Leader) -> None:
+def test_keep_alive_extends_a_lease(leader: Leader) -> None:
     lease = leader.grant(2)
     for _ in range(10):
         leader.wait(1.5)
@@ -86,7 +86,7 @@ def test_one_that_is_kept_goes_on(leader: Leader) -> None:
     assert leader.deadlines.keep(lease) is None
 
 
-def test_once_its_end_is_proposed_it_cant_be_kept(leader: Leader) -> None:
+def test_keep_alive_fails_once_expiry_is_proposed(leader: Leader) -> None:
     lease = leader.grant(1)
     leader.now += STEP_S_MAX
     for _ in range(10):
@@ -96,7 +96,7 @@ def test_once_its_end_is_proposed_it_cant_be_kept(leader: Leader) -> None:
     assert leader.deadlines.keep(lease) is None
 
 
-def test_a_pause_costs_its_holder_nothing(leader: Leader) -> None:
+def test_a_leader_pause_does_not_expire_leases(leader: Leader) -> None:
     lease = leader.grant(5)
     leader.wait(1)
     leader.now += 600  # the process stood still, and so did whatever came to it
@@ -105,7 +105,9 @@ def test_a_pause_costs_its_holder_nothing(leader: Leader) -> None:
     assert leader.deadlines.keep(lease) == 5_000
 
 
-def test_a_new_leader_gives_each_its_whole_time(leader: Leader, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_new_leader_resets_every_lease_to_its_full_ttl(
+    leader: Leader, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(lease_deadlines, "READ_A_TICK", 3)
     leases = [leader.grant(5) for _ in range(10)]
     leader.wait(4)
@@ -118,14 +120,14 @@ def test_a_new_leader_gives_each_its_whole_time(leader: Leader, monkeypatch: pyt
     assert min(leader.ended.values()) - began >= 5
 
 
-def test_a_follower_ends_nothing(leader: Leader) -> None:
+def test_a_follower_does_not_expire_leases(leader: Leader) -> None:
     leader.grant(1)
     leader.deadlines.restart(leads=False)
     leader.wait(5)
     assert not leader.ended
 
 
-def test_where_the_log_takes_nothing_it_is_tried_again(leader: Leader) -> None:
+def test_a_rejected_expiry_proposal_is_retried(leader: Leader) -> None:
     leader.grant(1)
     leader.accepts = False
     leader.wait(2)
@@ -134,7 +136,7 @@ def test_where_the_log_takes_nothing_it_is_tried_again(leader: Leader) -> None:
     assert leader.ended
 
 
-def test_the_end_of_a_lease_spares_another_that_got_its_id(leader: Leader) -> None:
+def test_expiry_does_not_affect_a_new_lease_with_the_same_id(leader: Leader) -> None:
     leader.grant(1, lease=7)
     for _ in range(60):
         leader.now += TICK_S
@@ -149,7 +151,7 @@ def test_the_end_of_a_lease_spares_another_that_got_its_id(leader: Leader) -> No
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_no_lease_ends_before_the_time_that_was_last_promised(seed: int) -> None:
+def test_no_lease_expires_before_its_last_granted_deadline(seed: int) -> None:
     rng = random.Random(seed)
     leader = Leader()
     promised: dict[int, float] = {}

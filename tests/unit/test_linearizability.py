@@ -222,7 +222,7 @@ def test_counter_agrees_with_plain_search(operations: list[Operation]) -> None:
 # --- what it says, and how long it takes ------------------------------------------------------------------
 
 
-def test_a_violation_names_where_the_order_got_stuck() -> None:
+def test_a_violation_reports_where_linearization_failed() -> None:
     verdict = check(Register(), LOST_UPDATE)
     assert [operation.call for operation in verdict.longest] == [Put(b"a"), Put(b"b")]
     assert verdict.stuck == (LOST_UPDATE[2],)

@@ -22,12 +22,12 @@ def run(**changes: Any) -> Run:
     return read_summary(SUMMARY, **numbers)
 
 
-def test_a_summary_gives_requests_percentiles_and_what_was_left_out() -> None:
+def test_a_summary_reports_requests_percentiles_and_dropped_iterations() -> None:
     found = run()
     assert (found.requests, found.p50_ms, found.p99_ms, found.dropped) == (1000, 1.5, 9.0, 11)
 
 
-def test_without_dropped_iterations_k6_leaves_the_metric_out() -> None:
+def test_a_summary_may_omit_the_dropped_iterations_metric() -> None:
     metrics = {name: value for name, value in SUMMARY["metrics"].items() if name != "dropped_iterations"}
     found = read_summary({"metrics": metrics}, passed=True, seconds=1, k6_cpu_seconds=0.1, node_cpu_seconds=1)
     assert found.dropped == 0
@@ -35,13 +35,13 @@ def test_without_dropped_iterations_k6_leaves_the_metric_out() -> None:
     assert found.notes() == []
 
 
-def test_more_than_one_in_a_hundred_left_out_is_not_that_rate() -> None:
+def test_a_run_that_drops_over_one_percent_misses_its_rate() -> None:
     assert not run().kept_rate
     assert any("left out 11" in note for note in run().notes())
 
 
 @pytest.mark.parametrize(("k6", "nodes"), [(8.5, 9.0), (3.0, 2.0)])
-def test_k6_is_called_the_bottleneck_where_it_is_one(k6: float, nodes: float) -> None:
+def test_a_k6_bottleneck_is_reported(k6: float, nodes: float) -> None:
     assert any("bottleneck" in note for note in run(k6_cpu_seconds=k6, node_cpu_seconds=nodes).notes())
     assert not any("bottleneck" in note for note in run().notes())
 

@@ -47,7 +47,7 @@ def locked(name: str, machine: dict[str, str]) -> dict[str, str]:
     return {each.name: str(each.specifier)[2:] for each in chosen(lines, machine)}
 
 
-def test_the_client_alone_needs_some_of_what_raftkv_needs() -> None:
+def test_client_dependencies_are_a_subset_of_raftkv_dependencies() -> None:
     client = tomllib.loads((ROOT / "raftkv" / "client" / "pyproject.toml").read_text())
     assert set(client["project"]["dependencies"]) < set(NODE)
     assert client["build-system"]["requires"] == ["hatchling>=1.27"]
@@ -55,7 +55,7 @@ def test_the_client_alone_needs_some_of_what_raftkv_needs() -> None:
 
 @on_every_machine
 @pytest.mark.parametrize("name", REQUIREMENTS)
-def test_pyproject_allows_what_is_locked(name: str, machine: dict[str, str]) -> None:
+def test_pyproject_allows_the_locked_versions(name: str, machine: dict[str, str]) -> None:
     versions = locked(name, machine)
     wrong = [
         f"{requirement}, locked: {versions.get(requirement.name)}"
@@ -80,7 +80,7 @@ def test_intel_macs_get_a_cryptography_that_has_a_wheel_for_them(name: str) -> N
 
 
 @pytest.mark.parametrize("name", REQUIREMENTS)
-def test_each_package_has_a_hash_and_no_address(name: str) -> None:
+def test_each_package_has_a_hash_and_no_url(name: str) -> None:
     text = (LOCKS / f"{name}.txt").read_text()
     assert "://" not in text
     packages = re.split(r"^(?=\w\S+==)", text, flags=re.MULTILINE)[1:]
@@ -88,7 +88,7 @@ def test_each_package_has_a_hash_and_no_address(name: str) -> None:
     assert [package for package in packages if "--hash=sha256:" not in package] == []
 
 
-def test_the_packages_of_newman_are_locked_too() -> None:
+def test_newman_dependencies_are_locked() -> None:
     folder = ROOT / "loadtest" / "postman"
     packages = json.loads((folder / "package-lock.json").read_text())["packages"]
     required = json.loads((folder / "package.json").read_text())["dependencies"]

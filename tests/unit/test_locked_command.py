@@ -47,7 +47,9 @@ def terminal() -> Iterator[int]:
 
 
 @pytest.mark.parametrize("at_terminal", [False, True], ids=["by itself", "at a terminal"])
-def test_what_the_command_has_started_ends_with_it(at_terminal: bool, terminal: int, tmp_path: Path) -> None:
+def test_child_processes_are_terminated_with_the_command(
+    at_terminal: bool, terminal: int, tmp_path: Path
+) -> None:
     command = [sys.executable, "-c", HOLDER]
     if at_terminal:
         command = [sys.executable, "-c", SHELL, str(terminal), *command]

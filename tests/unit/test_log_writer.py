@@ -31,7 +31,7 @@ def fill(descriptor: int) -> int:
 
 
 @pytest.mark.parametrize("blocking", [True, False])
-def test_a_stalled_reader_costs_lines_but_no_waiting(
+def test_a_stalled_reader_drops_lines_and_does_not_block_the_caller(
     pipe: tuple[int, int], blocking: bool, caplog: pytest.LogCaptureFixture
 ) -> None:
     reading, writing = pipe

@@ -55,14 +55,14 @@ def test_put_creates_then_replaces_and_counts_versions(log: Log) -> None:
     assert (log.machine.keys, log.machine.bytes, log.machine.revision) == (2, 4, 3)
 
 
-def test_put_returns_the_previous_item_only_when_asked(log: Log) -> None:
+def test_put_returns_the_previous_item_only_on_request(log: Log) -> None:
     assert log(Put(b"a", b"1", "text/plain", return_previous=True)) == Written(1, True, None)
     previous = Item(b"a", b"1", "text/plain", 1, 1, 1)
     assert log(Put(b"a", b"2", return_previous=True)) == Written(2, False, previous)
     assert log(Put(b"a", b"3")) == Written(3, False, None)
 
 
-def test_a_key_deleted_and_put_again_is_created_anew(log: Log) -> None:
+def test_a_put_after_a_delete_recreates_the_key(log: Log) -> None:
     log(Put(b"a", b"1"))
     assert log(Delete(b"a", return_previous=True)) == Deleted(
         2, 1, previous=Item(b"a", b"1", "application/octet-stream", 1, 1, 1)
@@ -72,7 +72,7 @@ def test_a_key_deleted_and_put_again_is_created_anew(log: Log) -> None:
     assert log.machine.get(b"a") == Item(b"a", b"2", "application/octet-stream", 3, 3, 1)
 
 
-def test_what_changes_nothing_takes_no_revision(log: Log) -> None:
+def test_no_op_commands_do_not_advance_the_revision(log: Log) -> None:
     log(Put(b"a", b"1"))
     assert log(Delete(b"x")) == Deleted(1, 0)
     assert log(DeletePrefix(b"x", 10)) == Deleted(1, 0)
@@ -143,7 +143,7 @@ def test_increment_counts_from_zero_and_keeps_the_content_type(log: Log) -> None
 @pytest.mark.parametrize(
     "text", [b"", b"x", b"1\n", b" 1", b"+1", b"1_0", b"1.0", b"--1", "１".encode(), b"9" * 5000, b"1" * 33]
 )
-def test_increment_of_what_is_no_integer_is_refused(log: Log, text: bytes) -> None:
+def test_increment_of_a_non_integer_is_rejected(log: Log, text: bytes) -> None:
     log(Put(b"n", text))
     assert isinstance(log(Increment(b"n", 1)), NotANumber)
     assert log.machine.revision == 1
@@ -291,7 +291,7 @@ def test_every_compare_must_hold_and_none_sees_the_transaction(log: Log) -> None
         assert done.succeeded == expected
 
 
-def test_log_time_never_goes_back(log: Log) -> None:
+def test_log_time_is_monotonic(log: Log) -> None:
     log(Put(b"a", b"1"), at_ms=50)
     log(Put(b"a", b"1"), at_ms=20)
     assert log.machine.log_time_ms == 50
@@ -313,7 +313,7 @@ def test_prefix_end() -> None:
     assert prefix_end(b"") is None
 
 
-def test_what_the_keys_of_a_range_begin_with_is_found_exactly() -> None:
+def test_the_common_prefix_of_a_range_is_exact() -> None:
     """A token for a prefix must do for every part of the prefix's range, such as its next page."""
     bounds = [bytes(key) for size in range(3) for key in product((0, 1, 2, 255), repeat=size)]
     keys = [bytes(key) for size in range(4) for key in product((0, 1, 2, 3, 254, 255), repeat=size)]

@@ -53,7 +53,7 @@ def log() -> Log:
 
 
 @pytest.mark.parametrize("name", ["0b2c", "client/1", "any thing/01", "c/0", "/1", "a/b/1"])
-def test_a_repeated_key_gets_the_first_answer_and_does_nothing(log: Log, name: str) -> None:
+def test_a_repeated_key_replays_the_first_outcome_without_side_effects(log: Log, name: str) -> None:
     first = log.increment(name)
     assert first == Applied(1, Incremented(1, 1), replayed=False)
     log(Put(b"n", b"70"))
@@ -75,7 +75,7 @@ def test_a_key_belongs_to_its_owner(log: Log, name: str) -> None:
 
 
 @pytest.mark.parametrize("name", ["0b2c", "client/1"])
-def test_a_write_from_before_keys_had_owners_happens_once(log: Log, name: str) -> None:
+def test_a_write_with_a_legacy_ownerless_key_is_applied_once(log: Log, name: str) -> None:
     """As when it is repeated at a leader that was upgraded meanwhile."""
     first = log.increment(name)
     again = log.increment(f"aaaa\0{name}")
@@ -101,7 +101,7 @@ def test_a_write_from_before_keys_had_owners_happens_once(log: Log, name: str) -
         lambda i: Transaction((), (Increment(b"a", 4),), (), i),
     ],
 )
-def test_every_kind_of_outcome_is_replayed_whole(log: Log, name: str, make: object) -> None:
+def test_every_kind_of_outcome_is_replayed_in_full(log: Log, name: str, make: object) -> None:
     assert callable(make)
     log(Put(b"a", b"old", "text/plain"))
     log(Put(b"b", b"x"))
@@ -113,7 +113,7 @@ def test_every_kind_of_outcome_is_replayed_whole(log: Log, name: str, make: obje
     assert (log.machine.scan(b"", None, 10), log.machine.revision) == before
 
 
-def test_failures_are_outcomes_too(log: Log) -> None:
+def test_failed_outcomes_are_replayed(log: Log) -> None:
     log(Put(b"a", b"x"))
     keyed = Increment(b"a", 1, idempotency=key("k"))
     assert isinstance(log(keyed).result, NotANumber)
@@ -132,7 +132,7 @@ def test_a_key_with_another_request_is_a_mismatch(log: Log, name: str) -> None:
     assert log.increment(name).replayed
 
 
-def test_plain_keys_hold_for_two_minutes_of_log_time(log: Log) -> None:
+def test_plain_keys_expire_after_two_minutes_of_log_time(log: Log) -> None:
     log.increment("k")
     log.at_ms = 119_999
     log.other_commands(100)
@@ -155,7 +155,7 @@ def test_a_window_holds_the_last_outcomes_of_its_client(log: Log) -> None:
     assert log.increment("other/1").result == Incremented(WINDOW + 2, WINDOW + 2)
 
 
-def test_numbers_may_come_out_of_order_within_the_window(log: Log) -> None:
+def test_sequence_numbers_may_arrive_out_of_order_within_the_window(log: Log) -> None:
     assert not log.increment("c/5000").replayed
     lowest = 5000 - WINDOW + 1
     assert not log.increment(f"c/{lowest}").replayed
@@ -194,7 +194,7 @@ def test_a_forgotten_client_begins_a_new_session(log: Log) -> None:
     assert log.increment("c/450").replayed
 
 
-def test_no_command_pays_for_more_than_a_few_expiries(log: Log) -> None:
+def test_expiry_work_per_command_is_bounded(log: Log) -> None:
     for client in range(3):
         for n in range(1, WINDOW + 1):
             log.increment(f"c{client}/{n}")
@@ -213,7 +213,7 @@ def test_no_command_pays_for_more_than_a_few_expiries(log: Log) -> None:
     assert log.machine.idempotency_bytes == 0
 
 
-def test_counters_grow_with_what_is_kept(log: Log) -> None:
+def test_counters_track_stored_outcomes(log: Log) -> None:
     log(Put(b"a", b"x" * 5000))
     assert (log.machine.idempotency_records, log.machine.idempotency_bytes) == (0, 0)
     log(Put(b"a", b"", return_previous=True, idempotency=key("k")))
@@ -221,7 +221,7 @@ def test_counters_grow_with_what_is_kept(log: Log) -> None:
     assert 5_000 < log.machine.idempotency_bytes < 5_600
 
 
-def test_any_fingerprint_and_any_key_will_do(log: Log) -> None:
+def test_arbitrary_fingerprints_and_keys_are_accepted(log: Log) -> None:
     for n, keyed in enumerate(
         (Idempotency(b"x", b""), Idempotency(b"\xff" * 9, b"x"), Idempotency(b"/", b""))
     ):
@@ -230,7 +230,7 @@ def test_any_fingerprint_and_any_key_will_do(log: Log) -> None:
         assert log(command).replayed
 
 
-def test_an_empty_key_is_none(log: Log) -> None:
+def test_an_empty_key_is_treated_as_no_key(log: Log) -> None:
     command = Increment(b"n", 1, idempotency=Idempotency(b"", b""))
     assert log(command).result == Incremented(1, 1)
     assert log(command).result == Incremented(2, 2)

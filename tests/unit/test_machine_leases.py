@@ -75,7 +75,7 @@ def granted(result: Result) -> int:
     return result.lease
 
 
-def test_a_lease_takes_its_keys_with_it_in_one_revision(log: Log) -> None:
+def test_ending_a_lease_deletes_its_keys_in_one_revision(log: Log) -> None:
     one = granted(log(GrantLease(5_000)))
     for key in (b"a", b"b", b"c"):
         assert isinstance(log(LeasedPut(key, b"", lease=one)), Written)
@@ -95,7 +95,7 @@ def test_a_lease_takes_its_keys_with_it_in_one_revision(log: Log) -> None:
     assert log(LeasedPut(b"d", b"", lease=one)) == LeaseRefused("missing")
 
 
-def test_a_touched_key_lives_on_with_its_value(log: Log) -> None:
+def test_touching_a_key_keeps_it_alive_with_its_value(log: Log) -> None:
     assert log(Touch(b"a", ttl_ms=1_000)) == PreconditionFailed(0)
     assert log.machine.revision == 1
     log(LeasedPut(b"a", b"1", "text/plain", ttl_ms=1_000))
@@ -113,9 +113,7 @@ def test_a_touched_key_lives_on_with_its_value(log: Log) -> None:
 
 
 @pytest.mark.parametrize("number", [-1, 1 << 64])
-def test_a_command_with_a_number_that_no_lease_can_have_fails_and_stops_no_node(
-    log: Log, number: int
-) -> None:
+def test_an_out_of_range_lease_id_is_rejected_without_crashing(log: Log, number: int) -> None:
     for command in (
         EndLease(number),
         GrantLease(5_000, number),
@@ -131,7 +129,7 @@ def test_leases_without_keys_end_without_a_revision(log: Log) -> None:
     assert log(EndLease(7)) == LeaseEnded(1, 0)
 
 
-def test_a_key_with_a_time_to_live_has_a_lease_of_its_own_that_goes_with_it(log: Log) -> None:
+def test_a_key_with_a_ttl_has_a_private_lease_that_ends_with_it(log: Log) -> None:
     for gone in (Delete(b"a"), Put(b"a", b""), DeletePrefix(b"a", 5), DeleteRange(b"a", b"b", 5)):
         log(LeasedPut(b"a", b"", ttl_ms=1_000))
         (own,) = log.machine.leases
@@ -146,7 +144,7 @@ def test_a_key_with_a_time_to_live_has_a_lease_of_its_own_that_goes_with_it(log:
     assert {each for each, ttl in news if ttl} == {each for each, ttl in news if not ttl}
 
 
-def test_a_transaction_that_fails_leaves_every_lease_as_it_was(log: Log) -> None:
+def test_a_failed_transaction_leaves_leases_unchanged(log: Log) -> None:
     one = granted(log(GrantLease(5_000)))
     log(LeasedPut(b"a", b"", lease=one))
     log(LeasedPut(b"own", b"", ttl_ms=1_000))
@@ -168,7 +166,7 @@ def test_a_transaction_that_fails_leaves_every_lease_as_it_was(log: Log) -> None
 
 
 @pytest.mark.parametrize("others", [0, 1])
-def test_a_transaction_can_hand_a_keys_own_lease_to_another_key(log: Log, others: int) -> None:
+def test_a_transaction_can_transfer_a_private_lease_to_another_key(log: Log, others: int) -> None:
     """Its key is deleted before the other one hangs on it."""
     for each in range(others):
         log(GrantLease(5_000, each + 1))
@@ -185,7 +183,7 @@ def test_a_transaction_can_hand_a_keys_own_lease_to_another_key(log: Log, others
 # --- locks -----------------------------------------------------------------------------------------------
 
 
-def test_the_holder_is_who_was_first_and_its_token_never_comes_again(log: Log) -> None:
+def test_the_first_waiter_holds_the_lock_and_fencing_tokens_are_never_reused(log: Log) -> None:
     log(Put(b"jobs/data", b"no claim"))
     one, two = (granted(log(GrantLease(5_000))) for _ in range(2))
     tokens = []
@@ -227,7 +225,7 @@ def test_ranges_are_compared_key_by_key(log: Log) -> None:
     assert holds(RangeCompare(b"q", b"q\0", "lease", "==", 0))
 
 
-def test_nested_transactions_choose_their_branches_before_anything_is_done(log: Log) -> None:
+def test_nested_transactions_choose_their_branches_before_any_operation_runs(log: Log) -> None:
     inner = RangeTransaction(
         (Compare(b"a", "exists", "==", True),), (Put(b"was there", b""),), (Put(b"was not", b""), Get(b"a"))
     )
@@ -242,7 +240,7 @@ def test_nested_transactions_choose_their_branches_before_anything_is_done(log: 
     assert log.machine.revision == 2
 
 
-def test_a_range_within_a_transaction_in_the_order_that_was_asked_for(log: Log) -> None:
+def test_a_range_in_a_transaction_is_returned_in_the_requested_order(log: Log) -> None:
     for key in (b"p/b", b"p/c", b"p/a"):
         log(Put(key, key))
     log(Put(b"p/c", b"again"))
@@ -262,7 +260,7 @@ def test_a_range_within_a_transaction_in_the_order_that_was_asked_for(log: Log) 
     assert got(mod_revisions=(4, 4)) == ([b"a"], 1)
 
 
-def test_the_first_of_a_range_are_read_and_the_others_only_counted(
+def test_keys_beyond_the_range_limit_are_counted_but_not_read(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Every node does it while nothing else goes on, however many keys there are."""
@@ -286,9 +284,7 @@ def test_the_first_of_a_range_are_read_and_the_others_only_counted(
     assert sum(seen) == 6
 
 
-def test_a_transaction_searches_through_a_bounded_number_of_keys(
-    log: Log, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_a_transaction_scans_a_bounded_number_of_keys(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     """Every node does it while nothing else goes on."""
     monkeypatch.setattr(transaction, "RANGE_KEYS_MAX", 3)
     for n in range(5):
@@ -309,7 +305,7 @@ def test_a_transaction_searches_through_a_bounded_number_of_keys(
     assert log.machine.get(b"x") is None
 
 
-def test_a_node_does_not_read_all_ranges_to_refuse_an_answer(
+def test_an_oversized_response_is_rejected_without_reading_every_range(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A few hundred bytes can name the same million keys a hundred times."""
@@ -340,9 +336,7 @@ def test_a_transaction_deletes_a_bounded_number_of_keys(log: Log, monkeypatch: p
     assert len(log.keys()) == 3
 
 
-def test_a_transaction_answers_with_a_bounded_number_of_bytes(
-    log: Log, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_transaction_response_size_is_bounded(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(transaction, "RESPONSE_BYTES_MAX", 25)
     log(Put(b"a", b"v" * 10))
     read = GetRange(b"a", b"b", 9, MIB)
@@ -351,7 +345,7 @@ def test_a_transaction_answers_with_a_bounded_number_of_bytes(
     assert log.machine.get(b"x") is None
 
 
-def test_a_delete_that_tells_what_there_was_ends_with_a_page_of_it(
+def test_a_delete_that_returns_previous_items_stops_after_one_page(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(delete, "PREVIOUS_BYTES_MAX", 50)
@@ -363,7 +357,7 @@ def test_a_delete_that_tells_what_there_was_ends_with_a_page_of_it(
     assert log(DeleteRange(b"p/", b"p0", 9)) == RangeDeleted(done.revision + 1, 4, False)
 
 
-def test_any_range_can_be_deleted_with_what_it_held(log: Log) -> None:
+def test_any_range_can_be_deleted_with_return_previous(log: Log) -> None:
     for key in (b"a", b"b", b"c", b"d"):
         log(Put(key, key))
     done = log(DeleteRange(b"b", b"d", 1, return_previous=True))
@@ -411,7 +405,9 @@ class Hanging:
 
 @settings(max_examples=100, deadline=None)
 @given(st.lists(Commands, max_size=40), st.integers(0, 40))
-def test_leases_and_keys_agree_whatever_is_written(commands: list[Command], reload_at: int) -> None:
+def test_leases_and_keys_stay_consistent_under_arbitrary_writes(
+    commands: list[Command], reload_at: int
+) -> None:
     log = Log()
     for number, command in enumerate(commands):
         if number == reload_at:
@@ -427,7 +423,7 @@ def test_leases_and_keys_agree_whatever_is_written(commands: list[Command], relo
         assert all(each.keys == 1 for each in leases.values() if each.own)
 
 
-def test_a_record_keeps_its_lease_beside_its_type(log: Log) -> None:
+def test_a_record_stores_both_lease_and_content_type(log: Log) -> None:
     log(GrantLease(1, 9))
     log(LeasedPut(b"a", b"v", "text/plain", lease=9))
     log(LeasedPut(b"b", b"v", lease=9))

@@ -387,7 +387,7 @@ AnyCommand = st.one_of(
 
 
 @given(st.lists(st.tuples(st.integers(0, 2**63), AnyCommand), max_size=30))
-def test_whatever_decodes_applies_and_survives_a_snapshot(entries: list[tuple[int, Command]]) -> None:
+def test_any_decodable_command_applies_and_survives_a_snapshot(entries: list[tuple[int, Command]]) -> None:
     machine = Machine()
     for index, (at_ms, command) in enumerate(entries, 1):
         log_time_ms, decoded = commands.decode_entry(commands.encode_entry(at_ms, [commands.encode(command)]))
@@ -400,7 +400,7 @@ def test_whatever_decodes_applies_and_survives_a_snapshot(entries: list[tuple[in
     assert again.idempotency_bytes == machine.idempotency_bytes
 
 
-def test_discarding_a_replaced_machine_spares_open_images() -> None:
+def test_discarding_a_replaced_machine_keeps_open_images_valid() -> None:
     for opened in (True, False):
         machine = Machine()
         for n in range(50):
@@ -414,7 +414,7 @@ def test_discarding_a_replaced_machine_spares_open_images() -> None:
 
 
 @given(st.lists(st.tuples(st.integers(0, 40_000), st.integers(0, 8)), max_size=200), st.integers(0, 200))
-def test_expiry_goes_on_after_a_reload_as_it_would_have(keyed: list[tuple[int, int]], reload_at: int) -> None:
+def test_expiry_is_unaffected_by_a_reload(keyed: list[tuple[int, int]], reload_at: int) -> None:
     machine, twin = Machine(), Machine()
     now_ms = 0
     for index, (wait_ms, who) in enumerate(keyed):

@@ -37,7 +37,7 @@ def filled(keys: int = KEYS) -> Machine:
     return machine
 
 
-def test_no_step_of_a_snapshot_looks_at_more_than_a_page(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_each_snapshot_step_reads_at_most_one_page(monkeypatch: pytest.MonkeyPatch) -> None:
     machine, rng = filled(), random.Random(2)
     looked_at: list[int] = []
     segment = Table._segment
@@ -67,7 +67,7 @@ def test_no_step_of_a_snapshot_looks_at_more_than_a_page(monkeypatch: pytest.Mon
     assert read == KEYS
 
 
-async def test_an_export_makes_few_lines_at_a_time() -> None:
+async def test_an_export_renders_lines_in_small_batches() -> None:
     """A thousand held the loop for 2.7 ms, and a write waits for several of its turns."""
     machine = filled(1_000)
     exports = SimpleNamespace(image=lambda *_: contextlib.closing(machine.image()))
@@ -81,7 +81,7 @@ async def test_an_export_makes_few_lines_at_a_time() -> None:
     assert (max(lines), sum(lines)) == (250, 1_001)
 
 
-def test_a_key_takes_little_memory_and_none_of_the_collectors_time() -> None:
+def test_keys_use_little_memory_and_add_no_gc_work() -> None:
     gc.collect()
     objects = len(gc.get_objects())
     tracemalloc.start()
@@ -95,7 +95,7 @@ def test_a_key_takes_little_memory_and_none_of_the_collectors_time() -> None:
     assert len(gc.get_objects()) - objects < KEYS / 100
 
 
-def test_the_script_that_measures_pauses_runs() -> None:
+def test_the_pause_benchmark_runs() -> None:
     """What it measures is this machine's, so its verdict counts for nothing here."""
     done = subprocess.run(
         [sys.executable, "-m", "loadtest.bench.pauses", "--keys", "12000"],
@@ -107,7 +107,7 @@ def test_the_script_that_measures_pauses_runs() -> None:
     assert "longest step" in done.stdout, done.stderr
 
 
-def test_settling_takes_what_stands_out_of_the_collectors_sight() -> None:
+def test_settling_hides_existing_objects_from_the_gc() -> None:
     before, frozen = gc.get_threshold(), gc.get_freeze_count()
     try:
         collector.freeze_startup_objects()

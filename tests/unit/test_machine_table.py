@@ -148,7 +148,7 @@ def test_paging_visits_each_pair_once_in_order(
 
 
 @given(st.dictionaries(Keys, Values, max_size=60), st.integers(1, 20), st.lists(Keys, max_size=30))
-def test_extend_loads_what_set_would(model: dict[bytes, bytes], part: int, more: list[bytes]) -> None:
+def test_extend_is_equivalent_to_set(model: dict[bytes, bytes], part: int, more: list[bytes]) -> None:
     table = Table()
     keys = sorted(model)
     for begin in range(0, len(keys), part):
@@ -165,7 +165,7 @@ def test_extend_loads_what_set_would(model: dict[bytes, bytes], part: int, more:
     ("keys", "values"),
     [([b"c"], [b"1"]), ([b"b"], [b"1"]), ([b"d", b"d"], [b"1", b"1"]), ([b"e", b"d"], [b"1", b"1"])],
 )
-def test_extend_refuses_broken_order(keys: list[bytes], values: list[bytes]) -> None:
+def test_extend_rejects_unsorted_keys(keys: list[bytes], values: list[bytes]) -> None:
     table = Table()
     table.extend([b"a", b"c"], [b"1", b"1"])
     with pytest.raises(ValueError, match="order"):
@@ -178,7 +178,7 @@ def test_extend_refuses_empty_values(keys: list[bytes], values: list[bytes]) -> 
         Table().extend(keys, values)
 
 
-def test_counting_a_range_makes_no_call_for_each_block() -> None:
+def test_counting_a_range_makes_no_per_block_calls() -> None:
     """A transaction counts up to 128 of them, and every node waits for it."""
     table = Table()
     table.extend([b"%05d" % n for n in range(6_000)], [b"x"] * 6_000)
@@ -213,7 +213,7 @@ def test_first_is_the_oldest_of_ascending_keys() -> None:
     assert table.first() is None
 
 
-def test_many_keys_leave_the_collector_next_to_nothing() -> None:
+def test_many_keys_create_few_gc_tracked_objects() -> None:
     with pytest.MonkeyPatch.context() as patch:
         for name, size in REAL_SIZES.items():
             patch.setattr(table_module, name, size)
@@ -233,7 +233,7 @@ def test_many_keys_leave_the_collector_next_to_nothing() -> None:
         assert [each for each in gc.get_referents(table._blocks, table._lows) if gc.is_tracked(each)] == []
 
 
-def test_a_view_keeps_only_what_it_has_yet_to_pass() -> None:
+def test_a_view_retains_only_unread_records() -> None:
     table = Table()
     for n in range(100):
         table.set(b"%02d" % n, b"old")
@@ -253,7 +253,7 @@ def test_a_view_keeps_only_what_it_has_yet_to_pass() -> None:
     assert view.kept == 0
 
 
-def test_a_page_costs_a_page_also_where_everything_was_deleted_behind_the_view() -> None:
+def test_page_cost_is_bounded_after_all_keys_are_deleted_under_a_view() -> None:
     table = Table()
     for n in range(2_000):
         table.set(b"%04d" % n, b"old")
@@ -277,9 +277,7 @@ def test_clear_leaves_an_empty_table() -> None:
 
 
 @given(st.lists(st.binary(min_size=1, max_size=2), min_size=1), st.binary(max_size=2), st.integers(1, 9))
-def test_sizes_and_bounds_of_ranges_agree_with_reading_them(
-    keys: list[bytes], start: bytes, count: int
-) -> None:
+def test_range_sizes_and_bounds_agree_with_a_scan(keys: list[bytes], start: bytes, count: int) -> None:
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftkv.kv.table.BLOCK_KEYS_MAX", 4)
         patch.setattr("raftkv.kv.table._BLOCK_KEYS_HALF", 2)

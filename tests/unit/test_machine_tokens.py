@@ -29,7 +29,7 @@ def run(machine: Machine, command: Command) -> Result:
     return machine.apply(machine.applied_index + 1, 0, command).result
 
 
-def test_creating_and_revoking_each_take_a_revision() -> None:
+def test_creating_and_revoking_each_advance_the_revision() -> None:
     machine = Machine()
     assert run(machine, CreateToken(a_token("a"))) == TokenCreated(1)
     assert run(machine, CreateToken(a_token("b", "read", b"app/"))) == TokenCreated(2)
@@ -39,7 +39,7 @@ def test_creating_and_revoking_each_take_a_revision() -> None:
     assert machine.keys == 0
 
 
-def test_the_first_token_of_a_cluster_is_made_once() -> None:
+def test_the_bootstrap_token_is_created_once() -> None:
     machine = Machine()
     assert run(machine, CreateToken(a_token("a"), only_first=True)) == TokenCreated(1)
     assert run(machine, CreateToken(a_token("b"), only_first=True)) == TokenRefused("not_first")
@@ -47,7 +47,7 @@ def test_the_first_token_of_a_cluster_is_made_once() -> None:
     assert machine.revision == 1
 
 
-def test_somebody_is_left_who_can_let_others_in() -> None:
+def test_the_last_administrator_cannot_be_revoked() -> None:
     machine = Machine()
     run(machine, CreateToken(a_token("a")))
     run(machine, CreateToken(a_token("below", "admin", b"app/")))
@@ -61,7 +61,7 @@ def test_somebody_is_left_who_can_let_others_in() -> None:
     assert run(machine, RevokeToken("b")) == TokenRefused("last_admin")
 
 
-def test_without_an_administrator_for_ever_others_can_still_be_revoked() -> None:
+def test_tokens_can_be_revoked_if_there_is_no_permanent_administrator() -> None:
     machine = Machine()
     run(machine, CreateToken(a_token("expires", expires_ms=9)))
     run(machine, CreateToken(a_token("reads", "read")))
@@ -69,7 +69,7 @@ def test_without_an_administrator_for_ever_others_can_still_be_revoked() -> None
     assert isinstance(run(machine, RevokeToken("expires")), TokenRevoked)
 
 
-def test_there_are_at_most_so_many() -> None:
+def test_the_number_of_tokens_is_limited() -> None:
     machine = Machine()
     for n in range(TOKENS_MAX):
         run(machine, CreateToken(a_token(f"{n:04d}")))
@@ -79,7 +79,7 @@ def test_there_are_at_most_so_many() -> None:
     assert isinstance(run(machine, CreateToken(a_token("more"))), TokenCreated)
 
 
-def test_roles_are_no_tokens() -> None:
+def test_roles_are_not_tokens() -> None:
     machine = Machine()
     for n in range(ROLES_MAX):
         assert isinstance(run(machine, SetRole(Role(f"r{n:03d}", (Grant("operator"),)))), RoleChanged)
@@ -94,13 +94,13 @@ def test_roles_are_no_tokens() -> None:
     assert (machine.tokens.count, len(machine.tokens.roles)) == (1, ROLES_MAX - 1)
 
 
-def test_only_a_cluster_of_new_releases_logs_roles() -> None:
+def test_roles_are_logged_only_in_an_upgraded_cluster() -> None:
     """Older ones would stop at them."""
     assert CreateToken(a_token("a")).level == 1
     assert CreateToken(a_token("a", "operator")).level == SetRole(Role("a", ())).level == 4
 
 
-def test_the_version_tells_of_every_change() -> None:
+def test_every_change_updates_the_version() -> None:
     machine = Machine()
     seen = {machine.tokens.version}
     role = Role("r", (Grant("operator"),))
@@ -140,18 +140,18 @@ def page(name: bytes, record: bytes) -> Page:
         (page(b"a", msgspec.msgpack.encode(a_token("b"))), "is that of 'b'"),
     ],
 )
-def test_what_is_no_token_is_refused_at_loading(bad: Page, words: str) -> None:
+def test_a_malformed_token_is_rejected_on_load(bad: Page, words: str) -> None:
     with pytest.raises(ValueError, match=words):
         Machine.load(MachineState(1, 1, 1, 1), [bad])
 
 
-def test_a_record_of_a_later_release_with_more_fields_is_read() -> None:
+def test_a_record_from_a_later_release_may_have_extra_fields() -> None:
     more = [*msgspec.msgpack.decode(msgspec.msgpack.encode(a_token("a"))), "something new"]
     machine = Machine.load(MachineState(1, 1, 1, 1), [page(b"a", msgspec.msgpack.encode(more))])
     assert list(machine.tokens) == [a_token("a")]
 
 
-def test_a_section_of_a_later_release_is_named() -> None:
+def test_an_unknown_section_is_named_in_the_error() -> None:
     raw = bytearray(encode_page(page(b"a", b"x")))
     raw[0] = 99
     with pytest.raises(ValueError, match="section 99, which this release does not know: a newer release"):

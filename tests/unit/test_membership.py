@@ -61,7 +61,7 @@ def after(membership: Membership, *changes: Change) -> Membership:
 # --- arithmetic ------------------------------------------------------------------------------------------
 
 
-def test_who_is_added_is_a_learner_until_it_is_promoted() -> None:
+def test_a_new_member_is_a_learner_until_promoted() -> None:
     added = after(THREE, Add(N4, promote=True))
     assert (added.voters, added.learners, added.promoting) == (("n1", "n2", "n3"), ("n4",), ("n4",))
     assert added.instance("n4") == ""
@@ -88,7 +88,9 @@ def test_who_is_added_is_a_learner_until_it_is_promoted() -> None:
         (Move(Member("n1", "n2:1", "http://n1:2")), BadRequest, "raft address of n2"),
     ],
 )
-def test_a_change_that_makes_no_sense_says_why(change: Change, error: type[Exception], says: str) -> None:
+def test_an_invalid_change_is_rejected_with_a_reason(
+    change: Change, error: type[Exception], says: str
+) -> None:
     with pytest.raises(error, match=says):
         changed(THREE, change, term=1, index=2)
 
@@ -98,7 +100,7 @@ def test_a_learner_that_has_not_joined_is_not_promoted() -> None:
         after(THREE, Add(N4), Promote("n4"))
 
 
-def test_the_only_voter_stays() -> None:
+def test_the_only_voter_cannot_be_removed() -> None:
     with pytest.raises(QuorumAtRisk, match="only voter"):
         after(membership_of(("n1",)), Remove("n1"))
 
@@ -119,7 +121,7 @@ def test_quorum_and_tolerance() -> None:
     assert quorum.learners == ("n4",)
 
 
-def test_a_membership_survives_its_bytes_and_the_first_release_reads_the_same() -> None:
+def test_membership_round_trips_and_is_compatible_with_the_first_release() -> None:
     added = after(THREE, Add(N4, promote=True))
     assert decode_membership(encode_membership(added)) == added
     assert b"learners" not in encode_membership(THREE)
@@ -144,7 +146,7 @@ def test_a_membership_is_in_effect_before_it_is_committed() -> None:
     assert ours.core.membership_at(1) == THREE
 
 
-def test_a_truncated_membership_is_out_of_effect() -> None:
+def test_truncating_a_membership_entry_reverts_it() -> None:
     ours = Bench()
     ours.receive("n2", AppendEntries(1, 1, 1, 0, 1, (entry(1, membership_of(("n1", "n2"))),)))
     assert ours.core.voters == {"n1", "n2"}
@@ -161,7 +163,7 @@ def test_a_learner_does_not_stand_for_election() -> None:
     assert not any(isinstance(message, RequestVote) for _, message, _ in ours.sent)
 
 
-def test_the_disk_before_ours_had_the_vote() -> None:
+def test_a_new_disk_does_not_inherit_the_voter_status_of_the_old_one() -> None:
     """A node that was added anew replays a log in which an earlier disk under its name was a voter."""
     ours = Bench("n3")
     others = tuple((name, instance_of(name) if name != "n3" else "e" * 32) for name in THREE.names)
@@ -196,7 +198,7 @@ def test_an_empty_disk_under_a_voters_name_commits_nothing_and_confirms_no_read(
     assert (ours.core.commit_index, ours.core.confirmed_sequence()) == (2, sequence)
 
 
-def test_a_member_that_was_added_again_starts_anew() -> None:
+def test_a_readded_member_starts_with_no_replication_progress() -> None:
     """What the disk before acknowledged is not on the new one, even if it is heard only now."""
     ours = Bench(log=MemoryLog(automatic=True))
     ours.lead()
@@ -214,7 +216,7 @@ def test_a_member_that_was_added_again_starts_anew() -> None:
     assert ours.core.match_index["n3"] == 2
 
 
-def test_votes_do_not_outlast_the_membership_that_counted_them() -> None:
+def test_votes_are_discarded_when_the_membership_changes() -> None:
     """A candidate whose snapshot arrives meanwhile learns that another disk has the name of who voted."""
     ours = Bench(voters=("n1", "n2", "n3", "n4", "n5"))
     ours.wait(1.1)
@@ -227,7 +229,7 @@ def test_votes_do_not_outlast_the_membership_that_counted_them() -> None:
     assert not ours.core.is_leader
 
 
-def test_a_leader_counts_by_the_membership_that_it_has_just_appended() -> None:
+def test_a_leader_computes_quorum_from_the_latest_appended_membership() -> None:
     ours = Bench(log=MemoryLog(automatic=True))
     ours.lead()
     ours.receive("n2", AppendReply(1, 1, True, 2))
@@ -266,7 +268,7 @@ class Five(Trio):
                 self.nodes[name].engine.peer_connected(peer)
 
 
-def test_replaced_members_do_not_lead_a_node_that_missed_it_into_a_second_cluster() -> None:
+def test_replaced_members_do_not_form_a_second_cluster_with_a_stale_node() -> None:
     """n1 is cut off while n4 and n5 are replaced; then it meets their empty disks, and they are three of the
     five that its log names."""
     five = Five()
@@ -362,7 +364,7 @@ def hello(name: str, instance: str, cluster: str, membership: Membership | None 
     return Hello(1, "0", cluster, name, instance, "n1", (), membership)
 
 
-def test_a_node_that_was_away_lets_in_a_leader_that_it_has_never_heard_of() -> None:
+def test_a_stale_node_admits_an_unknown_leader() -> None:
     """And takes its word for the membership, since that is committed."""
     known = KnownMembers(THREE.members, None, joining=False)
     known.learn(THREE)
@@ -379,7 +381,7 @@ def test_a_node_that_was_away_lets_in_a_leader_that_it_has_never_heard_of() -> N
     assert known.refused_by_majority(me) is None
 
 
-def test_a_member_that_was_added_may_come_with_an_empty_disk_or_the_one_that_it_had() -> None:
+def test_an_added_member_may_join_with_an_empty_disk_or_its_previous_one() -> None:
     known = KnownMembers(THREE.members, None, joining=False)
     known.learn(after(THREE, Add(N4)))
     me = Identity("n1", instance_of("n1"), THREE.cluster)
@@ -390,7 +392,7 @@ def test_a_member_that_was_added_may_come_with_an_empty_disk_or_the_one_that_it_
     assert elsewhere.code == "other_cluster"
 
 
-def test_an_uncommitted_removal_shuts_no_door() -> None:
+def test_an_uncommitted_removal_does_not_block_admission() -> None:
     known = KnownMembers(THREE.members, None, joining=False)
     known.learn(THREE)
     known.effective = after(THREE, Remove("n2"))
@@ -402,7 +404,7 @@ def test_an_uncommitted_removal_shuts_no_door() -> None:
     )
 
 
-def test_new_addresses_of_a_member_are_noticed() -> None:
+def test_member_address_changes_are_detected() -> None:
     known = KnownMembers(THREE.members, None, joining=False)
     known.learn(THREE)
     moved = Member("n2", "elsewhere:1", "http://elsewhere:2")

@@ -10,7 +10,7 @@ from tests.fuzz.targets import message_samples
 
 
 @pytest.mark.parametrize("number", [-1, -(1 << 63), NUMBER_MAX + 1, (1 << 64) - 1, 1.5, "1", None])
-def test_a_term_or_an_index_that_no_log_holds_is_no_message(number: object) -> None:
+def test_an_out_of_range_term_or_index_is_rejected(number: object) -> None:
     good = msgspec.to_builtins(AppendEntries(1, 2, 3, 1, 3, (Entry(1, b"\x01"),)))
     for at in range(1, 6):
         with pytest.raises(ValueError, match="not a message"):
@@ -19,10 +19,10 @@ def test_a_term_or_an_index_that_no_log_holds_is_no_message(number: object) -> N
         decode(msgspec.msgpack.encode([*good[:6], [[number, b"\x01"]]]))
 
 
-def test_a_read_index_may_be_refused() -> None:
+def test_a_read_index_rejection_round_trips() -> None:
     assert decode(encode(ReadIndexReply(4, 7, -1))).index == -1  # type: ignore[union-attr]
 
 
 @pytest.mark.parametrize("sample", message_samples(), ids=lambda sample: msgspec.msgpack.decode(sample)[0])
-def test_every_message_comes_back_as_it_was(sample: bytes) -> None:
+def test_every_message_round_trips(sample: bytes) -> None:
     assert encode(decode(sample)) == sample

@@ -7,7 +7,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from raftkv.metrics import BUCKETS, Metrics
 
 
-def test_a_reading_of_many_routes_is_made_in_short_parts() -> None:
+def test_a_scrape_of_many_routes_is_rendered_in_small_parts() -> None:
     """All other requests of the node wait for each of them."""
     metrics = Metrics(process=False)
     for number in range(50):

@@ -28,12 +28,12 @@ def fault(kind: Kind, dice: float = 0.0) -> Fault:
     return Fault(kind, 0, 1, "any", dice)
 
 
-def test_a_seed_is_one_schedule() -> None:
+def test_the_seed_determines_the_schedule() -> None:
     assert schedule(7, 300) == schedule(7, 300)
     assert schedule(7, 300) != schedule(8, 300)
 
 
-def test_a_schedule_fills_its_time_with_every_kind_and_overlaps() -> None:
+def test_a_schedule_covers_its_duration_with_overlapping_faults_of_every_kind() -> None:
     faults = schedule(7, 600)
     assert {each.kind for each in faults} == set(WEIGHTS)
     starts = [each.at_s for each in faults]
@@ -43,11 +43,11 @@ def test_a_schedule_fills_its_time_with_every_kind_and_overlaps() -> None:
     assert len(overlaps) > len(faults) / 4
 
 
-def test_only_the_kinds_that_are_asked_for() -> None:
+def test_only_requested_fault_kinds_are_scheduled() -> None:
     assert {each.kind for each in schedule(7, 600, PROCESS_FAULTS)} == set(PROCESS_FAULTS)
 
 
-def test_the_aim_decides_whom_it_hits() -> None:
+def test_the_target_role_selects_the_victim() -> None:
     leader = Fault("kill", 0, 1, "leader", 0.99)
     assert victim(leader, THREE, "n2") == "n2"
     assert victim(leader, THREE, None) == "n3"
@@ -58,14 +58,14 @@ def test_the_aim_decides_whom_it_hits() -> None:
     )
 
 
-def test_one_way_cuts_leave_the_other_way() -> None:
+def test_one_way_partitions_leave_the_reverse_direction_open() -> None:
     assert links_of(fault("deaf"), THREE, "n1") == {("n2", "n1"), ("n3", "n1")}
     assert links_of(fault("mute"), THREE, "n1") == {("n1", "n2"), ("n1", "n3")}
     assert links_of(fault("isolate"), THREE, "n1") == both_ways(["n1"], ["n2", "n3"])
     assert links_of(fault("link", 0.9), THREE, "n1") == both_ways(["n1"], ["n3"])
 
 
-def test_lossy_links_are_all_of_them() -> None:
+def test_packet_loss_affects_all_links() -> None:
     assert links_of(fault("lossy"), THREE, "n1") == both_ways(["n1"], ["n2", "n3"]) | both_ways(
         ["n2"], ["n3"]
     )
@@ -81,7 +81,7 @@ def test_a_split_leaves_a_majority_without_the_victim(names: tuple[str, ...], hi
     assert not majority_stands(names, side, cut)
 
 
-def test_a_majority_must_work_and_be_whole_both_ways() -> None:
+def test_a_majority_must_be_running_and_connected_in_both_directions() -> None:
     assert majority_stands(THREE, ["n1", "n3"], set())
     assert not majority_stands(THREE, ["n1"], set())
     assert not majority_stands(THREE, ["n1", "n3"], {("n1", "n3")})
@@ -91,7 +91,7 @@ def test_a_majority_must_work_and_be_whole_both_ways() -> None:
     assert not majority_stands(FIVE, ["n1", "n2"], set())
 
 
-def test_stretches_in_which_a_majority_stood() -> None:
+def test_intervals_with_a_working_majority() -> None:
     changes = [(0.0, True), (2.0, True), (3.0, False), (4.0, False), (6.0, True)]
     assert standing_stretches(changes, 9.0) == [(0.0, 3.0), (6.0, 9.0)]
     assert standing_stretches([(0.0, False)], 9.0) == []

@@ -26,7 +26,7 @@ from tests.unit.raft_port import SECRET, Node, instance_of, until
 AWAY = (Member("n1", "127.0.0.1:1", "http://n1"), Member("n3", "127.0.0.1:1", "http://n3"))
 
 
-async def test_a_node_stops_once_a_majority_says_that_it_was_removed(
+async def test_a_node_stops_once_a_majority_reports_its_removal(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It was away meanwhile. One peer alone can't end it."""
@@ -91,7 +91,7 @@ async def test_a_node_with_an_empty_disk_learns_whether_it_is_a_member(
     assert type(fatals[0]) is kind
 
 
-async def test_a_lost_member_is_added_again_though_the_first_try_ended_after_its_removal(
+async def test_replacement_of_a_lost_member_resumes_after_an_interruption(
     tmp_path: Path,
 ) -> None:
     gone = problem(404, "no_such_member")
@@ -105,7 +105,7 @@ async def test_a_lost_member_is_added_again_though_the_first_try_ended_after_its
         assert [each.method for each in n2.requests] == ["DELETE", "DELETE", "POST", "DELETE", "POST"]
 
 
-async def test_a_member_that_was_removed_is_not_added_by_itself(tmp_path: Path) -> None:
+async def test_a_removed_member_does_not_rejoin_automatically(tmp_path: Path) -> None:
     """The node that said "your disk is lost" was removed too, and did not know it."""
     async with FakeNode(problem(404, "no_such_member")) as n2:
         config = Config(
@@ -121,7 +121,7 @@ async def test_a_member_that_was_removed_is_not_added_by_itself(tmp_path: Path) 
         ]
 
 
-async def test_consensus_notices_that_the_machine_slept(tmp_path: Path) -> None:
+async def test_consensus_detects_system_suspend(tmp_path: Path) -> None:
     """To a leader that slept, its lease for reads would look valid by any other clock."""
     form(tmp_path, "n1", Membership("c" * 32, AWAY[:1], (("n1", instance_of("n1")),)))
     n1 = RaftNode(

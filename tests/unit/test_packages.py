@@ -27,7 +27,7 @@ def test_round_trip_keeps_every_byte_and_the_order() -> None:
     assert index_of(packages, values_of(in_key_order)) == INDEX
 
 
-def test_what_is_missing_or_too_much_or_double_is_named() -> None:
+def test_missing_extra_and_duplicate_records_are_reported() -> None:
     packages = packages_of(INDEX)
     values = {package.key: package.record for package in packages}
     with pytest.raises(PackagesDiffer, match="1 of 3 keys are missing, the first is 'debian/b/"):
@@ -38,7 +38,7 @@ def test_what_is_missing_or_too_much_or_double_is_named() -> None:
         values_of(lines_of(packages) * 2)
 
 
-def test_records_that_make_no_key_of_their_own_are_refused() -> None:
+def test_records_without_a_unique_key_are_rejected() -> None:
     with pytest.raises(ValueError, match="same name"):
         packages_of(INDEX + INDEX)
     with pytest.raises(ValueError, match="without"):

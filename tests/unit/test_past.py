@@ -27,7 +27,7 @@ def url(tmp_path: Path, source: Source) -> str:
     return (tmp_path / "store").as_uri()
 
 
-def test_an_export_has_the_keys_as_they_were(source: Source, url: str, tmp_path: Path) -> None:
+def test_an_export_contains_the_historical_keys(source: Source, url: str, tmp_path: Path) -> None:
     file = tmp_path / "out.ndjson"
     done = run("backup", "export", "--prefix", "key/", "--to-index", "9", "--from", url, "--file", str(file))
     assert done.exit_code == 0, done.stderr
@@ -38,7 +38,7 @@ def test_an_export_has_the_keys_as_they_were(source: Source, url: str, tmp_path:
     ]
 
 
-def test_a_difference_is_a_table_or_a_line_of_json_for_each_key(url: str) -> None:
+def test_a_diff_is_printed_as_a_table_or_as_json_lines(url: str) -> None:
     words = ("backup", "diff", "last", "--from", "index:9", "--to", "index:12", "--store", url)
     assert run(*words).stdout == "change\tkey\told\tnew\nchanged\tlast\t9\t12\n"
     document = json.loads(run(*words, "-o", "json").stdout)
@@ -57,7 +57,7 @@ def test_a_search_prints_the_command_that_undoes_the_change(source: Source, url:
     assert revisions == sorted(revisions, reverse=True)
 
 
-def test_list_shows_what_each_snapshot_costs_and_which_is_damaged(source: Source, url: str) -> None:
+def test_list_shows_snapshot_sizes_and_damage(source: Source, url: str) -> None:
     names = [source.publish(index).id for index in (8, 14)]
     run("backup", "pin", names[0], "--reason", "before the move", "--from", url)
     shown = run("backup", "list", "--from", url).stdout
@@ -67,7 +67,7 @@ def test_list_shows_what_each_snapshot_costs_and_which_is_damaged(source: Source
     assert all(sizes.values())
 
 
-def test_a_script_writes_no_backup_into_another_cluster(url: str) -> None:
+def test_a_script_cannot_write_a_backup_into_another_cluster(url: str) -> None:
     """Its nodes' address may be the wrong one."""
     empty = Reply(200, b'{"items": [], "next_cursor": null}')
     with node(Reply(200, b'{"cluster_id": "other"}'), empty) as fake:
@@ -99,6 +99,6 @@ def test_a_script_writes_no_backup_into_another_cluster(url: str) -> None:
         ),
     ],
 )
-def test_a_refusal_has_its_exit_code_and_a_sentence(url: str, words: str, exit_code: int, said: str) -> None:
+def test_each_error_has_an_exit_code_and_a_message(url: str, words: str, exit_code: int, said: str) -> None:
     result = run("backup", *words.replace("URL", url).split())
     assert (result.exit_code, said in result.stderr) == (exit_code, True), result.stderr

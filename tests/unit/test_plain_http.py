@@ -28,7 +28,7 @@ async def serving(handler: Handler) -> AsyncIterator[Connection]:
         connection.close()
 
 
-async def test_a_whole_request_and_a_whole_answer_twice_on_one_connection() -> None:
+async def test_two_requests_share_one_connection() -> None:
     heads: list[bytes] = []
 
     async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -49,7 +49,7 @@ async def test_a_whole_request_and_a_whole_answer_twice_on_one_connection() -> N
     assert {"X: y", "Content-Length: 5"} <= set(lines)
 
 
-async def test_chunked_and_empty_answers() -> None:
+async def test_chunked_and_empty_responses() -> None:
     async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n1\r\nd\r\n0\r\n\r\n")
@@ -74,7 +74,7 @@ async def test_a_closed_port_means_not_sent() -> None:
 @pytest.mark.parametrize(
     "answer", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabc", b"nonsense\r\n\r\n"]
 )
-async def test_an_answer_cut_short_means_no_answer_and_no_second_request(answer: bytes) -> None:
+async def test_a_truncated_response_means_no_response_and_no_retry(answer: bytes) -> None:
     requests = 0
 
     async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
@@ -89,7 +89,7 @@ async def test_an_answer_cut_short_means_no_answer_and_no_second_request(answer:
     assert requests == 1
 
 
-async def test_silence_means_no_answer_and_the_connection_is_not_used_again() -> None:
+async def test_a_timeout_means_no_response_and_discards_the_connection() -> None:
     """A late answer must not be taken for the answer to the next request."""
     connections = 0
 
@@ -107,7 +107,7 @@ async def test_silence_means_no_answer_and_the_connection_is_not_used_again() ->
         assert (await connection.request("PUT", "/", timeout_s=5)).body == b"second"
 
 
-async def test_a_kept_connection_that_the_server_closed_is_replaced() -> None:
+async def test_an_idle_connection_closed_by_the_server_is_replaced() -> None:
     async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.readuntil(b"\r\n\r\n")
         writer.write(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")

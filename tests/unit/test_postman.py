@@ -27,7 +27,7 @@ def requests(folder: dict[str, Any] = COLLECTION) -> Iterator[dict[str, Any]]:
 ALL = list(requests())
 
 
-def test_every_documented_operation_is_asked_for() -> None:
+def test_every_documented_operation_has_a_request() -> None:
     asked = set[tuple[str, str]]()
     for each in ALL:
         path, _, query = each["request"]["url"]["raw"].partition("}}")[2].partition("?")
@@ -56,12 +56,12 @@ def test_every_request_checks_its_response_status() -> None:
         assert re.search(r"pm\.test\(.*pm\.response\.to\.have\.status\(\d{3}\)", script), each["name"]
 
 
-def test_no_two_requests_have_one_name() -> None:
+def test_request_names_are_unique() -> None:
     names = [each["name"] for each in ALL]
     assert len(set(names)) == len(names)
 
 
-def test_the_lock_names_no_registry() -> None:
+def test_the_lock_file_names_no_registry() -> None:
     lock = json.loads((FOLDER / "package-lock.json").read_text())
     assert not any("resolved" in package for package in lock["packages"].values())
     assert all("integrity" in package for name, package in lock["packages"].items() if name)

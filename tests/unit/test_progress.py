@@ -47,7 +47,7 @@ def test_a_pipe_gets_only_the_lines() -> None:
     assert shown(io.StringIO()) == (["a line"], [""])
 
 
-def test_a_restore_shows_each_step_to_its_end(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_restore_shows_each_step_to_completion(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     source = Source(tmp_path / "source", bucket=DirectoryBucket(tmp_path / "store"))
     source.publish(8)
     source.archive(11, 25)
@@ -60,7 +60,7 @@ def test_a_restore_shows_each_step_to_its_end(tmp_path: Path, monkeypatch: pytes
 
 
 @pytest.mark.parametrize("with_log", [False, True])
-def test_a_restore_says_of_when_its_state_is(tmp_path: Path, with_log: bool) -> None:
+def test_a_restore_reports_the_time_of_its_state(tmp_path: Path, with_log: bool) -> None:
     """The store may be older than people think, or have lost its log."""
     source = Source(tmp_path / "source", bucket=DirectoryBucket(tmp_path / "store"))
     made_ms = time_of(source.publish(8).id)

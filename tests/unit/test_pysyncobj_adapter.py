@@ -51,7 +51,7 @@ def steps_taken() -> list[str]:
     return [step for step in STEPS if taken[step]]
 
 
-def test_a_cluster_takes_every_step() -> None:
+def test_a_cluster_completes_every_protocol_step() -> None:
     assert steps_taken() == list(STEPS)
 
 

@@ -32,7 +32,7 @@ def moments(trio: Trio) -> Iterator[list[str]]:
         yield [name for name, node in trio.nodes.items() if node.engine.reads_at_once()]
 
 
-def test_a_read_needs_no_message_and_a_followers_only_one_question(trio: Trio) -> None:
+def test_a_leader_read_needs_no_messages_and_a_follower_read_needs_one_request(trio: Trio) -> None:
     leader = with_lease(trio)
     trio.seen.clear()
     reads = [node.read() for node in trio.nodes.values()]
@@ -42,7 +42,7 @@ def test_a_read_needs_no_message_and_a_followers_only_one_question(trio: Trio) -
     assert {to for _, to, _ in trio.seen if to != leader.name} == trio.nodes.keys() - {leader.name}
 
 
-def test_who_was_cut_off_has_no_lease_when_another_leads(trio: Trio) -> None:
+def test_a_partitioned_leaders_lease_expires_before_a_new_leader_is_elected(trio: Trio) -> None:
     old = with_lease(trio)
     trio.cut = {old.name}
     able = [names for names in moments(trio) if names]
@@ -51,7 +51,7 @@ def test_who_was_cut_off_has_no_lease_when_another_leads(trio: Trio) -> None:
     assert able[-1] != [old.name]
 
 
-def test_nobody_votes_while_a_promise_holds_not_even_after_a_restart(trio: Trio) -> None:
+def test_no_vote_is_granted_during_a_lease_promise_even_after_a_restart(trio: Trio) -> None:
     leader = with_lease(trio)
     follower, candidate = (node for node in trio.nodes.values() if node is not leader)
     term = leader.engine.core.term
@@ -66,7 +66,7 @@ def test_nobody_votes_while_a_promise_holds_not_even_after_a_restart(trio: Trio)
     assert follower.engine.core.voted_for == candidate.name
 
 
-def test_a_lease_counts_from_before_the_question_however_late_the_answer_comes(trio: Trio) -> None:
+def test_a_lease_starts_when_the_heartbeat_is_sent_however_late_the_response(trio: Trio) -> None:
     leader = with_lease(trio)
     trio.clock.now += 0.1
     leader.engine.tick()  # a heartbeat
@@ -80,7 +80,7 @@ def test_a_lease_counts_from_before_the_question_however_late_the_answer_comes(t
     assert not leader.engine.reads_at_once()
 
 
-def test_leadership_is_handed_over_without_a_wait_and_the_lease_ends_before(trio: Trio) -> None:
+def test_leadership_transfer_ends_the_lease_first_and_does_not_wait(trio: Trio) -> None:
     old = with_lease(trio)
     successor = trio.follower_of(old)
     trio.cut = {successor.name}
@@ -95,14 +95,14 @@ def test_leadership_is_handed_over_without_a_wait_and_the_lease_ends_before(trio
     assert successor.engine.core.leading
 
 
-def test_there_is_no_lease_where_the_others_promise_nothing() -> None:
+def test_there_is_no_lease_without_promises_from_followers() -> None:
     trio = Trio()
     leader = trio.elect()
     leader.engine.core.timing = LEASES
     assert not any(moments(trio))
 
 
-def test_one_member_alone_has_a_lease_that_ends(trio: Trio) -> None:
+def test_the_lease_of_a_single_member_expires(trio: Trio) -> None:
     """It may not be alone for long."""
     leader = with_lease(trio)
     leader.engine.core.voters = frozenset({leader.name})
@@ -112,7 +112,7 @@ def test_one_member_alone_has_a_lease_that_ends(trio: Trio) -> None:
     assert not leader.engine.reads_at_once()
 
 
-def test_with_a_lease_the_leader_still_applies_first_what_is_committed(trio: Trio) -> None:
+def test_a_lease_read_waits_for_committed_entries_to_be_applied(trio: Trio) -> None:
     """A follower may have shown it already."""
     leader = with_lease(trio)
     leader.engine.core.commit_index += 1

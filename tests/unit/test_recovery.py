@@ -49,7 +49,7 @@ def refused(source: Source, **ends: int) -> NotRestorable:
 # --- which state -----------------------------------------------------------------------------------------
 
 
-def test_latest_is_the_newest_snapshot_and_the_log_behind_it(source: Source) -> None:
+def test_latest_is_the_newest_snapshot_plus_the_log_after_it(source: Source) -> None:
     newest = source.archive(11)
     source.publish(8)
     newest = source.archive(12, newest=newest)
@@ -61,7 +61,7 @@ def test_latest_is_the_newest_snapshot_and_the_log_behind_it(source: Source) -> 
     assert same(recovered.machine, source.machine(25))
 
 
-def test_a_snapshot_by_its_id_is_that_snapshot(source: Source) -> None:
+def test_a_snapshot_id_restores_exactly_that_snapshot(source: Source) -> None:
     manifest = source.publish(8)
     source.publish(14)
     source.archive(20)
@@ -70,7 +70,7 @@ def test_a_snapshot_by_its_id_is_that_snapshot(source: Source) -> None:
     assert recovered.entries == 0
 
 
-def test_without_a_snapshot_the_log_from_its_beginning_will_do(source: Source) -> None:
+def test_a_complete_log_is_restored_without_a_snapshot(source: Source) -> None:
     source.archive(2, 25)
     recovered = source.recover()
     assert recovered.snapshot is None
@@ -78,9 +78,7 @@ def test_without_a_snapshot_the_log_from_its_beginning_will_do(source: Source) -
 
 
 @pytest.mark.parametrize("snapshot_at", [None, 8])
-def test_every_revision_can_be_restored_also_in_the_midst_of_an_entry(
-    source: Source, snapshot_at: int | None
-) -> None:
+def test_every_revision_can_be_restored_even_within_an_entry(source: Source, snapshot_at: int | None) -> None:
     if snapshot_at:
         source.publish(snapshot_at)
     source.archive(11, 25)
@@ -97,7 +95,7 @@ def test_every_revision_can_be_restored_also_in_the_midst_of_an_entry(
 
 
 @pytest.mark.parametrize("snapshot_at", [None, 14, 25])
-def test_a_state_of_the_past_has_the_newest_tokens(source: Source, snapshot_at: int | None) -> None:
+def test_a_historical_state_has_the_newest_tokens(source: Source, snapshot_at: int | None) -> None:
     """Revoked ones stay revoked, and the newest administrator is let in."""
     old, new, kept = (make(("admin", b"")).record for _ in range(3))
     for index, command in {
@@ -121,7 +119,7 @@ def test_a_state_of_the_past_has_the_newest_tokens(source: Source, snapshot_at: 
 
 
 @pytest.mark.parametrize("snapshot_at", [None, 14, 25])
-def test_a_state_of_the_past_has_the_newest_users_and_auth_enable(source: Source, snapshot_at) -> None:
+def test_a_historical_state_has_the_newest_users_and_auth_enable(source: Source, snapshot_at) -> None:
     root, old = (User(name * 2, name, (), b"", b"", (0, 0, 0), 0) for name in ("root", "gone"))
     for index, command in {
         6: users.AddUser(True, old),
@@ -138,7 +136,7 @@ def test_a_state_of_the_past_has_the_newest_users_and_auth_enable(source: Source
     assert (tokens.enabled, list(tokens.users)) == (True, ["root"])
 
 
-def test_a_time_is_the_last_entry_that_was_made_by_then(source: Source) -> None:
+def test_a_time_selects_the_last_entry_written_by_then(source: Source) -> None:
     source.publish(8)
     source.archive(11, 25)
     for index in range(8, 25):
@@ -153,7 +151,7 @@ def test_a_revision_beyond_the_log_is_refused(source: Source) -> None:
     assert [moment.index for moment in refusal.nearest] == [11]
 
 
-def test_an_empty_store_and_an_unknown_cluster_are_said(source: Source) -> None:
+def test_an_empty_store_and_an_unknown_cluster_are_reported(source: Source) -> None:
     with pytest.raises(SnapshotMissing, match="no snapshot and no log"):
         source.recover()
     source.publish(8)
@@ -161,7 +159,7 @@ def test_an_empty_store_and_an_unknown_cluster_are_said(source: Source) -> None:
         source.recover(Target(cluster="ffff"))
 
 
-def test_of_several_clusters_one_must_be_named(source: Source) -> None:
+def test_a_store_with_several_clusters_requires_a_cluster_id(source: Source) -> None:
     source.publish(8)
     source.store.change("e" * 32, lambda catalogue: catalogue)
     with pytest.raises(BadRequest) as refused:
@@ -173,7 +171,7 @@ def test_of_several_clusters_one_must_be_named(source: Source) -> None:
 # --- gaps, and ends that nobody stated -------------------------------------------------------------------
 
 
-def test_the_end_of_the_log_is_not_taken_from_before_a_gap(source: Source) -> None:
+def test_the_last_entry_before_a_gap_is_not_mistaken_for_the_end_of_the_log(source: Source) -> None:
     """The newest range is empty, and the complete one before it is lost: all that was behind the gap."""
     newest = source.archive(18)
     source.publish(20)
@@ -183,14 +181,14 @@ def test_the_end_of_the_log_is_not_taken_from_before_a_gap(source: Source) -> No
     assert "nothing for" in refused(source, to_time_ms=TIME_MS + 23_000).reason
 
 
-def test_ranges_that_only_the_catalogue_knows_are_missed(source: Source) -> None:
+def test_cataloged_ranges_missing_from_the_store_are_reported(source: Source) -> None:
     source.archive(4, 7, 10, 13)
     source.archived.enter_sections()
     source.bucket.remove(name for name in source.bucket.names(CLUSTER) if name.endswith((".log", ".range")))
     assert "entries are missing" in refused(source, to_time_ms=TIME_MS + 6_000).reason
 
 
-def test_a_gap_is_never_passed_over(source: Source) -> None:
+def test_a_gap_is_never_skipped(source: Source) -> None:
     """The journal no longer had what follows on 11; the log went on at 20, for which a snapshot came at
     22."""
     source.publish(8)
@@ -210,7 +208,7 @@ def test_a_gap_is_never_passed_over(source: Source) -> None:
         assert 11 in [moment.index for moment in refusal.nearest]
 
 
-def test_what_a_gap_may_hide_is_not_taken_for_absent(source: Source) -> None:
+def test_entries_that_a_gap_may_hide_are_not_assumed_absent(source: Source) -> None:
     """The next leader's clock was 3 s behind, so it may have written "before" the log's last entries."""
     newest = source.begin(19, source.archive(14))
     source.add(newest, 25, leaders=((TERM, TIME_MS), (TERM + 1, TIME_MS - 3_000)))
@@ -220,14 +218,14 @@ def test_what_a_gap_may_hide_is_not_taken_for_absent(source: Source) -> None:
     assert same(found.machine, source.machine(10))
 
 
-def test_a_lost_range_keeps_no_earlier_time_from_being_restored(source: Source) -> None:
+def test_a_lost_range_does_not_prevent_restoring_an_earlier_time(source: Source) -> None:
     source.archive(4, 8, 12, 16, 20, 25)
     ranges = [name for name in source.memory.names("") if name.endswith(".range")]
     source.memory.remove([ranges[-2]])
     assert same(source.recover(to_time_ms=TIME_MS + log_time_ms(3)).machine, source.machine(3))
 
 
-def test_a_refusal_names_the_end_of_the_log_before_the_gap(source: Source) -> None:
+def test_the_error_names_the_last_entry_before_the_gap(source: Source) -> None:
     """The log behind the gap has no snapshot yet, so nothing there can be had."""
     newest = source.archive(11)
     source.archive(25, newest=source.begin(19, newest))
@@ -236,14 +234,14 @@ def test_a_refusal_names_the_end_of_the_log_before_the_gap(source: Source) -> No
         assert [moment.index for moment in refusal.nearest] == [11]
 
 
-def test_a_time_that_the_store_knows_nothing_of_is_refused(source: Source) -> None:
+def test_a_time_not_covered_by_the_store_is_rejected(source: Source) -> None:
     source.publish(8)
     source.add(source.archive(11), 11, as_of_ms=TIME_MS + 13_000)
     assert same(source.recover(to_time_ms=TIME_MS + 13_000).machine, source.machine(11))
     assert text_of(TIME_MS + 13_000) in str(refused(source, to_time_ms=TIME_MS + 13_001))
 
 
-def test_a_time_before_the_cluster_was_there_is_told_the_beginning(source: Source) -> None:
+def test_a_time_before_cluster_creation_reports_the_start_of_the_log(source: Source) -> None:
     """No entry is missing, so none is said to be."""
     source.archive(11)
     refusal = refused(source, to_time_ms=TIME_MS - 1)
@@ -251,7 +249,7 @@ def test_a_time_before_the_cluster_was_there_is_told_the_beginning(source: Sourc
     assert [moment.index for moment in refusal.nearest] == [1]
 
 
-def test_any_lost_range_is_a_loss_and_not_the_end(source: Source) -> None:
+def test_a_lost_range_is_never_mistaken_for_the_end_of_the_log(source: Source) -> None:
     source.archive(4, 8, 12, 16, 20, 25)
     ranges = [name for name in source.memory.names("") if name.endswith(".range")]
     assert len(ranges) >= 4
@@ -264,7 +262,7 @@ def test_any_lost_range_is_a_loss_and_not_the_end(source: Source) -> None:
     assert same(source.recover().machine, source.machine(25))
 
 
-def test_without_the_statement_of_the_end_latest_is_refused(source: Source) -> None:
+def test_latest_is_rejected_without_the_end_of_log_marker(source: Source) -> None:
     source.archive(8, 16, 18)
     del source.memory.objects[f"{CLUSTER}.log"]
     refusal = refused(source)
@@ -272,7 +270,7 @@ def test_without_the_statement_of_the_end_latest_is_refused(source: Source) -> N
     assert [moment.index for moment in refusal.nearest] == [16]
 
 
-def test_snapshots_that_are_left_alone_are_not_taken_for_the_newest_state(
+def test_a_snapshot_whose_log_is_lost_is_not_mistaken_for_the_latest_state(
     source: Source, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A small cluster has its whole log in one object. A file system may lose the two that change most."""
@@ -323,7 +321,7 @@ def test_revoked_token_never_returns_without_a_warning(source, monkeypatch, seal
             assert not tokens, lost
 
 
-def test_a_log_behind_the_newest_snapshot_does_not_hide_it(source: Source) -> None:
+def test_a_lagging_log_does_not_hide_the_newest_snapshot(source: Source) -> None:
     """The store took the snapshot while it refused the log."""
     source.archive(8)
     source.publish(14)
@@ -333,7 +331,7 @@ def test_a_log_behind_the_newest_snapshot_does_not_hide_it(source: Source) -> No
 # --- clocks that lie -------------------------------------------------------------------------------------
 
 
-def test_a_time_that_was_there_twice_is_refused_with_both_places(source: Source) -> None:
+def test_an_ambiguous_time_is_rejected_with_both_positions(source: Source) -> None:
     """Behind entry 12 the leader's clock was set back by 6 seconds."""
     source.publish(4)
     newest = source.archive(12)
@@ -347,7 +345,7 @@ def test_a_time_that_was_there_twice_is_refused_with_both_places(source: Source)
         assert same(found.machine, source.machine(index))
 
 
-def test_a_snapshot_with_a_wrong_time_is_not_taken_for_an_earlier_one(source: Source) -> None:
+def test_a_snapshot_with_a_wrong_timestamp_is_not_mistaken_for_an_earlier_one(source: Source) -> None:
     """Made behind the bad write at 20, by a clock that had been set back."""
     source.publish(4)
     source.archive(25)
@@ -364,7 +362,7 @@ def chunks(source: Source) -> list[str]:
 # --- damage ----------------------------------------------------------------------------------------------
 
 
-def test_behind_a_damaged_snapshot_the_one_before_it_gives_the_same(source: Source) -> None:
+def test_a_damaged_snapshot_falls_back_to_the_previous_one_plus_the_log(source: Source) -> None:
     source.archive(11, 25)
     for index in (8, 14, 20):
         source.publish(index)
@@ -405,7 +403,7 @@ def harm_one_object(source: Source, seed: int) -> str:
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_any_one_object_may_be_lost_or_damaged_and_no_answer_is_wrong(source: Source, seed: int) -> None:
+def test_one_lost_or_damaged_object_never_causes_a_wrong_restore(source: Source, seed: int) -> None:
     name = harm_one_object(source, seed)
     answers = 0
     for index in range(8, 26):
@@ -426,9 +424,7 @@ def test_any_one_object_may_be_lost_or_damaged_and_no_answer_is_wrong(source: So
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_with_one_object_lost_or_damaged_no_difference_and_no_search_is_wrong(
-    source: Source, seed: int
-) -> None:
+def test_one_lost_or_damaged_object_never_causes_a_wrong_diff_or_search(source: Source, seed: int) -> None:
     harm_one_object(source, seed)
     answers = 0
     for first, last in itertools.product((9, 15), range(9, 26, 4)):
@@ -453,7 +449,7 @@ def test_with_one_object_lost_or_damaged_no_difference_and_no_search_is_wrong(
     assert answers
 
 
-def test_a_later_state_is_reached_from_an_earlier_one_without_loading_again(source: Source) -> None:
+def test_a_later_state_is_reached_from_an_earlier_one_without_reloading(source: Source) -> None:
     source.publish(8)
     source.archive(25)
     said: list[str] = []
@@ -465,7 +461,7 @@ def test_a_later_state_is_reached_from_an_earlier_one_without_loading_again(sour
     assert same(history.state(Target(to_index=12), after).machine, source.machine(12)), "never backwards"
 
 
-def test_two_states_can_lie_on_both_sides_of_a_gap(source: Source) -> None:
+def test_two_states_can_be_on_opposite_sides_of_a_gap(source: Source) -> None:
     source.publish(8)
     newest = source.archive(11)
     source.publish(20)
@@ -477,7 +473,7 @@ def test_two_states_can_lie_on_both_sides_of_a_gap(source: Source) -> None:
         history.state(Target(to_index=18), before)
 
 
-def test_a_revision_in_the_midst_of_an_entry_leads_to_later_ones(source: Source) -> None:
+def test_replay_continues_from_a_revision_within_an_entry(source: Source) -> None:
     source.archive(25)
     for first, last in itertools.combinations(range(10, 19), 2):
         history = History(source.store, CLUSTER)
@@ -485,7 +481,7 @@ def test_a_revision_in_the_midst_of_an_entry_leads_to_later_ones(source: Source)
         assert same(after.machine, source.recover(to_revision=last).machine)
 
 
-def test_a_range_of_another_history_is_refused(source: Source, tmp_path: Path) -> None:
+def test_a_range_from_a_different_history_is_rejected(source: Source, tmp_path: Path) -> None:
     newest = source.archive(8)
     source.archive(16, newest=newest)
     other = Source(tmp_path / "other", seed=2)

@@ -23,7 +23,7 @@ def taken(*pieces: bytes) -> tuple[bytes, bytes, bool]:
     return body, rest, chunks.ended
 
 
-def test_chunks_may_come_in_any_pieces() -> None:
+def test_a_chunked_body_may_be_split_anywhere() -> None:
     whole = (b"first and second", b"", True)
     assert taken(*(CHUNKED[at : at + 1] for at in range(len(CHUNKED)))) == whole
     for cut in range(len(CHUNKED)):
@@ -36,12 +36,12 @@ def test_chunks_may_come_in_any_pieces() -> None:
     "broken",
     [b"x\r\n", b"\r\n", b"-1\r\n", b"1 \r\n", b"1\r\nab", b"1\nabc\r\n", b"0\r\na b: c\r\n", b"1" * 5000],
 )
-def test_a_broken_chunk_is_refused(broken: bytes) -> None:
+def test_a_malformed_chunk_is_rejected(broken: bytes) -> None:
     with pytest.raises(BadRequest, match="chunked"):
         taken(broken)
 
 
-def test_no_part_of_a_good_head_is_refused() -> None:
+def test_no_prefix_of_a_valid_head_is_rejected() -> None:
     for cut in range(1, len(HEAD) + 1):
         check_unfinished(HEAD[:cut], LIMITS)
 
@@ -65,7 +65,7 @@ def test_headers_that_a_proxy_may_read_differently_are_refused(lines: bytes) -> 
         read_headers(lines, LIMITS, old_version=False)
 
 
-def test_an_older_version_has_neither_chunks_nor_a_100() -> None:
+def test_http_1_0_supports_neither_chunking_nor_100_continue() -> None:
     """A proxy that speaks it takes chunks for the next request, and a 100 for the answer."""
     with pytest.raises(BadRequest, match=r"Transfer-Encoding.*HTTP/1\.0"):
         read_headers(b"Connection: keep-alive\r\nTransfer-Encoding: chunked\r\n", LIMITS, old_version=True)

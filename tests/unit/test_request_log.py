@@ -30,13 +30,13 @@ TRACEPARENT = f"00-{TRACE_ID}-{SPAN_ID}-01"
 # --- trace contexts ----------------------------------------------------------------------------------------
 
 
-def test_a_valid_traceparent_is_taken_and_goes_on_as_it_came() -> None:
+def test_a_valid_traceparent_is_propagated_unchanged() -> None:
     context = trace_context({"Traceparent": TRACEPARENT, "Tracestate": "a=1,b=2"})
     assert context == TraceContext(TRACE_ID, SPAN_ID, 1, "a=1,b=2")
     assert context.traceparent == TRACEPARENT
 
 
-def test_of_a_later_version_what_is_known_is_taken() -> None:
+def test_known_fields_of_a_later_traceparent_version_are_parsed() -> None:
     assert trace_context({"Traceparent": f"cc-{TRACE_ID}-{SPAN_ID}-00-what-is-to-come"}) == TraceContext(
         TRACE_ID, SPAN_ID, 0
     )
@@ -58,17 +58,17 @@ def test_of_a_later_version_what_is_known_is_taken() -> None:
         f"{TRACEPARENT}, {TRACEPARENT}",
     ],
 )
-def test_any_other_is_as_none(text: str) -> None:
+def test_an_invalid_traceparent_is_ignored(text: str) -> None:
     assert trace_context({"Traceparent": text}) is None
 
 
 @given(st.text(alphabet="0123456789abcdef-, g", max_size=60))
-def test_no_traceparent_raises(text: str) -> None:
+def test_parsing_a_traceparent_never_raises(text: str) -> None:
     context = trace_context({"Traceparent": text})
     assert context is None or len(context.traceparent) == 55
 
 
-def test_no_request_is_refused_for_its_trace() -> None:
+def test_invalid_trace_headers_never_fail_a_request() -> None:
     raw = [
         (b"traceparent", b"00-x"),
         (b"traceparent", b"00-y"),
@@ -86,7 +86,7 @@ def ended(status: int = 200, seconds: float = 0.0, body: bytes = b"", **more: bo
     return Ended("PUT", "/v1/kv/{key}", status, seconds, "r-1", headers, body, **more)
 
 
-def test_a_slow_request_is_told_with_where_to_find_it(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_slow_request_is_logged_with_its_identifiers(caplog: pytest.LogCaptureFixture) -> None:
     requests = RequestLog(slow_s=0.5)
     requests.ended(ended(seconds=0.4))
     requests.ended(ended(seconds=9.0, streamed=True))  # a stream takes its time
@@ -100,7 +100,7 @@ def test_a_slow_request_is_told_with_where_to_find_it(caplog: pytest.LogCaptureF
     assert requests.slow == 1
 
 
-def test_a_failed_request_is_told_with_its_code(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_failed_request_is_logged_with_its_code(caplog: pytest.LogCaptureFixture) -> None:
     requests = RequestLog()
     for status in (200, 404, 412, 429, 500, 501, 505):
         requests.ended(ended(status, body=b'{"code":"-"}'))
@@ -113,7 +113,7 @@ def test_a_failed_request_is_told_with_its_code(caplog: pytest.LogCaptureFixture
     assert "code=-" in caplog.messages[1]
 
 
-def test_a_storm_of_failures_is_counted_and_not_written(caplog: pytest.LogCaptureFixture) -> None:
+def test_a_burst_of_failures_is_counted_instead_of_logged(caplog: pytest.LogCaptureFixture) -> None:
     now = 100.0
     requests = RequestLog(clock=lambda: now)
     for _ in range(1000):
@@ -124,7 +124,7 @@ def test_a_storm_of_failures_is_counted_and_not_written(caplog: pytest.LogCaptur
     assert caplog.messages[-1].endswith(f"left_out={1000 - LINES_PER_SECOND}")
 
 
-def test_nothing_is_observed_where_nothing_is_asked_for() -> None:
+def test_requests_are_not_observed_unless_configured() -> None:
     assert RequestLog().observe_s == float("inf")
     assert RequestLog(slow_s=2.0).observe_s == 2.0
 
@@ -145,7 +145,7 @@ def logging_to(form: str) -> Iterator[io.StringIO]:
         root.setLevel(level)
 
 
-def test_json_lines_have_the_values_by_name() -> None:
+def test_json_lines_have_named_fields() -> None:
     with logging_to("json") as stream:
         log = logging.getLogger("raftkv.raft")
         log.info("role_changed node=%s term=%d role=%s leader=%s", "n1", 7, "leader", None)
@@ -168,7 +168,7 @@ def test_text_lines_are_events() -> None:
     assert stream.getvalue().rstrip().endswith("Z INFO raftkv.raft role_changed node=n1 term=7")
 
 
-def test_a_node_that_can_t_send_spans_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_tracing_dependencies_are_named_in_the_error(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delitem(sys.modules, "raftkv.api.telemetry.spans", raising=False)
     monkeypatch.setitem(sys.modules, "opentelemetry", None)
     config = load(
@@ -185,6 +185,6 @@ def test_a_node_that_can_t_send_spans_says_what_to_install(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("text", ["127.0.0.1:4318", "grpc://h:4317", "http://", "http://h/?a=b"])
-def test_a_collector_is_named_by_its_url(text: str) -> None:
+def test_a_collector_is_specified_by_url(text: str) -> None:
     with pytest.raises(ConfigError, match="--otlp-endpoint must be http"):
         SETTING_BY_NAME["otlp_endpoint"].parse(text)

@@ -39,7 +39,7 @@ async def numeric(resolver: Resolver, host: str) -> list[str]:
     return [each["host"] for each in await resolver.resolve(host)]
 
 
-async def test_one_lookup_serves_all_who_ask_meanwhile() -> None:
+async def test_concurrent_callers_share_one_lookup() -> None:
     server = NameServer(n1="10.0.0.1")
     server.there.clear()
     resolver = Resolver(server.lookup, wait_seconds_max=PATIENTLY)
@@ -65,7 +65,7 @@ async def test_the_last_address_is_used_while_a_name_resolves_slowly() -> None:
     assert await numeric(resolver, "n1") == ["10.0.0.2"]
 
 
-async def test_nobody_waits_long_for_a_name_that_never_resolved() -> None:
+async def test_the_wait_for_an_unresolved_name_is_bounded() -> None:
     server = NameServer(n1="10.0.0.1")
     server.there.clear()
     resolver = Resolver(server.lookup, wait_seconds_max=AT_ONCE)
@@ -74,7 +74,7 @@ async def test_nobody_waits_long_for_a_name_that_never_resolved() -> None:
     server.there.set()
 
 
-async def test_a_failing_name_server_takes_no_address_away_and_an_unknown_name_does() -> None:
+async def test_the_cached_address_survives_a_server_failure_but_not_an_unknown_name() -> None:
     server = NameServer(n1="10.0.0.1")
     resolver = Resolver(server.lookup, wait_seconds_max=PATIENTLY)
     await resolver.resolve("n1")
@@ -86,7 +86,7 @@ async def test_a_failing_name_server_takes_no_address_away_and_an_unknown_name_d
         await resolver.resolve("n1")
 
 
-async def test_a_numeric_host_asks_nobody() -> None:
+async def test_a_numeric_host_needs_no_lookup() -> None:
     resolver = Resolver(NameServer().lookup)
     assert await numeric(resolver, "127.0.0.1") == ["127.0.0.1"]
     ((found),) = await resolver.resolve("::1", 8401)

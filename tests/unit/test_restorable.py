@@ -34,7 +34,7 @@ def test_a_pinned_snapshot_keeps_only_its_own_objects(tmp_path: Path) -> None:
     assert [(span.begin.index, span.end.index) for span in spans] == [(8, 8), (20, 31)]
 
 
-def test_a_longer_window_does_not_bring_back_released_moments(tmp_path: Path) -> None:
+def test_a_longer_window_does_not_bring_back_released_restore_points(tmp_path: Path) -> None:
     source = Source(tmp_path)
     source.publish(20)
     source.snapshots.release_values(20)

@@ -40,7 +40,7 @@ def recovered_state(source: Source) -> Recovered:
     return source.recover()
 
 
-def test_what_was_restored_starts_as_one_formed_cluster(source: Source, tmp_path: Path) -> None:
+def test_restored_members_start_as_one_formed_cluster(source: Source, tmp_path: Path) -> None:
     recovered = recovered_state(source)
     restored = restore.restore(recovered, directories(tmp_path), MEMBERS)
     assert restored.membership.cluster != CLUSTER
@@ -59,7 +59,7 @@ def test_what_was_restored_starts_as_one_formed_cluster(source: Source, tmp_path
     assert len({instance for _, instance in restored.membership.instances}) == 3
 
 
-def test_two_restores_make_two_clusters(source: Source, tmp_path: Path) -> None:
+def test_two_restores_create_distinct_clusters(source: Source, tmp_path: Path) -> None:
     recovered = recovered_state(source)
     one = restore.restore(recovered, directories(tmp_path / "1"), MEMBERS).membership
     other = restore.restore(recovered, directories(tmp_path / "2"), MEMBERS).membership
@@ -77,9 +77,7 @@ def test_members_can_be_restored_one_by_one_under_one_cluster_id(source: Source,
     assert len({restored.manifest.sha256 for restored in made}) == 1
 
 
-def test_a_directory_that_holds_anything_is_refused_and_nothing_is_written(
-    source: Source, tmp_path: Path
-) -> None:
+def test_a_non_empty_directory_is_rejected_and_nothing_is_written(source: Source, tmp_path: Path) -> None:
     recovered = recovered_state(source)
     wanted = directories(tmp_path)
     wanted["n3"].mkdir()
@@ -95,7 +93,7 @@ def test_a_new_disk_counts_as_empty(tmp_path: Path) -> None:
     restore.refuse_unless_empty(tmp_path)
 
 
-def test_half_a_restore_is_refused_by_a_start_and_by_the_next_restore(
+def test_a_partial_restore_is_rejected_by_startup_and_by_the_next_restore(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Wherever it was cut: no member starts before all are complete."""
@@ -119,7 +117,7 @@ def test_half_a_restore_is_refused_by_a_start_and_by_the_next_restore(
 
 
 @pytest.mark.parametrize("removed", [1, 2])
-def test_a_restore_that_ended_between_two_of_its_last_steps_is_a_whole_one(
+def test_a_restore_interrupted_in_its_final_steps_counts_as_complete(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, removed: int
 ) -> None:
     """Else two members of three would run, and the third would ask to have them all removed."""
@@ -163,7 +161,7 @@ class Killer:
         return call
 
 
-def test_a_kill_at_any_call_to_the_disk_leaves_all_members_or_none(
+def test_a_kill_at_any_disk_operation_leaves_all_members_or_none(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     recovered = recovered_state(source)

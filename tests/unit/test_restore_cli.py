@@ -46,7 +46,9 @@ def test_times_are_iso_8601_or_unix_seconds(text: str | None, time_ms: int | Non
         (("--member", "n1"), "--member"),
     ],
 )
-def test_wrong_usage_is_said_and_makes_nothing(tmp_path: Path, words: tuple[str, ...], said: str) -> None:
+def test_a_usage_error_is_reported_and_creates_nothing(
+    tmp_path: Path, words: tuple[str, ...], said: str
+) -> None:
     store, data_dir = (tmp_path / "store").as_uri(), tmp_path / "data"
     result = CliRunner().invoke(cli, ["restore", "--from", store, "--data-dir", str(data_dir), *words])
     assert result.exit_code == 2
@@ -61,7 +63,7 @@ def test_wrong_usage_is_said_and_makes_nothing(tmp_path: Path, words: tuple[str,
         ("file:///nowhere/at/all", 3, "no snapshot and no log"),
     ],
 )
-def test_a_store_without_anything_is_said(tmp_path: Path, url: str, exit_code: int, said: str) -> None:
+def test_an_empty_store_is_reported(tmp_path: Path, url: str, exit_code: int, said: str) -> None:
     words = ["restore", "--from", url, "--data-dir", str(tmp_path / "data"), *MEMBER]
     result = CliRunner().invoke(cli, words)
     assert result.exit_code == exit_code, result.output

@@ -42,7 +42,7 @@ def restore_one(
 
 
 @pytest.mark.parametrize("asked", [Target(), Target(to_revision=30), Target(cluster=CLUSTER[:4])])
-def test_members_restored_one_by_one_are_of_one_state_though_the_store_grows(
+def test_members_restored_separately_get_the_same_state_while_the_store_grows(
     source: Source, tmp_path: Path, asked: Target
 ) -> None:
     newest = source.archive(15)
@@ -66,7 +66,7 @@ def test_a_member_of_a_restored_cluster_is_restored_once(source: Source, tmp_pat
     restore_one(source, "n2", tmp_path / "n2")
 
 
-def test_two_disks_at_once_do_not_both_become_the_member(
+def test_two_disks_cannot_claim_the_same_member_concurrently(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     write_journal = restore._write_journal
@@ -84,7 +84,7 @@ def test_two_disks_at_once_do_not_both_become_the_member(
 
 
 @pytest.mark.parametrize("cut", ["_write_snapshot", "_write_journal", "adopt", "end_restore"])
-def test_a_restore_that_was_cut_short_goes_on_on_the_same_disk(
+def test_an_interrupted_restore_resumes_on_the_same_disk(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cut: str
 ) -> None:
     """Also where the member was claimed already."""
@@ -100,7 +100,7 @@ def test_a_restore_that_was_cut_short_goes_on_on_the_same_disk(
     assert load_or_create(tmp_path / "n1", "n1").identity.cluster == NEW
 
 
-def test_a_claim_whose_answer_was_lost_is_known_again(
+def test_a_claim_is_recognized_after_a_lost_response(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     create = DirectoryBucket.create
@@ -117,7 +117,7 @@ def test_a_claim_whose_answer_was_lost_is_known_again(
     restore_one(source, "n1", tmp_path / "n1")
 
 
-def test_other_members_or_another_state_under_the_same_id_are_refused(source: Source, tmp_path: Path) -> None:
+def test_different_members_or_state_under_the_same_id_are_rejected(source: Source, tmp_path: Path) -> None:
     restore_one(source, "n1", tmp_path / "n1")
     with pytest.raises(BadRequest, match="other state"):
         restore_one(source, "n2", tmp_path / "n2", Target(to_revision=3))
@@ -139,7 +139,7 @@ def test_a_restored_cluster_never_gets_the_id_of_an_old_one(source: Source, tmp_
     assert not (tmp_path / "n1").exists()
 
 
-def test_a_prune_leaves_plans_and_claims_alone(source: Source, tmp_path: Path) -> None:
+def test_prune_keeps_plans_and_claims(source: Source, tmp_path: Path) -> None:
     restore_one(source, "n1", tmp_path / "n1")
     source.publish(14)
     source.snapshots.prune(Newest(1))

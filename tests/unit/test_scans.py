@@ -54,7 +54,7 @@ def read(machine, wanted, cursor=None, pause=lambda: asyncio.sleep(0), **options
 
 
 @given(st.sets(KEYS, max_size=25), RANGES, st.integers(1, 5), st.integers(1, 200), st.booleans())
-def test_pages_put_together_are_the_range(stored, wanted, limit, bytes_max, in_the_past):
+def test_concatenated_pages_equal_the_range(stored, wanted, limit, bytes_max, in_the_past):
     machine = filled(stored)
     revision = machine.revision if in_the_past else None
     if in_the_past:
@@ -77,7 +77,7 @@ def test_pages_put_together_are_the_range(stored, wanted, limit, bytes_max, in_t
 
 
 @given(st.sets(KEYS, max_size=25), RANGES, st.lists(KEYS, max_size=10))
-def test_writes_between_steps_do_not_show(stored, wanted, written):
+def test_writes_between_steps_are_not_visible(stored, wanted, written):
     machine = filled(stored)
     revision = machine.revision
 
@@ -101,6 +101,6 @@ def test_parts_cover_a_selection_within_their_limits(sizes, bytes_max):
 
 
 @given(st.text(max_size=60))
-def test_no_text_is_a_cursor(text):
+def test_arbitrary_text_is_rejected_as_a_cursor(text):
     with pytest.raises(BadRequest, match="cursor"):
         Range().bounds(text)

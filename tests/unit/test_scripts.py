@@ -10,13 +10,13 @@ from pathlib import Path
 SCRIPTS = Path(__file__).parents[2] / "scripts"
 
 
-def test_a_script_finds_its_packages_with_the_systems_python() -> None:
+def test_a_script_finds_its_packages_under_the_system_python() -> None:
     python = Path(sys.base_prefix) / "bin" / "python3"
     shown = subprocess.run([python, SCRIPTS / "nemesis.py", "--help"], capture_output=True, text=True)
     assert (shown.returncode, "--minutes" in shown.stdout) == (0, True), shown.stderr
 
 
-def test_every_script_that_needs_packages_does_so() -> None:
+def test_every_script_that_needs_packages_imports_installed() -> None:
     texts = {path.name: path.read_text() for path in SCRIPTS.glob("*.py")}
     need = {
         name

@@ -17,7 +17,7 @@ from raftkv.server.main import listening_urls
 
 
 @pytest.mark.parametrize(("flag", "form"), [("--api", "text"), ("--raft", "json"), ("--ops-listen", "text")])
-def test_a_port_in_use_is_named_with_its_flag(flag: str, form: str, tmp_path: Path) -> None:
+def test_a_port_in_use_is_reported_with_its_flag(flag: str, form: str, tmp_path: Path) -> None:
     port, *free = ports_of(find_base_port(2), 2)
     with socket.create_server(("127.0.0.1", port)):
         ports = {"--api": free[0], "--raft": free[1], flag: port}
@@ -40,7 +40,7 @@ def test_a_port_in_use_is_named_with_its_flag(flag: str, form: str, tmp_path: Pa
 
 
 @pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="another C library decides by itself")
-def test_large_buffers_use_the_same_pages_again() -> None:
+def test_large_buffers_reuse_memory_pages() -> None:
     """Otherwise each transaction of 4 MiB costs thousands of page faults."""
     program = """
 import resource
@@ -63,7 +63,7 @@ print([faults() for _ in range(5)][-1])
 @pytest.mark.parametrize(
     ("megabytes", "memory_is_low", "returned"), [(100, False, True), (20, True, True), (20, False, False)]
 )
-def test_freed_memory_goes_back_if_it_is_much_or_needed(megabytes, memory_is_low, returned) -> None:
+def test_freed_memory_is_returned_to_the_os_if_large_or_needed(megabytes, memory_is_low, returned) -> None:
     program = f"""
 from raftkv.server import allocator
 from raftkv.service.resources import memory_resident
@@ -89,11 +89,11 @@ print((before - memory_resident()) // 10**6)
         ("::1", 8400, "http://h:8410", "http://[::1]:8400; clients are sent to http://h:8410"),
     ],
 )
-def test_ready_at_names_a_port_that_listens(host: str, port: int, client_url: str, said: str) -> None:
+def test_ready_at_names_a_listening_port(host: str, port: int, client_url: str, said: str) -> None:
     assert listening_urls(host, port, client_url) == said
 
 
-def test_a_node_that_must_stop_ends_though_it_can_not_say_why() -> None:
+def test_a_fatal_error_stops_the_node_even_if_logging_fails() -> None:
     """Its log may be on the disk that is full, or go to a program that has ended."""
     program = """
 import asyncio

@@ -62,7 +62,7 @@ async def started(service: KVService, command: Command, size: int = 0) -> asynci
     return task
 
 
-async def test_writes_of_one_caller_are_proposed_in_its_order() -> None:
+async def test_writes_from_one_caller_are_proposed_in_order() -> None:
     consensus, service = make()
     commands = [Put(b"a", b"%d" % number) for number in range(50)]
     async with asyncio.TaskGroup() as group:
@@ -71,7 +71,7 @@ async def test_writes_of_one_caller_are_proposed_in_its_order() -> None:
     assert consensus.proposed == commands
 
 
-async def test_bytes_on_their_way_are_bounded() -> None:
+async def test_in_flight_bytes_are_bounded() -> None:
     consensus, service = make(write_bytes_in_flight_max=100)
     consensus.hold()
     first = await started(service, PUT, 90)
@@ -83,7 +83,7 @@ async def test_bytes_on_their_way_are_bounded() -> None:
     await service.write(PUT, timeout_s=5, size_bytes=500)  # alone, even a larger one goes
 
 
-async def test_one_key_is_on_its_way_once() -> None:
+async def test_an_idempotency_key_has_at_most_one_write_in_flight() -> None:
     consensus, service = make()
     consensus.hold()
     command = keyed(PUT, b"k")
@@ -109,7 +109,7 @@ FULL: dict[str, dict[str, Any]] = {
 
 
 @pytest.mark.parametrize("full", FULL)
-async def test_a_known_key_is_answered_whatever_is_full(full: str) -> None:
+async def test_a_known_idempotency_key_is_replayed_despite_any_limit(full: str) -> None:
     """Else its write would be refused as not applied until the key is forgotten, and then be done again."""
     consensus, service = make(**FULL[full])
     commands: list[Command] = [
@@ -136,7 +136,7 @@ async def test_a_known_key_is_answered_whatever_is_full(full: str) -> None:
     await waiting
 
 
-async def test_a_refusal_does_not_deny_an_earlier_write_that_may_yet_be_committed() -> None:
+async def test_a_rejection_does_not_claim_not_applied_while_an_earlier_attempt_may_commit() -> None:
     consensus, service = make(writes_in_flight_max=1)
     command = keyed(PUT, b"k")
     consensus.hold()
@@ -159,7 +159,7 @@ async def test_a_refusal_does_not_deny_an_earlier_write_that_may_yet_be_committe
     await waiting
 
 
-async def test_a_new_leader_denies_nothing_that_others_may_have_left_in_its_log() -> None:
+async def test_a_new_leader_does_not_claim_not_applied_while_inherited_entries_may_commit() -> None:
     consensus, service = make(idempotency_records_max=-1)
     consensus.inherited_index = 1
     with pytest.raises(InFlight):
@@ -169,7 +169,7 @@ async def test_a_new_leader_denies_nothing_that_others_may_have_left_in_its_log(
         await service.write(keyed(PUT, b"k"), timeout_s=5)
 
 
-async def test_a_later_refusal_by_consensus_does_not_deny_it_either() -> None:
+async def test_a_rejection_by_consensus_does_not_claim_not_applied_for_an_earlier_attempt() -> None:
     consensus, service = make()
     command = keyed(PUT, b"k")
     consensus.hold()
@@ -186,7 +186,7 @@ async def test_a_later_refusal_by_consensus_does_not_deny_it_either() -> None:
 
 
 @pytest.mark.parametrize("error", [CommitTimeout("x"), NotReady("x"), ZeroDivisionError()])
-async def test_a_key_is_free_again_however_its_write_ended(error: Exception) -> None:
+async def test_an_idempotency_key_is_released_however_its_write_ends(error: Exception) -> None:
     consensus, service = make()
     consensus.propose_error = error
     for _ in range(2):
@@ -195,7 +195,7 @@ async def test_a_key_is_free_again_however_its_write_ended(error: Exception) -> 
     assert service.writes.in_flight == 0
 
 
-async def test_a_cancelled_write_keeps_its_place_until_it_has_ended() -> None:
+async def test_a_cancelled_write_keeps_its_slot_until_it_completes() -> None:
     """It may still happen, so its key is not free."""
     consensus, service = make()
     consensus.hold()
@@ -225,7 +225,7 @@ async def until_there(outcomes: list[object]) -> None:
             await asyncio.sleep(0)
 
 
-async def test_many_writes_are_admitted_at_once_and_leave_at_once() -> None:
+async def test_a_batch_is_admitted_and_released_together() -> None:
     consensus, service = make()
     commands = [keyed(Put(b"a", b"%d" % number), b"k%d" % number) for number in range(3)] + [PUT]
     consensus.hold()
@@ -241,7 +241,7 @@ async def test_many_writes_are_admitted_at_once_and_leave_at_once() -> None:
     assert (await service.write(commands[1], timeout_s=5)).replayed is True
 
 
-async def test_of_many_writes_as_many_go_on_as_there_is_room_for() -> None:
+async def test_a_batch_is_admitted_up_to_the_available_capacity() -> None:
     consensus, service = make(writes_in_flight_max=3)
     consensus.hold()
     taken, outcomes = write_all(service, [PUT] * 5)
@@ -253,7 +253,7 @@ async def test_of_many_writes_as_many_go_on_as_there_is_room_for() -> None:
     assert service.writes.in_flight == 0
 
 
-async def test_many_writes_that_are_large_go_in_several_entries() -> None:
+async def test_a_large_batch_is_split_into_several_entries() -> None:
     """A thousand clients may send theirs in one turn of a worker's loop. No message between members could
     hold an entry of all."""
     consensus, service = make()
@@ -266,7 +266,7 @@ async def test_many_writes_that_are_large_go_in_several_entries() -> None:
     consensus.release()
 
 
-async def test_of_many_writes_a_key_that_is_on_its_way_holds_up_what_follows() -> None:
+async def test_an_in_flight_key_blocks_the_rest_of_a_batch() -> None:
     consensus, service = make()
     consensus.hold()
     first, second = keyed(PUT, b"k"), keyed(PUT, b"l")
@@ -281,7 +281,7 @@ async def test_of_many_writes_a_key_that_is_on_its_way_holds_up_what_follows() -
 
 
 @pytest.mark.parametrize("error", [CommitTimeout("x"), NotReady("x"), ZeroDivisionError()])
-async def test_many_writes_that_are_not_taken_leave_nothing_behind(error: Exception) -> None:
+async def test_a_rejected_batch_leaks_nothing(error: Exception) -> None:
     consensus, service = make()
     consensus.propose_error = error
     for _ in range(2):
@@ -290,7 +290,7 @@ async def test_many_writes_that_are_not_taken_leave_nothing_behind(error: Except
     assert (service.writes.in_flight, service.writes.bytes_in_flight) == (0, 0)
 
 
-async def test_who_leads_decides_who_takes_writes() -> None:
+async def test_only_the_leader_accepts_writes() -> None:
     consensus, service = make()
     consensus.follow("n2", "http://n2")
     with pytest.raises(NotLeader) as caught:
@@ -302,7 +302,7 @@ async def test_who_leads_decides_who_takes_writes() -> None:
             await service.write(PUT, timeout_s=5)
 
 
-async def test_a_draining_leader_takes_no_writes_and_answers_reads() -> None:
+async def test_a_draining_leader_rejects_writes_and_serves_reads() -> None:
     consensus, service = make()
     service.drain()
     assert consensus.drained
@@ -313,7 +313,7 @@ async def test_a_draining_leader_takes_no_writes_and_answers_reads() -> None:
         await service.check_ready(timeout_s=5)
 
 
-async def test_a_node_that_brings_the_first_token_is_ready_once_there_is_one() -> None:
+async def test_a_node_that_requires_a_token_is_ready_once_one_exists() -> None:
     _, service = make(requires_token=True)
     with pytest.raises(NotReady, match=r"no token yet.*--bootstrap-token-file"):
         await service.check_ready(timeout_s=5)
@@ -339,7 +339,7 @@ async def test_freshness() -> None:
     assert service.reads.in_flight == 0
 
 
-def test_the_fingerprint_is_the_meaning() -> None:
+def test_the_fingerprint_depends_only_on_request_semantics() -> None:
     def mark(command: Put | Append | Delete, extra: bytes = b"") -> bytes:
         made = keyed(command, b"k", extra).idempotency
         assert made is not None
@@ -361,7 +361,7 @@ def test_the_fingerprint_is_the_meaning() -> None:
     assert len(set(different)) == len(different)
 
 
-def test_the_fingerprint_has_nothing_of_a_nodes_settings() -> None:
+def test_the_fingerprint_is_independent_of_node_settings() -> None:
     """Else a request that is repeated at a node with other ones would be a different request."""
 
     def at(value_bytes_max: int) -> list[bytes]:
@@ -377,7 +377,7 @@ def test_the_fingerprint_has_nothing_of_a_nodes_settings() -> None:
     assert len(set(at(100))) == 3
 
 
-def test_a_request_has_the_fingerprint_that_the_release_before_gave_it() -> None:
+def test_fingerprints_match_the_previous_release() -> None:
     """Else one that is repeated while a cluster is upgraded would be a different request."""
     append = Append(b"a", b"1", Limits().value_bytes_max)
     compare = (Compare(b"a", "version", "<", 3),)
@@ -394,7 +394,7 @@ def test_a_request_has_the_fingerprint_that_the_release_before_gave_it() -> None
     ]
 
 
-async def test_an_export_is_closed_with_its_block() -> None:
+async def test_an_export_is_closed_on_context_exit() -> None:
     _consensus, service = make(exports_max=1)
     await service.write(PUT, timeout_s=5)
     with service.exports.image(b"", "", BUSY) as image:
@@ -409,7 +409,7 @@ async def test_an_export_is_closed_with_its_block() -> None:
 
 
 @pytest.mark.parametrize("consistency", ["linearizable", "stale"])
-async def test_a_node_without_a_cluster_answers_no_read(
+async def test_a_node_without_a_cluster_serves_no_reads(
     consistency: Literal["linearizable", "stale"],
 ) -> None:
     """Its state is empty because it knows nothing yet: a 404 would be a guess."""

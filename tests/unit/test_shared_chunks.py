@@ -80,7 +80,7 @@ def check_all(bucket: MemoryBucket) -> None:
 # --- what is sent ----------------------------------------------------------------------------------------
 
 
-def test_a_chunk_is_sent_to_two_snapshots_and_then_shared(
+def test_a_chunk_is_uploaded_with_two_snapshots_and_then_shared(
     local: DirectoryStore, made: list[Manifest]
 ) -> None:
     bucket, store = a_store(local, made)
@@ -96,7 +96,7 @@ def test_a_chunk_is_sent_to_two_snapshots_and_then_shared(
     check_all(bucket)
 
 
-def test_few_uploads_are_shared_with_and_those_with_the_most_chunks(
+def test_sharing_is_limited_to_the_uploads_with_the_most_chunks(
     local: DirectoryStore, made: list[Manifest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue, "SHARED_UPLOADS_MAX", 1)
@@ -106,7 +106,9 @@ def test_few_uploads_are_shared_with_and_those_with_the_most_chunks(
     check_all(bucket)
 
 
-def test_one_lost_object_leaves_the_snapshot_before_it(local: DirectoryStore, made: list[Manifest]) -> None:
+def test_one_lost_object_leaves_the_previous_snapshot_intact(
+    local: DirectoryStore, made: list[Manifest]
+) -> None:
     bucket, store = a_store(local, made)
     newest = store.catalogue().snapshots[-1]
     del bucket.objects[newest.chunk_objects(0)[0]]
@@ -124,7 +126,7 @@ def test_nothing_is_shared_with_a_damaged_snapshot(local: DirectoryStore, made: 
     assert not store.verify(upload.snapshot)
 
 
-def test_a_deleted_snapshot_leaves_what_others_share_and_no_more(
+def test_deleting_a_snapshot_keeps_only_its_shared_chunks(
     local: DirectoryStore, made: list[Manifest]
 ) -> None:
     bucket, store = a_store(local, made)
@@ -134,7 +136,7 @@ def test_a_deleted_snapshot_leaves_what_others_share_and_no_more(
     assert set(bucket.objects) == {"store", f"{CLUSTER}.catalogue"}
 
 
-def test_a_lost_catalogue_is_rebuilt_with_what_is_shared(local: DirectoryStore, made: list[Manifest]) -> None:
+def test_a_rebuilt_catalogue_includes_shared_chunks(local: DirectoryStore, made: list[Manifest]) -> None:
     bucket, store = a_store(local, made)
     store.prune(Newest(3), term=3)
     before = store.catalogue().snapshots
@@ -143,7 +145,7 @@ def test_a_lost_catalogue_is_rebuilt_with_what_is_shared(local: DirectoryStore, 
     check_all(bucket)
 
 
-def test_what_was_deleted_meanwhile_is_not_shared(local: DirectoryStore, made: list[Manifest]) -> None:
+def test_concurrently_deleted_chunks_are_not_shared(local: DirectoryStore, made: list[Manifest]) -> None:
     _, store = a_store(local, made[:3])
     before = store.catalogue()
     other = to_share_with(before)
@@ -284,7 +286,9 @@ def simulate_all(local: DirectoryStore, made: list[Manifest], seeds: Iterable[in
         simulate(bucket.objects, local, made, seed)
 
 
-def test_no_chunk_is_missed_whatever_others_do_meanwhile(local: DirectoryStore, made: list[Manifest]) -> None:
+def test_no_needed_chunk_is_lost_under_concurrent_operations(
+    local: DirectoryStore, made: list[Manifest]
+) -> None:
     simulate_all(local, made, range(SEEDS))
 
 

@@ -36,11 +36,11 @@ def build(config: Path, site: Path) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("name", pages())
-def test_pages_that_are_made_are_of_this_code(name: str) -> None:
+def test_generated_pages_match_the_code(name: str) -> None:
     assert (ROOT / "docs" / name).read_text() == pages()[name], "run scripts/docs write"
 
 
-def test_it_builds_and_fetches_nothing(tmp_path: Path) -> None:
+def test_the_site_builds_and_fetches_nothing(tmp_path: Path) -> None:
     done = build(ROOT / "mkdocs.yml", tmp_path)
     assert done.returncode == 0, done.stdout + done.stderr
     names = {path.stem for path in (ROOT / "docs").glob("*.md")}

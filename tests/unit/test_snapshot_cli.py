@@ -49,7 +49,7 @@ def test_list_is_newest_first(url: str, made: list[Manifest]) -> None:
     assert shown.exit_code == 0
 
 
-def test_inspect_tells_the_manifest_of_an_id_or_the_latest(url: str, made: list[Manifest]) -> None:
+def test_inspect_prints_the_manifest_of_an_id_or_the_latest(url: str, made: list[Manifest]) -> None:
     for name, expected in (("latest", made[2]), (made[0].id, made[0])):
         document = json.loads(run("snapshot", "inspect", name, "--from", url, "-o", "json").stdout)
         assert (document["id"], document["keys"]) == (expected.id, expected.keys)
@@ -57,7 +57,9 @@ def test_inspect_tells_the_manifest_of_an_id_or_the_latest(url: str, made: list[
     assert "data_bytes" in run("snapshot", "inspect", "latest", "--from", url).stdout
 
 
-def test_verify_tells_sound_from_damaged(url: str, made: list[Manifest], tmp_path: Path) -> None:
+def test_verify_distinguishes_intact_from_damaged_snapshots(
+    url: str, made: list[Manifest], tmp_path: Path
+) -> None:
     shown = run("snapshot", "verify", "latest", "--from", url)
     assert (shown.exit_code, f"{made[2].id}: sound: 13 keys" in shown.stdout) == (0, True)
     (chunk,) = (tmp_path / "shared" / "objects").glob(f"*{made[2].id}*.00000.0")
@@ -68,7 +70,7 @@ def test_verify_tells_sound_from_damaged(url: str, made: list[Manifest], tmp_pat
     assert "the previous snapshot and the log after it" in shown.stderr
 
 
-def test_a_download_is_a_store_of_its_own(url: str, made: list[Manifest], tmp_path: Path) -> None:
+def test_a_download_is_a_standalone_store(url: str, made: list[Manifest], tmp_path: Path) -> None:
     for name in (made[1].id, "latest"):
         shown = run("snapshot", "download", name, str(tmp_path / "copy"), "--from", url)
         assert shown.exit_code == 0, shown.stderr
@@ -86,7 +88,7 @@ def test_prune_keeps_the_newest(url: str, made: list[Manifest]) -> None:
 
 
 @pytest.mark.parametrize(("age_s", "kept"), [("0", 1), ("3153600000", 2)])
-def test_prune_still_takes_an_age(url: str, made: list[Manifest], age_s: str, kept: int) -> None:
+def test_prune_still_accepts_an_age(url: str, made: list[Manifest], age_s: str, kept: int) -> None:
     shown = run("snapshot", "prune", "--keep", "2", "--age-seconds", age_s, "--from", url)
     assert "--age-seconds is deprecated" in shown.stderr
     assert manifests(opened(open_bucket(url, {}))) == made[-kept:]
@@ -110,12 +112,12 @@ def test_a_list_and_an_id_need_no_cluster_in_a_shared_store(url: str, made: list
         ("file:///proc/raftkv/nothing", 3, "no snapshot"),
     ],
 )
-def test_each_failure_has_its_code_and_says_why(store: str, code: int, word: str) -> None:
+def test_each_failure_has_an_exit_code_and_a_reason(store: str, code: int, word: str) -> None:
     shown = run("snapshot", "inspect", "latest", "--from", store)
     assert (shown.exit_code, word in shown.stderr) == (code, True), shown.stderr
 
 
-def test_through_a_node_latest_is_looked_up_and_the_verdict_waited_for() -> None:
+def test_remote_verify_resolves_latest_and_waits_for_the_result() -> None:
     entry = {"id": "s9", "keys": 4, "bytes": 7, "time": "2026-01-02T03:04:05.678Z"}
     listed = Reply(200, json.dumps({"snapshots": [entry]}).encode())
     operation = {"id": "verify-1", "kind": "verify", "state": "running"}
@@ -145,7 +147,7 @@ def listed(*names: str) -> Reply:
     return Reply(200, json.dumps({"snapshots": entries}).encode())
 
 
-def test_through_a_node_prune_deletes_what_is_beyond_once_the_rest_was_read() -> None:
+def test_remote_prune_deletes_only_after_verifying_the_retained_snapshots() -> None:
     gone = Reply(200, b"{}")
     with node(listed("s9", "s8", "s7"), *verdict("s9", "done"), gone, gone) as fake:
         shown = on(fake, "snapshot", "prune", "--keep", "1")
@@ -158,7 +160,7 @@ def test_through_a_node_prune_deletes_what_is_beyond_once_the_rest_was_read() ->
     ]
 
 
-def test_through_a_node_a_damaged_snapshot_does_not_count() -> None:
+def test_remote_prune_does_not_count_damaged_snapshots() -> None:
     answers = (*verdict("s9", "failed"), *verdict("s8", "done"), Reply(200, b"{}"))
     with node(listed("s9", "s8", "s7"), *answers) as fake:
         shown = on(fake, "snapshot", "prune", "--keep", "1")
@@ -166,14 +168,14 @@ def test_through_a_node_a_damaged_snapshot_does_not_count() -> None:
     assert "chunk 1 is gone" in shown.stderr
 
 
-def test_through_a_node_what_is_gone_already_counts_as_deleted() -> None:
+def test_remote_prune_counts_a_missing_snapshot_as_deleted() -> None:
     answers = (*verdict("s9", "done"), problem(404, "snapshot_missing"), Reply(200, b"{}"))
     with node(listed("s9", "s8", "s7"), *answers) as fake:
         shown = on(fake, "snapshot", "prune", "--keep", "1")
     assert (shown.exit_code, shown.stdout) == (0, "s8\ns7\n")
 
 
-def test_through_a_node_a_pinned_snapshot_stays() -> None:
+def test_remote_prune_keeps_pinned_snapshots() -> None:
     answers = (*verdict("s9", "done"), problem(400, "bad_request"), Reply(200, b"{}"))
     with node(listed("s9", "s8", "s7"), *answers) as fake:
         shown = on(fake, "snapshot", "prune", "--keep", "1")
@@ -213,7 +215,7 @@ def names_in(copy: Path) -> list[str]:
     return sorted(".".join(each[:3] + each[4:]) for each in parts)
 
 
-def test_a_download_through_a_node_is_what_one_from_the_store_is(kept: Manifest, tmp_path: Path) -> None:
+def test_a_download_through_a_node_equals_one_from_the_store(kept: Manifest, tmp_path: Path) -> None:
     with node(serving(tmp_path / "local", kept)) as fake:
         shown = on(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
     assert shown.exit_code == 0, shown.stderr
@@ -256,7 +258,7 @@ def bent(reply: Reply) -> Word:
         ("chunks/1", lambda reply: problem(503, "store_unavailable", retryable=True), 5, "said so"),
     ],
 )
-def test_a_download_that_fails_says_why_and_leaves_nothing(
+def test_a_failed_download_reports_the_cause_and_leaves_no_files(
     kept: Manifest, tmp_path: Path, part: str, word: Callable[[Reply], Word], code: int, says: str
 ) -> None:
     sound = serving(tmp_path / "local", kept)
@@ -273,7 +275,9 @@ def test_a_download_that_fails_says_why_and_leaves_nothing(
     assert names_in(tmp_path / "copy") == []
 
 
-def test_a_download_and_a_prune_stay_with_the_node_whose_list_it_is(kept: Manifest, tmp_path: Path) -> None:
+def test_download_and_prune_stay_on_the_node_that_listed_the_snapshots(
+    kept: Manifest, tmp_path: Path
+) -> None:
     """Where nodes share no store, another node answers 404; a delete there would seem to have been done."""
     sound = serving(tmp_path / "local", kept)
     dropped: set[str] = set()
@@ -296,7 +300,7 @@ def test_a_download_and_a_prune_stay_with_the_node_whose_list_it_is(kept: Manife
         assert not other.requests
 
 
-def test_the_manifest_of_another_snapshot_is_not_taken(kept: Manifest, tmp_path: Path) -> None:
+def test_the_manifest_of_a_different_snapshot_is_rejected(kept: Manifest, tmp_path: Path) -> None:
     other = publish(DirectoryStore.open(tmp_path / "other"), a_machine(2))
     manifest = Reply(200, (tmp_path / "other" / f"{other.id}.manifest").read_bytes())
     with node(listed(), manifest) as fake:
@@ -304,7 +308,7 @@ def test_the_manifest_of_another_snapshot_is_not_taken(kept: Manifest, tmp_path:
     assert (shown.exit_code, f"the manifest of {other.id}" in shown.stderr) == (1, True), shown.stderr
 
 
-def test_a_download_without_a_snapshot_to_take_is_not_found(tmp_path: Path) -> None:
+def test_a_download_with_no_snapshot_reports_not_found(tmp_path: Path) -> None:
     with node(listed(), problem(404, "snapshot_missing")) as fake:
         assert on(fake, "snapshot", "download", "latest", str(tmp_path / "copy")).exit_code == 3
 
@@ -317,9 +321,7 @@ def test_through_a_node_a_missing_snapshot_is_not_found() -> None:
 # --- doctor ----------------------------------------------------------------------------------------------
 
 
-def test_doctor_tries_store_and_disk_and_leaves_nothing(
-    url: str, made: list[Manifest], tmp_path: Path
-) -> None:
+def test_doctor_checks_store_and_disk_and_cleans_up(url: str, made: list[Manifest], tmp_path: Path) -> None:
     before = sorted(each.name for each in (tmp_path / "shared" / "objects").iterdir())
     shown = run("doctor", "--snapshots", url, "--data-dir", str(tmp_path), "-o", "json")
     checks = [json.loads(line) for line in shown.stdout.splitlines()]
@@ -333,7 +335,7 @@ def test_doctor_tries_store_and_disk_and_leaves_nothing(
     assert not list(tmp_path.glob(".raftkv-doctor*"))
 
 
-def test_doctor_names_what_is_wrong_and_stops_there(tmp_path: Path) -> None:
+def test_doctor_reports_the_first_failure_and_stops(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     shown = run("doctor", "--snapshots", (tmp_path / "file").as_uri())
     assert shown.exit_code == 1
@@ -343,7 +345,7 @@ def test_doctor_names_what_is_wrong_and_stops_there(tmp_path: Path) -> None:
     assert "conf /nowhere/ceph.conf: No such file" in shown.stdout
 
 
-def test_doctor_takes_no_directory_for_a_store_because_it_can_be_written(tmp_path: Path) -> None:
+def test_doctor_does_not_mistake_a_writable_directory_for_a_store(tmp_path: Path) -> None:
     """It is what an unmounted file system looks like."""
     mount = tmp_path / "mount"
     shown = run("doctor", "--snapshots", (mount / "prod").as_uri())
@@ -357,7 +359,7 @@ def test_doctor_takes_no_directory_for_a_store_because_it_can_be_written(tmp_pat
 # --- with a backup key -----------------------------------------------------------------------------------
 
 
-def test_an_encrypted_store_needs_its_key_and_changes_it(tmp_path: Path, url: str) -> None:
+def test_an_encrypted_store_requires_its_key_and_supports_rotation(tmp_path: Path, url: str) -> None:
     local, file = DirectoryStore.open(tmp_path / "local"), tmp_path / "keys"
     old, new = (run("backup", "new-key").stdout for _ in range(2))
     snapshot = publish(local, a_machine(1)).id
@@ -389,7 +391,9 @@ def test_an_encrypted_store_needs_its_key_and_changes_it(tmp_path: Path, url: st
     assert (shown.exit_code, "3 objects" in shown.stdout, chunk.name in shown.stderr) == (1, True, True)
 
 
-def test_a_new_key_reaches_what_a_listing_lacks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_key_rotation_covers_objects_missing_from_the_listing(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """As Ceph's may. People throw the old key away after this."""
     monkeypatch.setattr(stored_log, "SEAL_BYTES", 300)
     monkeypatch.setattr(stored_log, "SECTION_RANGES", 2)
@@ -413,7 +417,7 @@ def test_a_new_key_reaches_what_a_listing_lacks(tmp_path: Path, monkeypatch: pyt
 # --- clusters that have ended ----------------------------------------------------------------------------
 
 
-def test_backups_of_a_cluster_that_has_ended_can_go(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """All of them, also what a listing lacks, and if the first attempt is interrupted. Other clusters in the
     store lose nothing."""
     bucket = DirectoryBucket(tmp_path / "store")
@@ -453,7 +457,9 @@ def test_backups_of_a_cluster_that_has_ended_can_go(tmp_path: Path, monkeypatch:
     assert remove()[0] == 3
 
 
-def test_a_cluster_that_sends_no_log_may_still_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_removing_a_cluster_without_an_archived_log_requires_confirmation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """Its last snapshot may be days old."""
     monkeypatch.setattr(backup, "ENDED_MS", 0)
     source = Source(tmp_path / "source", bucket=DirectoryBucket(tmp_path / "store"))
@@ -466,9 +472,7 @@ def test_a_cluster_that_sends_no_log_may_still_run(tmp_path: Path, monkeypatch: 
     assert source.store.clusters() == []
 
 
-def test_doctor_says_that_a_store_is_encrypted_or_is_not(
-    url: str, made: list[Manifest], tmp_path: Path
-) -> None:
+def test_doctor_reports_whether_a_store_is_encrypted(url: str, made: list[Manifest], tmp_path: Path) -> None:
     file = tmp_path / "keys"
     file.touch(0o600)
     file.write_text(run("backup", "new-key").stdout)

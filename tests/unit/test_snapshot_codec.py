@@ -65,7 +65,7 @@ def signed(text: bytes) -> bytes:
     return text + b"\n" + hashlib.sha256(text).hexdigest().encode() + b"\n"
 
 
-def test_the_id_says_what_it_is_of() -> None:
+def test_the_id_encodes_the_snapshots_metadata() -> None:
     assert ID == "0000000000004711-00000003-r4502-20260102T030405.678Z-1f0c2a77"
     assert is_snapshot_id(ID)
     assert snapshot_of_file(manifest_name(ID)) == ID
@@ -89,12 +89,12 @@ def test_the_id_says_what_it_is_of() -> None:
         f"../{ID}.manifest",
     ],
 )
-def test_other_files_are_not_ours(name: str) -> None:
+def test_unrelated_file_names_are_ignored(name: str) -> None:
     assert snapshot_of_file(name) is None
 
 
 @pytest.mark.parametrize("text", ["", "../" + ID, ID + "/..", ID + "\n", ID.replace("-r", "-"), "x" * 60])
-def test_other_ids_are_none(text: str) -> None:
+def test_malformed_ids_are_rejected(text: str) -> None:
     assert not is_snapshot_id(text)
 
 
@@ -108,7 +108,7 @@ def test_manifest_round_trip() -> None:
     assert decode_manifest(encode_manifest(a_manifest())) == a_manifest()
 
 
-def test_a_manifest_with_any_bit_turned_or_any_end_cut_is_refused() -> None:
+def test_a_manifest_with_any_bit_flip_or_truncation_is_rejected() -> None:
     data = encode_manifest(a_manifest())
     for at in range(len(data)):
         turned = data[:at] + bytes((data[at] ^ 1,)) + data[at + 1 :]
@@ -128,13 +128,13 @@ def test_a_manifest_with_any_bit_turned_or_any_end_cut_is_refused() -> None:
         ({"chunks": [{"name": chunk_name(ID, 0), "bytes": 1, "raw_bytes": 1 << 40, "sha256": ""}]}, "size"),
     ],
 )
-def test_a_manifest_that_makes_no_sense_is_refused_by_name(change: dict[str, object], words: str) -> None:
+def test_an_invalid_manifest_is_rejected_with_a_specific_error(change: dict[str, object], words: str) -> None:
     fields = json.loads(encode_manifest(a_manifest()).partition(b"\n")[0]) | change
     with pytest.raises(SnapshotDamaged, match=words):
         decode_manifest(signed(json.dumps(fields).encode()))
 
 
-def test_a_newer_manifest_may_say_more() -> None:
+def test_a_newer_manifest_may_have_extra_fields() -> None:
     fields = json.loads(encode_manifest(a_manifest()).partition(b"\n")[0]) | {"laters_word": "ff"}
     assert decode_manifest(signed(msgspec.json.encode(fields))) == a_manifest()
 
@@ -144,7 +144,7 @@ Pages = st.lists(st.tuples(st.sampled_from(Section), Pairs), max_size=5)
 
 
 @given(Pages)
-def test_pages_round_trip_and_no_torn_prefix_reads(
+def test_pages_round_trip_and_torn_prefixes_are_rejected(
     sections: list[tuple[Section, dict[bytes, bytes]]],
 ) -> None:
     pages = [Page(section, list(pairs), list(pairs.values())) for section, pairs in sections]
@@ -158,7 +158,7 @@ def test_pages_round_trip_and_no_torn_prefix_reads(
 
 
 @given(st.binary(max_size=60))
-def test_random_bytes_are_pages_or_a_value_error(raw: bytes) -> None:
+def test_random_bytes_decode_or_raise_value_error(raw: bytes) -> None:
     try:
         pages = list(decode_pages(raw))
     except ValueError:
@@ -177,7 +177,7 @@ def test_a_chunk_with_any_byte_changed_is_refused() -> None:
                 check_chunk(chunk, bad)
 
 
-def test_a_chunk_can_not_unpack_to_more_than_its_manifest_says() -> None:
+def test_a_chunk_cannot_decompress_beyond_its_declared_size() -> None:
     data = compress(bytes(1 << 20))
     bomb = Chunk(chunk_name(ID, 0), len(data), 10, hashlib.sha256(data).hexdigest())
     with pytest.raises(SnapshotDamaged, match="would not unpack to 10 bytes"):

@@ -75,7 +75,7 @@ def log_of(opened: Opened) -> list[tuple[int, int]]:
     return [(index, term) for _, index, term in opened.wal[:]]
 
 
-def test_log_that_holds_the_snapshots_entry_stays_whole(
+def test_log_that_contains_the_snapshot_entry_is_kept(
     disks: Disks, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Row 3: a crash between the snapshot's rename and the log's trim. Stock clears its whole journal, since
@@ -101,7 +101,7 @@ def test_log_that_holds_the_snapshots_entry_stays_whole(
     assert opened.machine.get(b"key") is not None
 
 
-def test_log_that_ends_below_the_snapshot_yields(disks: Disks) -> None:
+def test_log_that_ends_before_the_snapshot_is_discarded(disks: Disks) -> None:
     """After an install that was cut before the journal was reset."""
     disks.write_log(1, 1)
     disks.write_snapshot(9, 4)
@@ -111,7 +111,7 @@ def test_log_that_ends_below_the_snapshot_yields(disks: Disks) -> None:
     assert opened.membership == MEMBERSHIP
 
 
-def test_log_that_differs_at_the_snapshots_entry_yields(disks: Disks) -> None:
+def test_log_that_conflicts_with_the_snapshot_is_discarded(disks: Disks) -> None:
     """Its suffix is of a history that lost: kept, it would lower the last term and grant wrong votes."""
     disks.write_log(1, 1, 1, 1, 1)
     disks.write_snapshot(4, 3)
@@ -140,7 +140,7 @@ def test_snapshot_without_any_journal_is_refused(disks: Disks) -> None:
         disks.open()
 
 
-def test_unreadable_snapshot_stops_the_start(
+def test_unreadable_snapshot_aborts_startup(
     disks: Disks, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
     """Row 5: stock logs it, goes on with nothing, and may be elected with an empty state."""
@@ -179,7 +179,7 @@ def test_verdict_on_every_small_log() -> None:
     assert reconcile_log([], 3, 1) == "refuse"
 
 
-def test_founding_is_written_once(disks: Disks) -> None:
+def test_founding_entry_is_written_once(disks: Disks) -> None:
     disks.write_log()
     disks.write_log()
     opened = disks.open()
@@ -187,7 +187,7 @@ def test_founding_is_written_once(disks: Disks) -> None:
     assert opened.membership == MEMBERSHIP
 
 
-def test_a_second_process_leaves_the_files_of_the_first_alone(tmp_path: Path) -> None:
+def test_a_second_process_does_not_touch_the_files_of_the_first(tmp_path: Path) -> None:
     """Whoever opens the snapshots removes unfinished ones, and the first process may be writing one."""
 
     def start() -> DataDirectory:

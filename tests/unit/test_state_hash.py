@@ -66,13 +66,13 @@ def run(machine: Machine, entries: list[Entry]) -> Machine:
     return machine
 
 
-def test_a_machine_begins_with_the_hash_of_nothing() -> None:
+def test_a_new_machine_has_the_empty_hash() -> None:
     assert Machine().state_hash == GENESIS
     assert len(GENESIS) == HASH_BYTES
 
 
 @pytest.mark.parametrize("seed", range(5))
-def test_equal_histories_have_equal_hashes_however_often_one_is_asked(seed: int) -> None:
+def test_equal_histories_have_equal_hashes_however_often_the_hash_is_read(seed: int) -> None:
     entries = some_entries(seed)
     asked, unasked = Machine(), Machine()
     for entry in entries:
@@ -82,7 +82,7 @@ def test_equal_histories_have_equal_hashes_however_often_one_is_asked(seed: int)
 
 
 @pytest.mark.parametrize("at", [1, 40, 150, 299])
-def test_who_loads_a_snapshot_goes_on_with_the_same_hash(tmp_path: Path, at: int) -> None:
+def test_loading_a_snapshot_preserves_the_hash(tmp_path: Path, at: int) -> None:
     """Also where keys lie in other blocks after loading than they did before."""
     entries = some_entries(9)
     maker = run(Machine(), entries[:at])
@@ -95,7 +95,7 @@ def test_who_loads_a_snapshot_goes_on_with_the_same_hash(tmp_path: Path, at: int
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_one_different_byte_in_one_command_shows_for_ever(seed: int) -> None:
+def test_one_different_byte_in_one_command_changes_every_later_hash(seed: int) -> None:
     entries = some_entries(3)
     rng = random.Random(seed)
     at = rng.randrange(len(entries))
@@ -105,7 +105,7 @@ def test_one_different_byte_in_one_command_shows_for_ever(seed: int) -> None:
     assert run(Machine(), changed).state_hash != run(Machine(), entries).state_hash
 
 
-def test_a_record_that_one_replica_lost_shows_when_it_is_written_next() -> None:
+def test_a_record_lost_by_one_replica_is_detected_on_its_next_write() -> None:
     one, other = Machine(), Machine()
     for machine in (one, other):
         machine.apply(2, 0, Put(b"a", b"1"))
@@ -116,7 +116,7 @@ def test_a_record_that_one_replica_lost_shows_when_it_is_written_next() -> None:
     assert one.state_hash != other.state_hash
 
 
-def test_what_changes_nothing_leaves_the_hash_alone() -> None:
+def test_no_op_commands_do_not_change_the_hash() -> None:
     machine = Machine()
     machine.apply(2, 0, Put(b"a", b"1"))
     before = machine.state_hash
@@ -126,7 +126,7 @@ def test_what_changes_nothing_leaves_the_hash_alone() -> None:
     assert machine.state_hash == before
 
 
-def test_an_unknown_past_stays_unknown(tmp_path: Path) -> None:
+def test_an_unknown_hash_stays_unknown(tmp_path: Path) -> None:
     machine = Machine(b"")
     machine.apply(2, 0, Put(b"a", b"1"))
     store = DirectoryStore.open(tmp_path / "snapshots")

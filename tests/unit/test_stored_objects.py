@@ -169,7 +169,7 @@ def test_results_do_not_depend_on_where_values_are(seed):
     assert moving.machine.objects.live_bytes == reloading.machine.objects.live_bytes == live.total()
 
 
-def test_a_move_frees_memory_and_makes_no_revision(log):
+def test_a_move_frees_memory_and_does_not_advance_the_revision(log):
     log.cold(b"a")
 
     assert (log.machine.revision, log.machine.history.count) == (2, 0)
@@ -222,7 +222,7 @@ def test_an_expired_reservation_is_rejected_and_the_retry_is_not(log):
     assert log(log.upload(b"a", idempotency=ONCE)).created
 
 
-def test_an_object_is_put_to_use_once(log):
+def test_a_reserved_object_can_be_used_only_once(log):
     put = log.upload(b"a")
     log(put)
 
@@ -276,7 +276,7 @@ def test_an_object_that_was_written_after_its_deletion_is_deleted_again(log):
     assert log(ReserveObject(10, 0)).object > number
 
 
-def test_the_mode_goes_off_only_once_every_value_is_back_and_a_flag_does_not_undo_that(log):
+def test_the_mode_turns_off_only_after_all_values_return_and_a_flag_does_not_undo_that(log):
     log.cold(b"a")
     upload = log.upload(b"b")
     log(SetValueMode("draining"))

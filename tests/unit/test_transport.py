@@ -54,7 +54,7 @@ def test_messages_arrive_in_order_both_ways(loop: str) -> None:
     run(loop, main())
 
 
-def test_a_message_of_many_reads_arrives_whole(loop: str) -> None:
+def test_a_message_spanning_many_reads_arrives_intact(loop: str) -> None:
     async def main() -> None:
         async with Node("n1") as n1, Node("n2") as n2:
             introduce(n1, n2)
@@ -85,7 +85,7 @@ def test_one_message_to_several_peers_and_then_another(loop: str) -> None:
     run(loop, main())
 
 
-def test_what_can_not_be_sent_is_said(loop: str) -> None:
+def test_send_reports_undeliverable_messages(loop: str) -> None:
     async def main() -> None:
         async with Node("n1") as n1:
             assert not n1.transport.send("n2", Echo(1, 1))
@@ -97,7 +97,7 @@ def test_what_can_not_be_sent_is_said(loop: str) -> None:
     run(loop, main())
 
 
-def test_a_peer_that_restarts_is_reached_again(loop: str) -> None:
+def test_a_restarted_peer_is_reconnected(loop: str) -> None:
     async def main() -> None:
         async with Node("n1") as n1:
             async with Node("n2") as n2:
@@ -115,7 +115,7 @@ def test_a_peer_that_restarts_is_reached_again(loop: str) -> None:
     run(loop, main())
 
 
-def test_dead_members_whose_names_resolve_slowly_hold_up_no_other(
+def test_slow_dns_for_dead_members_does_not_block_other_peers(
     loop: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """More of them than a loop has threads for lookups."""
@@ -144,7 +144,7 @@ def test_dead_members_whose_names_resolve_slowly_hold_up_no_other(
         there.set()
 
 
-def test_a_peer_that_calls_wakes_this_nodes_dialer(loop: str) -> None:
+def test_an_inbound_connection_wakes_the_dialer(loop: str) -> None:
     """Its own next attempt would come only after the deadline of the test."""
     patient = Limits(reconnect_seconds_min=1000.0, reconnect_seconds_max=1000.0)
 
@@ -163,7 +163,9 @@ def test_a_peer_that_calls_wakes_this_nodes_dialer(loop: str) -> None:
     run(loop, main())
 
 
-def test_another_secret_gets_nowhere_and_both_say_so(loop: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_a_secret_mismatch_is_rejected_and_reported_on_both_sides(
+    loop: str, caplog: pytest.LogCaptureFixture
+) -> None:
     async def main() -> None:
         async with Node("n1", limits=QUICK) as n1, Node("n2", secrets=(b"x" * 32,), limits=QUICK) as n2:
             introduce(n1, n2)
@@ -177,7 +179,7 @@ def test_another_secret_gets_nowhere_and_both_say_so(loop: str, caplog: pytest.L
     assert "connection_rejected" in caplog.text
 
 
-def test_a_new_secret_takes_the_place_of_the_old_one_without_a_gap(
+def test_secret_rotation_does_not_interrupt_connectivity(
     loop: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """Each link is replaced by another one, which stands before the old one ends."""
@@ -212,7 +214,7 @@ def test_a_new_secret_takes_the_place_of_the_old_one_without_a_gap(
     run(loop, main())
 
 
-def test_a_dropped_secret_ends_its_connections_and_opens_no_other(loop: str) -> None:
+def test_a_dropped_secret_closes_its_connections_and_admits_no_new_ones(loop: str) -> None:
     new = b"the next secret of this cluster!"
 
     async def main() -> None:
@@ -230,7 +232,7 @@ def test_a_dropped_secret_ends_its_connections_and_opens_no_other(loop: str) -> 
     run(loop, main())
 
 
-def test_a_refused_node_hears_the_reason_and_goes_on_trying(loop: str) -> None:
+def test_a_rejected_node_receives_the_reason_and_keeps_retrying(loop: str) -> None:
     async def main() -> None:
         async with Node("n1", limits=QUICK) as n1, Node("n2", limits=QUICK) as n2:
             members = introduce(n1, n2, dial=False)
@@ -254,7 +256,7 @@ def test_a_refused_node_hears_the_reason_and_goes_on_trying(loop: str) -> None:
     run(loop, main())
 
 
-def test_an_address_that_leads_to_another_member_is_named(loop: str) -> None:
+def test_an_address_of_the_wrong_member_is_reported(loop: str) -> None:
     async def main() -> None:
         async with Node("n1", limits=QUICK) as n1, Node("n3", limits=QUICK) as n3:
             members = (n1.member, Member("n2", n3.member.peer, "http://n2"), n3.member)
@@ -288,7 +290,7 @@ def test_a_newer_connection_of_a_peer_replaces_the_older(loop: str) -> None:
     run(loop, main())
 
 
-def test_frames_have_the_newest_form_that_both_ends_know(loop: str) -> None:
+def test_frames_use_the_newest_format_that_both_ends_support(loop: str) -> None:
     """A member with an older release sends those that it knows."""
 
     async def main() -> None:
@@ -319,7 +321,7 @@ def test_a_connection_closed_by_a_callback_delivers_nothing_more(loop: str) -> N
     run(loop, main())
 
 
-def test_a_member_that_is_removed_is_hung_up_on(loop: str) -> None:
+def test_a_removed_member_is_disconnected(loop: str) -> None:
     async def main() -> None:
         async with Node("n1", limits=QUICK) as n1, Node("n2", limits=QUICK) as n2:
             members = introduce(n1, n2)
@@ -336,7 +338,7 @@ def test_a_member_that_is_removed_is_hung_up_on(loop: str) -> None:
     run(loop, main())
 
 
-def test_a_peer_that_does_not_read_is_cut_at_its_backlog(loop: str) -> None:
+def test_a_peer_that_does_not_read_is_disconnected_at_the_backlog_limit(loop: str) -> None:
     """A peer that shakes hands and then takes nothing: bytes pile up, are counted, and end the link."""
     limits = Limits(backlog_bytes_max=3_000_000)
 
@@ -359,7 +361,7 @@ def test_a_peer_that_does_not_read_is_cut_at_its_backlog(loop: str) -> None:
     run(loop, main())
 
 
-def test_bytes_on_the_way_back_end_a_connection(loop: str) -> None:
+def test_bytes_in_the_reverse_direction_close_the_connection(loop: str) -> None:
     async def main() -> None:
         async with Node("n1", limits=QUICK) as n1, Node("n2", limits=QUICK) as n2:
             introduce(n1, n2)
@@ -373,7 +375,7 @@ def test_bytes_on_the_way_back_end_a_connection(loop: str) -> None:
     run(loop, main())
 
 
-def test_a_silent_death_is_left_to_the_kernel_with_a_bound(loop: str) -> None:
+def test_kernel_timeouts_bound_the_detection_of_a_dead_peer(loop: str) -> None:
     if not hasattr(socket, "TCP_USER_TIMEOUT"):
         pytest.skip("only Linux bounds unacknowledged data")
 
@@ -394,7 +396,7 @@ def test_a_silent_death_is_left_to_the_kernel_with_a_bound(loop: str) -> None:
 
 @pytest.mark.skipif(not Path("/proc/net/if_inet6").exists(), reason="this machine has no IPv6")
 @pytest.mark.parametrize("secured", [False, True])
-def test_two_colons_mean_every_address_of_both_families(loop: str, secured: bool, tmp_path: Path) -> None:
+def test_the_ipv6_wildcard_listens_on_both_address_families(loop: str, secured: bool, tmp_path: Path) -> None:
     async def main() -> None:
         port = find_base_port(1)
         n1 = Node("n1", credentials=Certificates(tmp_path).peer("n1") if secured else None)
@@ -407,7 +409,7 @@ def test_two_colons_mean_every_address_of_both_families(loop: str, secured: bool
     run(loop, main())
 
 
-def test_a_taken_port_and_a_short_secret_are_configuration_errors(loop: str) -> None:
+def test_a_port_in_use_and_a_short_secret_are_configuration_errors(loop: str) -> None:
     async def main() -> None:
         async with Node("n1") as n1:
             with pytest.raises(ConfigError, match="can't listen"):
@@ -419,7 +421,7 @@ def test_a_taken_port_and_a_short_secret_are_configuration_errors(loop: str) -> 
         Node("n1", secrets=(b"short",))
 
 
-def test_an_error_of_the_body_leaves_as_it_is(loop: str) -> None:
+def test_an_exception_in_the_with_block_propagates_unchanged(loop: str) -> None:
     async def main() -> None:
         async with Node("n1") as n1:
             n1.transport.set_members([n1.member, Member("n2", "127.0.0.1:1", "http://n2")])
@@ -433,7 +435,7 @@ def test_an_error_of_the_body_leaves_as_it_is(loop: str) -> None:
     ("address", "endpoint"),
     [("h:1", ("h", 1)), ("[::1]:8401", ("::1", 8401)), ("10.0.0.1:65535", ("10.0.0.1", 65535))],
 )
-def test_addresses(loop: str, address: str, endpoint: tuple[str, int]) -> None:
+def test_split_address(loop: str, address: str, endpoint: tuple[str, int]) -> None:
     assert split_address(address) == endpoint
     for broken in ("h", ":1", "h:", "h:x", "h:65536", "h:-1", ""):
         with pytest.raises(ConfigError, match="HOST:PORT"):
@@ -462,7 +464,7 @@ def test_three_ports_form_one_cluster(loop: str) -> None:
     run(loop, main())
 
 
-def test_a_node_with_an_empty_disk_is_told_to_be_readmitted_over_the_wire(
+def test_a_node_with_an_empty_disk_is_notified_that_it_needs_readmission(
     loop: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:

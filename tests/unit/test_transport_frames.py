@@ -49,20 +49,20 @@ def opened(
 
 @settings(max_examples=100, deadline=None)
 @given(items=payloads, piece_bytes=st.integers(1, 700))
-def test_frames_come_out_however_the_stream_is_cut(items: list[bytes], piece_bytes: int) -> None:
+def test_frames_decode_however_the_stream_is_split(items: list[bytes], piece_bytes: int) -> None:
     assert opened(b"".join(sealed(items)), piece_bytes=piece_bytes) == (items, False)
 
 
 @settings(max_examples=50, deadline=None)
 @given(items=payloads, cut=st.integers(0, 3000))
-def test_a_torn_stream_gives_its_whole_frames_only(items: list[bytes], cut: int) -> None:
+def test_a_truncated_stream_yields_only_complete_frames(items: list[bytes], cut: int) -> None:
     frames = sealed(items)
     stream = b"".join(frames)[:cut]
     whole = sum(1 for i in range(len(frames)) if len(b"".join(frames[: i + 1])) <= cut)
     assert opened(stream) == (items[:whole], False)
 
 
-def test_no_bit_can_be_changed() -> None:
+def test_any_bit_flip_is_detected() -> None:
     items = [b"first", b"second", b"third"]
     stream = b"".join(sealed(items))
     for bit in range(len(stream) * 8):
@@ -74,7 +74,7 @@ def test_no_bit_can_be_changed() -> None:
 
 
 @pytest.mark.parametrize("order", [(1, 0, 2), (0, 0, 1), (0, 2), (0, 1, 1), (2, 1, 0)])
-def test_frames_can_not_be_moved_repeated_or_dropped(order: tuple[int, ...]) -> None:
+def test_frames_cannot_be_reordered_replayed_or_dropped(order: tuple[int, ...]) -> None:
     items = [b"same", b"same", b"other"] if order == (1, 0, 2) else [b"zero", b"one", b"two"]
     frames = sealed(items)
     out, refused = opened(b"".join(frames[i] for i in order))
@@ -95,12 +95,12 @@ def test_a_length_out_of_bounds_is_refused_at_its_fourth_byte() -> None:
             list(by.feed(header[3:]))
 
 
-def test_the_largest_frame_passes() -> None:
+def test_the_largest_frame_is_accepted() -> None:
     item = b"x" * FRAME_BYTES_MAX
     assert opened(b"".join(sealed([item])), piece_bytes=7) == ([item], False)
 
 
-def test_nothing_but_one_frame_is_ever_kept() -> None:
+def test_at_most_one_frame_is_buffered() -> None:
     by = opener()
     stream = b"".join(sealed([b"y" * FRAME_BYTES_MAX] * 3))
     for start in range(0, len(stream), 13):
@@ -110,5 +110,5 @@ def test_nothing_but_one_frame_is_ever_kept() -> None:
 
 @settings(max_examples=200, deadline=None)
 @given(data=st.binary(max_size=200), piece_bytes=st.integers(1, 50))
-def test_random_bytes_give_no_frame(data: bytes, piece_bytes: int) -> None:
+def test_random_bytes_yield_no_frame(data: bytes, piece_bytes: int) -> None:
     assert opened(data, piece_bytes=piece_bytes)[0] == []

@@ -49,7 +49,7 @@ def test_members_talk_over_tls(loop: str, certificates: Certificates) -> None:
     run(loop, main())
 
 
-def test_a_peer_that_hangs_up_at_once_is_called_again_at_once(
+def test_a_peer_that_disconnects_immediately_is_redialed_immediately(
     loop: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """As the system does for one that has just died."""
@@ -75,7 +75,7 @@ def test_a_peer_that_hangs_up_at_once_is_called_again_at_once(
         run(loop, main())
 
 
-def test_what_waits_for_a_slow_peer_is_counted_over_tls_too(loop: str, certificates: Certificates) -> None:
+def test_the_backlog_of_a_slow_peer_is_counted_over_tls(loop: str, certificates: Certificates) -> None:
     async def main() -> None:
         limits = Limits(backlog_bytes_max=4 << 20)
         async with (
@@ -134,7 +134,7 @@ async def called(target: Node, context: ssl.SSLContext | None) -> BarePeer:
 
 
 @pytest.mark.parametrize("caller", CALLERS)
-def test_a_caller_is_refused_with(
+def test_a_dialer_without_the_members_certificate_is_rejected(
     loop: str, caller: str, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     """It knows the cluster's secret, and calls itself n2, which is a member."""
@@ -159,7 +159,7 @@ def test_a_caller_is_refused_with(
         run(loop, main())
 
 
-def test_the_same_caller_gets_in_with_the_members_certificate(loop: str, certificates: Certificates) -> None:
+def test_a_dialer_with_the_members_certificate_is_admitted(loop: str, certificates: Certificates) -> None:
     context = certificates.caller("n2", certificates.authority.node("n2"))
 
     async def main() -> None:
@@ -174,7 +174,9 @@ def test_the_same_caller_gets_in_with_the_members_certificate(loop: str, certifi
 
 
 @pytest.mark.parametrize("shown", ["expired", "wrong CA", "a client's", "a non-member's", "another member's"])
-def test_a_node_does_not_speak_with_who_shows(loop: str, shown: str, certificates: Certificates) -> None:
+def test_a_node_sends_nothing_to_a_listener_with_the_wrong_certificate(
+    loop: str, shown: str, certificates: Certificates
+) -> None:
     """Not even its greeting is sent."""
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     server.load_cert_chain(*certificates.write("impostor", certificates.pairs()[shown]))
@@ -200,7 +202,7 @@ def test_a_node_does_not_speak_with_who_shows(loop: str, shown: str, certificate
     assert set(heard) <= {b""}
 
 
-def test_plain_text_and_tls_refuse_each_other_and_both_say_so(
+def test_a_plaintext_and_tls_mismatch_is_reported_on_both_sides(
     loop: str, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -219,7 +221,7 @@ def test_plain_text_and_tls_refuse_each_other_and_both_say_so(
         run(loop, main())
 
 
-def test_a_tls_handshake_has_a_deadline_and_the_oldest_of_too_many_goes(
+def test_tls_handshakes_time_out_and_the_oldest_is_evicted_at_the_limit(
     loop: str, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
@@ -239,7 +241,7 @@ def test_a_tls_handshake_has_a_deadline_and_the_oldest_of_too_many_goes(
     assert "too many TLS handshakes" in caplog.text
 
 
-def test_who_never_ends_its_connections_keeps_no_member_out(
+def test_connections_that_are_never_closed_do_not_lock_members_out(
     loop: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Any certificate of the members' CA gets through TLS, such as a client's."""

@@ -60,7 +60,7 @@ async def test_long_requests_leave_half_of_the_time_to_others() -> None:
     assert [round(at, 3) for _, at in world.done] == [round(n * 0.04, 3) for n in range(5)]
 
 
-async def test_who_is_alone_loses_no_time() -> None:
+async def test_a_single_caller_is_not_throttled() -> None:
     world = World(shared=False)
     for _ in range(5):
         world.ask("a", 0.02)
@@ -68,7 +68,7 @@ async def test_who_is_alone_loses_no_time() -> None:
     assert [round(at, 3) for _, at in world.done] == [round(n * 0.02, 3) for n in range(5)]
 
 
-async def test_who_asks_for_one_after_another_leaves_time_to_others() -> None:
+async def test_back_to_back_requests_leave_time_for_others() -> None:
     """Nothing waits in between, and still it rests three times as long as it took."""
     for asks, pause in (("b", 0.06), ("a", 0.0), (None, 0.0)):
         world = World(asks=asks)
@@ -78,7 +78,7 @@ async def test_who_asks_for_one_after_another_leaves_time_to_others() -> None:
         assert [round(at, 3) for _, at in world.done] == [round(n * (0.02 + pause), 3) for n in range(3)]
 
 
-async def test_a_write_counts_with_what_it_took_to_apply() -> None:
+async def test_a_write_is_charged_for_its_apply_time() -> None:
     world = World(asks="b")
     world.turns.spent("a", 0.01)
     world.ask("a", 0)
@@ -87,7 +87,7 @@ async def test_a_write_counts_with_what_it_took_to_apply() -> None:
     assert [(caller, round(at, 3)) for caller, at in world.done] == [("c", 0), ("a", 0.03)]
 
 
-async def test_many_short_ones_go_together() -> None:
+async def test_short_requests_run_in_one_round() -> None:
     world = World()
     for number in range(10):
         world.ask(f"{number}", ROUND_S / 20)
@@ -95,7 +95,7 @@ async def test_many_short_ones_go_together() -> None:
     assert len(world.done) == 10
 
 
-async def test_callers_come_one_after_another() -> None:
+async def test_callers_take_turns() -> None:
     world = World()
     for _ in range(4):
         world.ask("greedy", 0.02)
@@ -112,7 +112,7 @@ async def test_callers_come_one_after_another() -> None:
     ]
 
 
-async def test_who_leaves_holds_up_nobody() -> None:
+async def test_a_cancelled_caller_does_not_block_others() -> None:
     world = World()
     _, second, third = (world.ask("a", 0.02) for _ in range(3))
     await asyncio.sleep(0)
@@ -124,7 +124,7 @@ async def test_who_leaves_holds_up_nobody() -> None:
     assert third.done()
 
 
-async def test_writes_that_keep_every_node_go_one_by_one() -> None:
+async def test_writes_that_are_expensive_to_apply_run_one_at_a_time() -> None:
     """They take no time here, and much of it once they are in the log."""
     world = World(shared=False)
 

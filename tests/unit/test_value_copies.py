@@ -134,7 +134,7 @@ def test_the_mirror_restores_every_moment_and_follows_retention(source: Source) 
     assert same(recover(target, Target()).machine, source.machine(31))
 
 
-def test_a_damaged_snapshot_does_not_replace_the_mirrors_sound_one(source: Source) -> None:
+def test_a_damaged_snapshot_does_not_replace_the_mirrors_intact_copy(source: Source) -> None:
     target = BackupStore(MemoryBucket())
     source.publish(10)
     mirror_once(source, target)
@@ -146,7 +146,7 @@ def test_a_damaged_snapshot_does_not_replace_the_mirrors_sound_one(source: Sourc
     assert same(recover(target, Target()).machine, source.machine(10))
 
 
-def test_a_deposed_leader_cannot_set_the_mirror_back(source: Source) -> None:
+def test_a_deposed_leader_cannot_roll_the_mirror_back(source: Source) -> None:
     target = BackupStore(MemoryBucket())
     newest = source.archive(10)
     mirror_once(source, target)

@@ -37,7 +37,7 @@ def digest(data):
     return hashlib.sha256(data).digest()
 
 
-def test_every_range_reads_back_across_the_borders_of_blocks_and_parts(objects):
+def test_every_range_reads_back_across_block_and_part_boundaries(objects):
     for offset in BORDERS:
         for length in (0, 1, 2, BLOCK_BYTES - 1, BLOCK_BYTES, BLOCK_BYTES + 2, 3 * BLOCK_BYTES):
             expected = DATA[offset : offset + length]

@@ -10,7 +10,7 @@ import pytest
 from raftkv.node.waiting import Waiting
 
 
-async def test_callers_who_gave_up_take_no_memory() -> None:
+async def test_abandoned_waits_do_not_leak_memory() -> None:
     """Any reader may ask for a revision that never comes, as often as it likes."""
     waiting = Waiting()
     one_who_waits = asyncio.create_task(waiting.for_revision(1, timeout_s=60))

@@ -14,7 +14,7 @@ from raftkv.system.watched_files import Keys, Watcher
 OLD, NEW = b"the old secret of it", b"the new secret of it"
 
 
-def test_new_keys_are_taken_and_wrong_ones_change_nothing(
+def test_new_keys_are_loaded_and_invalid_ones_are_ignored(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     path = tmp_path / "secret"
@@ -43,7 +43,7 @@ def test_new_keys_are_taken_and_wrong_ones_change_nothing(
     assert NEW.decode() not in caplog.text
 
 
-async def test_files_are_still_read_after_one_that_vanished_meanwhile() -> None:
+async def test_polling_continues_after_a_file_disappears() -> None:
     class Files:
         def __init__(self) -> None:
             self.taken: asyncio.Queue[Any] = asyncio.Queue()

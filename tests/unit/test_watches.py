@@ -230,7 +230,7 @@ def play(rng: random.Random, *, fronted: bool) -> None:
     assert watches.count == len(readers)
 
 
-def test_a_watcher_that_waits_is_not_compacted_by_what_others_write() -> None:
+def test_an_idle_watcher_is_not_compacted_by_unrelated_writes() -> None:
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, KEEP)
     watches = loop.watches(machine)
@@ -252,7 +252,7 @@ def test_a_watcher_that_waits_is_not_compacted_by_what_others_write() -> None:
     assert slow.compacted
 
 
-def test_those_at_the_same_place_share_their_messages() -> None:
+def test_watchers_at_the_same_position_share_messages() -> None:
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, KEEP)
     watches = loop.watches(machine)
@@ -270,7 +270,7 @@ def test_those_at_the_same_place_share_their_messages() -> None:
 
 
 @given(st.binary(max_size=3), st.binary(max_size=3) | st.none(), st.binary(max_size=4))
-def test_a_key_finds_every_range_that_it_is_in(start: bytes, end: bytes | None, key: bytes) -> None:
+def test_a_key_matches_every_range_that_contains_it(start: bytes, end: bytes | None, key: bytes) -> None:
     places = FeedIndex()
     feed = Feed(Machine, ((start, end),), Text())
     places.add(feed)
@@ -281,7 +281,7 @@ def test_a_key_finds_every_range_that_it_is_in(start: bytes, end: bytes | None, 
     assert not places._lengths
 
 
-def test_who_comes_in_a_crowd_gets_what_is_written_meanwhile(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_watchers_that_start_together_receive_concurrent_writes(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watches, "TURN_WORK", 1)
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, KEEP)
@@ -296,7 +296,7 @@ def test_who_comes_in_a_crowd_gets_what_is_written_meanwhile(monkeypatch: pytest
     assert not loop.ready
 
 
-def test_a_short_key_finds_a_range_once_however_long_others_are() -> None:
+def test_a_short_key_matches_a_range_once_regardless_of_longer_ranges() -> None:
     places = FeedIndex()
     feeds = [Feed(Machine, (prefix(b"a" * length),), Text()) for length in (9, 3, 1)]
     for feed in feeds:
@@ -318,7 +318,7 @@ def write(machine: Machine, *commands: Any) -> None:
 
 
 @pytest.mark.parametrize("lookups_max", [2, 1 << 13])
-def test_a_write_that_overflows_the_history_ends_no_watcher_that_was_up_to_date(
+def test_history_overflow_does_not_cancel_up_to_date_watchers(
     monkeypatch: pytest.MonkeyPatch, lookups_max: int
 ) -> None:
     monkeypatch.setattr(watches, "LOOKUPS_MAX", lookups_max)
@@ -356,7 +356,7 @@ def test_consecutive_large_writes_end_no_watcher_between_their_keys(monkeypatch)
     assert (bystander.compacted, bystander.got) == (False, b"8:m ")
 
 
-def test_a_large_revision_is_encoded_in_steps_and_sent_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_large_revision_is_encoded_in_steps_and_sent_in_one_piece(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(history, "SEGMENT_CHANGES", 100)
     machine, loop, node = started()
     reader = Reader(node, (prefix(b""),), 1)
@@ -379,7 +379,7 @@ def test_watchers_of_quiet_keys_skip_the_history_of_others() -> None:
 
 
 @pytest.mark.parametrize("error", [NoLeader("none is known"), NotReady("no majority responded")])
-def test_a_node_that_is_cut_off_reports_no_progress_and_ends_its_watches(error: RaftkvError) -> None:
+def test_a_partitioned_node_reports_no_progress_and_ends_its_watches(error: RaftkvError) -> None:
     _, loop, node = started()
     reader = Reader(node, (prefix(b""),), 1)
     loop.settle()
@@ -413,7 +413,7 @@ def test_a_watch_waits_for_an_entry_that_takes_long_to_apply() -> None:
     assert (reader.error, reader.progressed) == (None, [])
 
 
-def test_a_waiting_watcher_whose_position_a_restore_takes_back_is_compacted() -> None:
+def test_an_idle_watcher_whose_position_is_rolled_back_by_a_restore_is_compacted() -> None:
     """It reconnected before the restored cluster had elected a leader."""
     machine, loop, node = started()
     write(machine, Adopt("old", 0), Put(b"kept", b""))

@@ -36,7 +36,7 @@ keys = st.text(min_size=1, max_size=200).filter(lambda key: not any("\ud800" <= 
 
 
 @given(keys, st.booleans())
-def test_every_key_comes_out_of_a_path_as_it_went_in(key: str, slashes_encoded: bool) -> None:
+def test_every_key_round_trips_through_a_path(key: str, slashes_encoded: bool) -> None:
     raw = quote(key, safe="" if slashes_encoded else "/").encode()
     path, query = split_target(b"/v1/kv/" + raw + b"?format=json")
     found = match("GET", path, [])
@@ -46,14 +46,14 @@ def test_every_key_comes_out_of_a_path_as_it_went_in(key: str, slashes_encoded: 
 
 
 @given(keys)
-def test_every_key_comes_out_of_a_query_as_it_went_in(key: str) -> None:
+def test_every_key_round_trips_through_a_query(key: str) -> None:
     allowed = {"key": Parameter("key", "key", "")}
     for encoded in (quote(key, safe=""), quote(key, safe="").replace("%20", "+")):
         assert parse_query(b"key=" + encoded.encode(), allowed, LIMITS_IN_FORCE) == {"key": key.encode()}
 
 
 @given(st.binary(max_size=60))
-def test_decoding_takes_utf_8_and_nothing_else(raw: bytes) -> None:
+def test_decoding_accepts_only_utf_8(raw: bytes) -> None:
     encoded = quote_from_bytes(raw, safe="").encode()
     try:
         raw.decode()
@@ -85,7 +85,7 @@ def test_a_line_or_a_transaction_of_any_bytes_is_parsed_or_refused(body: bytes) 
 @given(
     st.lists(st.tuples(st.sampled_from(["if-match", "ACCEPT", "X-Other", "Expect"]), st.binary(max_size=20)))
 )
-def test_headers_of_any_bytes_are_taken_or_refused(pairs: list[tuple[str, bytes]]) -> None:
+def test_headers_of_any_bytes_are_parsed_or_refused(pairs: list[tuple[str, bytes]]) -> None:
     try:
         headers = collect_headers([(name.encode(), value) for name, value in pairs])
         write_conditions(headers, {})
@@ -113,7 +113,7 @@ def test_entity_tags(value: str, tags: list[tuple[bool, str]]) -> None:
 
 
 @pytest.mark.parametrize("value", ["57", '"57', '57"', '"1" "2"', '"1",', ',"1"', 'w/"1"', "*, *", ""])
-def test_what_is_no_list_of_entity_tags(value: str) -> None:
+def test_a_malformed_entity_tag_list_is_rejected(value: str) -> None:
     with pytest.raises(BadRequest, match="entity tags"):
         entity_tags("If-Match", value)
 
@@ -132,7 +132,7 @@ def test_what_is_no_list_of_entity_tags(value: str) -> None:
         ({"If-Match": '"5", "6", "5"'}, {}, Condition(None, None), (5, 6)),
     ],
 )
-def test_conditions_of_a_write(
+def test_write_conditions(
     headers: dict[str, str], query: dict[str, int], condition: Condition | None, revisions: tuple[int, ...]
 ) -> None:
     found = write_conditions(headers, query)
@@ -142,17 +142,17 @@ def test_conditions_of_a_write(
 @pytest.mark.parametrize(
     "sent", [None, "application/x-www-form-urlencoded", "Application/X-WWW-Form-URLEncoded; a=b"]
 )
-def test_curls_form_type_counts_as_none(sent: str | None) -> None:
+def test_curls_default_form_content_type_is_ignored(sent: str | None) -> None:
     assert stored_content_type(sent, "header", LIMITS_IN_FORCE) == "application/octet-stream"
 
 
 @pytest.mark.parametrize("sent", ["a", "a/", "/b", "a/b\r\nX: y", "a b/c", "a/b; c=é", "a/b\0"])
-def test_a_content_type_that_is_none_is_never_stored(sent: str) -> None:
+def test_an_invalid_content_type_is_never_stored(sent: str) -> None:
     with pytest.raises(BadRequest):
         stored_content_type(sent, "header", LIMITS_IN_FORCE)
 
 
-def test_the_headers_of_an_answer() -> None:
+def test_response_headers() -> None:
     answer = Response(200, b"{}", headers=(("ETag", '"1"'),))
     kind = "Content-Type: application/json\r\n"
     assert fields_of(answer) == f'{kind}Content-Length: 2\r\nETag: "1"\r\n'
@@ -164,7 +164,7 @@ def test_the_headers_of_an_answer() -> None:
     assert fields_of(Response(304)) == ""
 
 
-def test_a_json_document_is_kept_as_it_was_written() -> None:
+def test_a_json_document_is_stored_verbatim() -> None:
     line = parse_line(b'{"key": "a", "json": {"x":  [1.50, 2]}}', LIMITS_IN_FORCE)
     assert line.operation == Put(b"a", b'{"x":  [1.50, 2]}', "application/json")
 
@@ -173,7 +173,7 @@ def test_a_json_document_is_kept_as_it_was_written() -> None:
     st.lists(st.text("abc\r", max_size=8).map(str.encode), max_size=8),
     st.lists(st.integers(0, 40), max_size=6),
 )
-def test_lines_are_the_same_however_the_body_is_cut(parts: list[bytes], cuts: list[int]) -> None:
+def test_lines_are_the_same_however_the_body_is_split(parts: list[bytes], cuts: list[int]) -> None:
     body = b"\n".join(parts)
     bounds = [0, *sorted(min(cut, len(body)) for cut in cuts), len(body)]
 
@@ -193,7 +193,7 @@ def test_lines_are_the_same_however_the_body_is_cut(parts: list[bytes], cuts: li
 
 
 @given(st.lists(st.integers(0, 400_000), max_size=20), st.integers(1, 4))
-def test_lines_are_cut_into_parts_of_bounded_size_in_their_order(sizes: list[int], lines_max: int) -> None:
+def test_lines_are_split_into_bounded_parts_in_order(sizes: list[int], lines_max: int) -> None:
     lines = [bytes(size) for size in sizes]
     parts = cut(lines, lines_max)
     assert [line for part in parts for line in part] == lines
@@ -227,7 +227,7 @@ _one_line = st.one_of(
 
 
 @given(st.lists(_one_line, min_size=1, max_size=6))
-def test_lines_that_are_parsed_together_mean_what_each_means_alone(lines: list[bytes]) -> None:
+def test_parsing_lines_in_bulk_equals_parsing_them_individually(lines: list[bytes]) -> None:
     def alone(line: bytes) -> object:
         try:
             return parse_line(line, LIMITS_IN_FORCE)
@@ -251,6 +251,6 @@ def test_the_limits_table_and_the_defaults_agree() -> None:
     assert all(limit.least <= limit.default <= limit.most for limit in LIMITS)
 
 
-def test_every_route_has_a_name_and_a_place_of_its_own() -> None:
+def test_route_names_and_paths_are_unique() -> None:
     assert len({(route.method, route.template) for route in ROUTES}) == len(ROUTES)
     assert len({route.name for route in ROUTES}) == len(ROUTES)

@@ -85,7 +85,7 @@ def conclusion(record: Record) -> tuple[str, object, int | None]:
     return record.outcome, record.result, record.revision
 
 
-async def test_results_are_what_the_models_answer() -> None:
+async def test_results_match_the_models() -> None:
     script = Script(
         answer(201, '{"revision": 1}'),
         answer(200, "v;", 'ETag: "1"\r\nRaftkv-Revision: 5\r\n'),
@@ -115,7 +115,7 @@ async def test_an_absent_key_is_compared_by_its_absence() -> None:
     assert "If-None-Match: *" in script.heads[1]
 
 
-async def test_a_write_without_a_key_is_never_sent_again_once_it_may_have_happened() -> None:
+async def test_a_write_without_a_key_is_not_retried_once_it_may_have_been_applied() -> None:
     for reply in (SILENCE, TIMEOUT, answer(500)):
         script = Script(reply, WRITTEN)
         async with client_of(script) as client:
@@ -125,7 +125,7 @@ async def test_a_write_without_a_key_is_never_sent_again_once_it_may_have_happen
         assert "Idempotency-Key" not in script.heads[0]
 
 
-async def test_a_write_that_was_not_applied_is_sent_again() -> None:
+async def test_a_write_that_was_not_applied_is_retried() -> None:
     script = Script(NO_LEADER, NO_LEADER, WRITTEN)
     async with client_of(script) as client:
         record = await client.put("register/a", "v;", keying="none")
@@ -133,7 +133,7 @@ async def test_a_write_that_was_not_applied_is_sent_again() -> None:
     assert record.nodes == ("n1", "n1", "n1")
 
 
-async def test_a_write_with_a_key_is_sent_again_under_the_same_key() -> None:
+async def test_a_write_with_a_key_is_retried_with_the_same_key() -> None:
     in_flight = problem(409, "in_flight", "unknown")
     script = Script(SILENCE, TIMEOUT, in_flight, NO_LEADER, WRITTEN)
     async with client_of(script, give_up_s=10) as client:
@@ -142,7 +142,7 @@ async def test_a_write_with_a_key_is_sent_again_under_the_same_key() -> None:
     assert [line for line in sent if line.startswith("Idempotency-Key")] == ["Idempotency-Key: c1/1"] * 5
 
 
-async def test_a_refusal_after_an_unknown_attempt_leaves_the_outcome_unknown() -> None:
+async def test_a_rejection_after_an_unknown_attempt_leaves_the_outcome_unknown() -> None:
     script = Script(SILENCE, *[NO_LEADER] * 50)
     async with client_of(script, give_up_s=0.2) as client:
         assert (await client.put("register/a", "v;")).outcome == "unknown"
@@ -162,7 +162,7 @@ async def test_a_redirect_is_followed_with_method_and_body() -> None:
     assert leader.bodies == [b"v;"]
 
 
-async def test_a_pair_that_is_torn_is_a_value_that_nobody_wrote() -> None:
+async def test_a_torn_pair_is_recorded_as_a_value_that_was_never_written() -> None:
     whole = '{"items": [{"key": "pair/a/left", "value": "v;"}, {"key": "pair/a/right", "value": "v;"}]}'
     script = Script(
         WRITTEN, *(answer(200, body) for body in (whole, whole.replace("v;", "u;", 1), '{"items": []}'))
