@@ -59,8 +59,8 @@ class Source:
         return machine
 
     def publish(self, index: int, store_time_s: float | None = None) -> Manifest:
-        made_s = TIME_MS / 1000 + index if store_time_s is None else store_time_s
-        self.local._clock = lambda: made_s
+        created_s = TIME_MS / 1000 + index if store_time_s is None else store_time_s
+        self.local._clock = lambda: created_s
         manifest = publish(self.local, self.machine(index), TERM)
         self.snapshots.publish(self.local, manifest.id, term=TERM, publisher="n1")
         return manifest
@@ -109,8 +109,8 @@ def opened(bucket: Bucket, clock: Callable[[], float] = time.time) -> PublishedS
 
 def manifests(snapshots: PublishedSnapshots) -> list[Manifest]:
     listed = snapshots.list()
-    assert [each.damage for each in listed if each.damage] == []
-    return [each.manifest for each in listed]
+    assert [listing.damage for listing in listed if listing.damage] == []
+    return [listing.manifest for listing in listed]
 
 
 def same(machine: Machine, other: Machine) -> bool:

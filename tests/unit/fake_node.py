@@ -161,10 +161,10 @@ class FakeNode:
             writer.transport.abort()
 
     async def _answer(self, request: Request, writer: asyncio.StreamWriter) -> bool:
-        word = self.script.pop(0) if len(self.script) > 1 else self.script[0]
-        if not isinstance(word, Reply | Drop | Silence | Raw):
-            word = word(request)
-        match word:
+        step = self.script.pop(0) if len(self.script) > 1 else self.script[0]
+        if not isinstance(step, Reply | Drop | Silence | Raw):
+            step = step(request)
+        match step:
             case Drop():
                 return False
             case Silence():

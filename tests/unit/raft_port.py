@@ -79,7 +79,7 @@ class Node:
             secrets=self.secrets,
             admission_state=self._admission_state,
             callbacks=Callbacks(
-                on_message=self._heard,
+                on_message=self._on_message,
                 on_part=lambda peer: self.parts.add(peer.name),
                 on_control=lambda sender, control: self.controls.append((sender.name, control)),
                 on_connected=lambda peer: self.links.append(f"+{peer.name}"),
@@ -94,7 +94,7 @@ class Node:
         assert self.admission_state is not None
         return self.admission_state
 
-    def _heard(self, peer: Hello, message: Message) -> None:
+    def _on_message(self, peer: Hello, message: Message) -> None:
         self.messages.append((peer.name, message))
         if self.on_message is not None:
             self.on_message(peer.name, message)
@@ -194,7 +194,7 @@ class FormingNode(Node):
             self.admission_state.identity, members, founding=self.founding, draw=lambda: os.urandom(16).hex()
         )
         callbacks = Callbacks(
-            on_message=self._heard,
+            on_message=self._on_message,
             on_control=lambda sender, control: self.act(self.forming.receive(sender, control)),
             on_connected=self._connected,
             on_disconnected=self.forming.peer_disconnected,

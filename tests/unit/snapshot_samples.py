@@ -59,10 +59,10 @@ def publish(
 
 def pages_of(machine: Machine) -> list[Page]:
     image = machine.image()
-    found = []
+    pages = []
     while page := image.next_page():
-        found.append(page)
-    return found
+        pages.append(page)
+    return pages
 
 
 def dump(machine: Machine) -> bytes:

@@ -11,7 +11,7 @@ from raftkv.raft.agreement import HASH_INTERVAL_S
 from raftkv.raft.messages import StateHash
 from raftkv.raft.status import Divergence
 from tests.unit.core_bench import instance_of
-from tests.unit.test_engine import Node, Trio, grown_past_a_follower
+from tests.unit.test_engine import Node, Trio, leader_with_lagging_follower
 
 
 def write(trio: Trio, leader: Node, count: int = 3) -> None:
@@ -62,8 +62,8 @@ def test_at_most_one_comparison_per_second() -> None:
     for number in range(20):
         leader.put(b"key/%d" % number)
         trio.settle()
-    told = [message for _, to, message in trio.seen if isinstance(message, StateHash)]
-    assert len(told) <= 2  # one to each follower
+    hashes = [message for _, to, message in trio.seen if isinstance(message, StateHash)]
+    assert len(hashes) <= 2  # one to each follower
 
 
 def test_hash_from_a_non_leader_or_old_term_is_ignored() -> None:
@@ -82,7 +82,7 @@ def test_hash_from_a_non_leader_or_old_term_is_ignored() -> None:
 
 
 def test_leader_snapshot_clears_the_divergence_alarm() -> None:
-    trio, leader, behind = grown_past_a_follower()
+    trio, leader, behind = leader_with_lagging_follower()
     agreement = behind.engine.agreement
     agreement.divergence = Divergence(2, "00", "11", leader.name)
     trio.cut.clear()

@@ -505,11 +505,11 @@ def test_promtool_accepts_the_files(check: tuple[str, str]) -> None:
 
 @pytest.mark.parametrize("rule", RULES, ids=lambda rule: rule["alert"])
 def test_every_alert_has_a_description_and_runbook_link(rule: dict[str, Any]) -> None:
-    said = rule["annotations"]
-    assert set(said) == {"summary", "description", "runbook"}
-    assert all(said.values())
+    annotations = rule["annotations"]
+    assert set(annotations) == {"summary", "description", "runbook"}
+    assert all(annotations.values())
     assert rule["labels"]["severity"] in ("critical", "warning", "info")
-    assert said["runbook"] == f"docs/operations.md#alert-{rule['alert'].lower()}"
+    assert annotations["runbook"] == f"docs/operations.md#alert-{rule['alert'].lower()}"
     heading = rf"^### Alert: {rule['alert']}$"
     assert re.search(heading, OPERATIONS, re.MULTILINE), (
         f"docs/operations.md has no '### Alert: {rule['alert']}'"
@@ -522,8 +522,8 @@ def test_every_runbook_belongs_to_an_alert() -> None:
 
 
 def test_dashboard_matches_its_generator() -> None:
-    made = subprocess.run([ROOT / "scripts" / "dashboard.py", "--check"], capture_output=True)
-    assert made.returncode == 0, made.stderr.decode()
+    generated = subprocess.run([ROOT / "scripts" / "dashboard.py", "--check"], capture_output=True)
+    assert generated.returncode == 0, generated.stderr.decode()
 
 
 def test_the_dashboard_shows_one_cluster_of_one_namespace() -> None:

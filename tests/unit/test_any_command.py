@@ -23,11 +23,11 @@ INTEGERS = (-(1 << 63), -1, 0, 1, 2, 7, 1000, 1 << 31, 1 << 32, (1 << 63) - 1, 1
 KEYS = (b"", b"a", b"a\0", b"a/1", b"b", b"\xff", b"\xff\xff", b"k" * 300)
 VALUES = (b"", b"1", b"-5", b"9223372036854775807", b"x", b"\0" * 40)
 COMMANDS = 300  # per seed
-OF_LEADERS = (Adopt, BeginTerm, KeepHistory)
-OF_CLIENTS = [kind for kind in get_args(Command) if kind not in OF_LEADERS]
+LEADER_COMMANDS = (Adopt, BeginTerm, KeepHistory)
+CLIENT_COMMANDS = [kind for kind in get_args(Command) if kind not in LEADER_COMMANDS]
 
 
-class Maker:
+class ValueGenerator:
     """Generates values of a type."""
 
     def __init__(self, seed: int) -> None:
@@ -35,12 +35,12 @@ class Maker:
         self._depth = 0
 
     def command(self) -> Command:
-        made: Command = self._struct(self._rng.choice(OF_CLIENTS))
-        return made
+        generated: Command = self._struct(self._rng.choice(CLIENT_COMMANDS))
+        return generated
 
     def _struct(self, kind: type) -> Any:
         fields = msgspec.structs.fields(kind)
-        return kind(**{each.encode_name: self._value(inspect.type_info(each.type)) for each in fields})
+        return kind(**{field.encode_name: self._value(inspect.type_info(field.type)) for field in fields})
 
     def _value(self, kind: inspect.Type) -> Any:
         rng = self._rng
@@ -60,13 +60,13 @@ class Maker:
             case inspect.LiteralType(values=values):
                 return rng.choice(values)
             case inspect.UnionType(types=types):
-                types = [each for each in types if getattr(each, "cls", None) not in OF_LEADERS]
+                types = [option for option in types if getattr(option, "cls", None) not in LEADER_COMMANDS]
                 return self._value(rng.choice(types))
             case inspect.VarTupleType(item_type=item):
                 self._depth += 1
-                made = tuple(self._value(item) for _ in range(rng.randrange(max(1, 5 - self._depth))))
+                generated = tuple(self._value(item) for _ in range(rng.randrange(max(1, 5 - self._depth))))
                 self._depth -= 1
-                return made
+                return generated
             case inspect.TupleType(item_types=items):
                 return tuple(map(self._value, items))
             case inspect.StructType(cls=cls):
@@ -77,11 +77,11 @@ class Maker:
 @pytest.mark.parametrize("seed", seeds(4))
 @pytest.mark.parametrize("begin", [KeepHistory, BeginTerm])
 def test_a_command_with_any_values_can_be_applied(seed: int, begin: Any) -> None:
-    maker, machine = Maker(seed), Machine()
+    generator, machine = ValueGenerator(seed), Machine()
     machine.apply(1, 0, begin(100, 10_000, 1_000, 0))
     time_ms = 0
     for index in range(2, COMMANDS):
-        entry = encode_entry(time_ms, [encode(maker.command())])
+        entry = encode_entry(time_ms, [encode(generator.command())])
         try:
             time_ms, (command,) = decode_entry(entry)
         except ValueError:

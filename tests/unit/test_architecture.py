@@ -107,7 +107,7 @@ LIBRARIES = {
     "shelve": (),
     "dill": (),
 }
-NOT_A_PLACE = {"util", "utils", "helper", "helpers", "common", "misc"}
+VAGUE_MODULE_NAMES = {"util", "utils", "helper", "helpers", "common", "misc"}
 
 
 def imports(module: str, tree: ast.AST, *, package: bool = False) -> Iterator[tuple[int, str]]:
@@ -133,31 +133,31 @@ def imports(module: str, tree: ast.AST, *, package: bool = False) -> Iterator[tu
                 yield node.lineno, name
 
 
-def inside(name: str, place: str) -> bool:
-    return name == place or name.startswith(place + ".")
+def inside(name: str, prefix: str) -> bool:
+    return name == prefix or name.startswith(prefix + ".")
 
 
 def violations(module: str, source: str, *, package: bool = False) -> list[str]:
     """Describes each forbidden import of a module such as `raftkv.kv.machine`."""
-    found = []
-    if not NOT_A_PLACE.isdisjoint(module.split(".")):
-        found.append(f"{module}: a thing lives where it belongs, not in a module of this name")
+    problems = []
+    if not VAGUE_MODULE_NAMES.isdisjoint(module.split(".")):
+        problems.append(f"{module}: a thing lives where it belongs, not in a module of this name")
     part = module.split(".")[1] if "." in module else ""
     for line, name in imports(module, ast.parse(source), package=package):
         where = f"{module}:{line} imports {name}"
         library = name.split(".")[0]
-        if library in LIBRARIES and not any(inside(module, place) for place in LIBRARIES[library]):
-            found.append(f"{where}: allowed only in {LIBRARIES[library] or 'no module'}")
+        if library in LIBRARIES and not any(inside(module, prefix) for prefix in LIBRARIES[library]):
+            problems.append(f"{where}: allowed only in {LIBRARIES[library] or 'no module'}")
         if not inside(module, "raftkv"):
             continue
         if library == "cluster":
-            found.append(f"{where}: raftkv never imports cluster")
+            problems.append(f"{where}: raftkv never imports cluster")
         if library == "raftkv" and part not in COMPOSITION_ROOTS:
             target = name.split(".")[1] if "." in name else ""
             allowed = PARTS.get(part, set()) | {part}
-            if is_part(target) and not any(inside(name, f"raftkv.{place}") for place in allowed):
-                found.append(f"{where}: {part or 'raftkv'} may import only {sorted(allowed)}")
-    return found
+            if is_part(target) and not any(inside(name, f"raftkv.{prefix}") for prefix in allowed):
+                problems.append(f"{where}: {part or 'raftkv'} may import only {sorted(allowed)}")
+    return problems
 
 
 def is_part(name: str) -> bool:
@@ -173,15 +173,15 @@ def modules() -> Iterator[tuple[str, Path]]:
 
 
 def test_imports_point_one_way() -> None:
-    found = [
+    problems = [
         sentence
         for name, path in modules()
         for sentence in violations(name, path.read_text(), package=path.name == "__init__.py")
     ]
-    assert not found, "\n".join(found)
+    assert not problems, "\n".join(problems)
 
 
-def circles(sources: Mapping[str, str]) -> set[str]:
+def cycles(sources: Mapping[str, str]) -> set[str]:
     """Returns the modules that are on an import cycle or between two cycles."""
     wants: dict[str, set[str]] = {}
     for module, source in sources.items():
@@ -199,8 +199,8 @@ def circles(sources: Mapping[str, str]) -> set[str]:
 def test_no_import_cycles() -> None:
     """A package's `__init__` does not count: it is imported with any of its modules."""
     sources = {name: path.read_text() for name, path in modules() if path.name != "__init__.py"}
-    found = circles(sources)
-    assert not found, f"a circle of imports: {sorted(found)}"
+    cyclic = cycles(sources)
+    assert not cyclic, f"a circle of imports: {sorted(cyclic)}"
 
 
 def test_type_only_import_cycle_is_detected() -> None:
@@ -211,7 +211,7 @@ def test_type_only_import_cycle_is_detected() -> None:
         "raftkv.raft.quorum": "import math",
         "raftkv.node.raft_node": types,
     }
-    assert circles(sources) == {"raftkv.raft.engine", "raftkv.raft.agreement"}
+    assert cycles(sources) == {"raftkv.raft.engine", "raftkv.raft.agreement"}
 
 
 def test_every_part_has_an_import_rule() -> None:
@@ -222,7 +222,7 @@ def test_every_part_has_an_import_rule() -> None:
 
 def test_no_import_is_allowed_to_run_upward() -> None:
     """The table must have no cycle, or "one way" would mean nothing."""
-    graph = {part: {place.split(".")[0] for place in places} for part, places in PARTS.items()}
+    graph = {part: {prefix.split(".")[0] for prefix in prefixes} for part, prefixes in PARTS.items()}
     graphlib.TopologicalSorter(graph).prepare()
 
 

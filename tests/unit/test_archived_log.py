@@ -87,20 +87,20 @@ def a_head(first: int, term: int = 0, **more: object) -> Head:
     term=st.integers(0, 1 << 40),
 )
 def test_range_round_trips(payloads: list[bytes], first: int, term: int) -> None:
-    given_entries = [(term, payload) for payload in payloads]
-    written, data = encode_range(a_head(first, term, clocks=(Clock(first, 7, 9),)), given_entries)
-    found = decode_range(data)
-    assert list(found.entries) == given_entries
-    assert (found.head, found.sha256, found.bytes) == (written.head, written.sha256, len(data))
-    assert (found.head.last, found.term_at(first - 1)) == (first + len(payloads) - 1, term)
-    assert set(found.times()) == {(7, 9)}
+    original = [(term, payload) for payload in payloads]
+    written, data = encode_range(a_head(first, term, clocks=(Clock(first, 7, 9),)), original)
+    decoded = decode_range(data)
+    assert list(decoded.entries) == original
+    assert (decoded.head, decoded.sha256, decoded.bytes) == (written.head, written.sha256, len(data))
+    assert (decoded.head.last, decoded.term_at(first - 1)) == (first + len(payloads) - 1, term)
+    assert set(decoded.times()) == {(7, 9)}
 
 
 def test_times_are_log_time_plus_the_entry_clock_offset() -> None:
     clocks = (Clock(10, 1_000, 1_000), Clock(12, 500, 1_000), Clock(13, 500, 500))
-    found, _ = encode_range(a_head(10, log_time_ms=95, clocks=clocks), [(1, b"\1"), *entries(11, 14)])
-    assert list(found.times()) == [(1_095, 1_095), (1_110, 1_110), (620, 1_120), (630, 630), (640, 640)]
-    assert found.head.bounds_ms == (620, 1_120)
+    decoded, _ = encode_range(a_head(10, log_time_ms=95, clocks=clocks), [(1, b"\1"), *entries(11, 14)])
+    assert list(decoded.times()) == [(1_095, 1_095), (1_110, 1_110), (620, 1_120), (630, 630), (640, 640)]
+    assert decoded.head.bounds_ms == (620, 1_120)
 
 
 def test_any_bit_flip_or_truncation_is_rejected() -> None:
@@ -123,12 +123,12 @@ def test_any_bit_flip_or_truncation_is_rejected() -> None:
 def test_log_is_readable_from_every_index(log: Log, last: int) -> None:
     newest = log.fill(last)
     log.archived.enter_sections()
-    found = log.archived.newest()
-    assert found is not None
-    assert (found.last, found.range.head, found.version) == (last, newest.range.head, newest.version)
+    reloaded = log.archived.newest()
+    assert reloaded is not None
+    assert (reloaded.last, reloaded.range.head, reloaded.version) == (last, newest.range.head, newest.version)
     for index in range(1, last + 1):
         assert log.walked(index) == entries(index + 1, last)
-    assert log.fill(last + 3, found).last == last + 3
+    assert log.fill(last + 3, reloaded).last == last + 3
 
 
 def test_object_count_is_small_for_any_interval(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -162,10 +162,10 @@ def test_log_continues_from_a_range_sealed_by_a_crashed_leader(
     dead = log.add(newest, 36)
     assert log.sealed()[-1] == newest.range.head.first
     log.bucket.objects[register] = before
-    found = log.archived.newest() if by_the_next_leader else newest
-    assert found is not None
+    reloaded = log.archived.newest() if by_the_next_leader else newest
+    assert reloaded is not None
     assert log.walked(30) == entries(31, dead.last)
-    end = log.add(found, 36 + more)
+    end = log.add(reloaded, 36 + more)
     end = log.add(end, 42)
     assert log.walked(1) == entries(2, end.last)
 
@@ -174,8 +174,8 @@ def test_a_log_of_another_history_is_refused(log: Log) -> None:
     newest = log.fill(4)
     other = Log()
     other.bucket.objects = dict(log.bucket.objects)
-    stranger = Addition([(1, b"\1stranger"), *entries(6, 9)], (Clock(5, 5, 5),))
-    other.archived.add(newest, stranger)
+    foreign = Addition([(1, b"\1stranger"), *entries(6, 9)], (Clock(5, 5, 5),))
+    other.archived.add(newest, foreign)
     name = next(name for name in other.bucket.names("") if name not in log.bucket.objects)
     log.bucket.objects[name] = other.bucket.objects[name]
     with pytest.raises(StoreUnavailable, match="another cluster runs under the same id"):
@@ -185,12 +185,12 @@ def test_a_log_of_another_history_is_refused(log: Log) -> None:
 def test_both_sides_of_a_gap_are_kept(log: Log) -> None:
     newest = log.fill(7)
     newest = log.fill(130, log.begin(100, newest))
-    assert [(each.first, each.last) for each in log.stretches()] == [(2, 7), (101, 0)]
+    assert [(stretch.first, stretch.last) for stretch in log.stretches()] == [(2, 7), (101, 0)]
     assert log.walked(1, 0) == entries(2, 7)
     assert log.walked(100) == entries(101, 130)
     # The next leader's journal begins even later.
     log.fill(205, log.begin(200, newest))
-    assert [(each.first, each.last) for each in log.stretches()] == [(2, 7), (101, 130), (201, 0)]
+    assert [(stretch.first, stretch.last) for stretch in log.stretches()] == [(2, 7), (101, 130), (201, 0)]
 
 
 def test_stretch_started_twice_is_listed_once(log: Log) -> None:
@@ -198,19 +198,19 @@ def test_stretch_started_twice_is_listed_once(log: Log) -> None:
     newest = log.fill(7)
     log.begin(100, newest)
     log.bucket.objects[f"{CLUSTER}.log"] = encode_range(newest.range.head, newest.range.entries)[1]
-    found = log.archived.newest()
-    log.fill(130, log.begin(120, found))
-    assert [(each.first, each.last) for each in log.stretches()] == [(2, 7), (121, 0)]
+    reloaded = log.archived.newest()
+    log.fill(130, log.begin(120, reloaded))
+    assert [(stretch.first, stretch.last) for stretch in log.stretches()] == [(2, 7), (121, 0)]
 
 
 def test_losing_the_register_loses_no_sealed_range(log: Log) -> None:
     log.fill(23)
     del log.bucket.objects[f"{CLUSTER}.log"]
-    found = log.archived.newest()
-    assert found is not None
-    assert not found.stated
-    assert 18 <= found.last <= 23
-    log.fill(30, found)
+    reloaded = log.archived.newest()
+    assert reloaded is not None
+    assert not reloaded.stated
+    assert 18 <= reloaded.last <= 23
+    log.fill(30, reloaded)
     assert log.walked(1) == entries(2, 30)
 
 
@@ -223,9 +223,13 @@ def test_sections_record_the_bounds_of_their_contents(log: Log) -> None:
     (stretch,) = log.stretches()
     assert len(stretch.sections) >= 3
     first = 2
-    for each in stretch.sections:
-        assert (each.first, each.earliest_ms, each.latest_ms) == (first, first * 10 + 5, each.last * 10 + 5)
-        first = each.last + 1
+    for section in stretch.sections:
+        assert (section.first, section.earliest_ms, section.latest_ms) == (
+            first,
+            first * 10 + 5,
+            section.last * 10 + 5,
+        )
+        first = section.last + 1
     log.archived.enter_sections()
     assert log.stretches() == (stretch,)
 
@@ -239,7 +243,7 @@ def test_prune_deletes_only_ranges_entirely_before_the_oldest_snapshot(log: Log)
         log.archived.prune(oldest)
         if oldest >= 20:
             assert log.walked(oldest) == entries(oldest + 1, 160)
-    assert [each.last for each in log.stretches()] == [0]
+    assert [stretch.last for stretch in log.stretches()] == [0]
     assert len(log.sealed()) < before / 3
     log.fill(170, log.archived.newest())
     assert log.walked(160) == entries(161, 170)
@@ -275,8 +279,8 @@ def test_catalogue_is_rebuilt_from_the_objects(log: Log, tmp_path: Path) -> None
     log.archived.enter_sections()
     before = log.stretches()
     del log.bucket.objects[f"{CLUSTER}.catalogue"]
-    assert [(each.first, each.last) for each in log.stretches()] == [
-        (each.first, each.last) for each in before
+    assert [(stretch.first, stretch.last) for stretch in log.stretches()] == [
+        (stretch.first, stretch.last) for stretch in before
     ]
     assert log.walked(100) == entries(101, 130)
     log.fill(140, log.archived.newest())

@@ -69,7 +69,7 @@ class Node:
 
     @property
     def listed(self) -> list[Manifest]:
-        return [each.manifest for each in self.remote.list()]
+        return [listing.manifest for listing in self.remote.list()]
 
     def snapshot(self, keys: int) -> Manifest:
         """Takes a snapshot at the current time, which is also its log time."""
@@ -120,25 +120,25 @@ def away(node: Node, monkeypatch: pytest.MonkeyPatch, reason: str = "timed_out")
 
 
 def test_only_the_leader_publishes(node: Node) -> None:
-    made = node.snapshot(5)
+    snapshot = node.snapshot(5)
     node.term = None
     assert node.step(1e6) == 0
     node.term = 2
     assert node.step() == 1
-    assert node.listed == [made]
-    assert (node.archiver.uploads, node.published) == (1, made.id)
+    assert node.listed == [snapshot]
+    assert (node.archiver.uploads, node.published) == (1, snapshot.id)
 
 
 def test_new_leader_lists_the_store_and_does_not_republish(tmp_path: Path) -> None:
     first = Node(tmp_path, "n1")
     second = Node(tmp_path, "n2", bucket=first.bucket)
-    made = first.snapshot(9)
+    snapshot = first.snapshot(9)
     first.step()
     second.term = 2
     second.now_s += 30
     second.snapshot(5)
     assert second.step() == 1
-    assert (second.archiver.uploads, second.published) == (0, made.id)
+    assert (second.archiver.uploads, second.published) == (0, snapshot.id)
     assert second.archiver.age_s == pytest.approx(30, abs=0.01)
     newer = second.snapshot(12)
     second.step()
@@ -148,11 +148,11 @@ def test_new_leader_lists_the_store_and_does_not_republish(tmp_path: Path) -> No
 def test_leader_without_a_local_snapshot_knows_the_published_ones(tmp_path: Path) -> None:
     first = Node(tmp_path, "n1")
     second = Node(tmp_path, "n2", bucket=first.bucket)
-    made = first.snapshot(9)
+    snapshot = first.snapshot(9)
     first.step()
     second.term = 2
     second.step()
-    assert second.published == made.id
+    assert second.published == snapshot.id
 
 
 def test_compaction_snapshots_are_published_at_the_minimum_spacing(node: Node) -> None:
@@ -235,11 +235,11 @@ def test_large_snapshot_is_published_on_request(node: Node, monkeypatch: pytest.
     monkeypatch.setattr(catalogue, "SMALL_BYTES", 0)
     node.snapshot(5)
     node.step()
-    made = node.snapshot(6)
+    snapshot = node.snapshot(6)
     node.archive_log(1)
-    node.archiver.request(made, lambda _: None)
+    node.archiver.request(snapshot, lambda _: None)
     node.step()
-    assert node.published == made.id
+    assert node.published == snapshot.id
 
 
 def test_retention_and_cleanup_run_without_new_snapshots(node: Node) -> None:
@@ -253,7 +253,7 @@ def test_retention_and_cleanup_run_without_new_snapshots(node: Node) -> None:
 def test_failures_are_retried_with_backoff_until_caught_up(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    made = node.snapshot(5)
+    snapshot = node.snapshot(5)
     tried: list[float] = []
     with monkeypatch.context() as patch:
         away(node, patch)
@@ -266,7 +266,7 @@ def test_failures_are_retried_with_backoff_until_caught_up(
     assert node.archiver.failures == node.archiver.failures_in_row == len(tried)
     assert str(node.archiver.error) == "no answer"
     assert node.step(61) == 1
-    assert node.listed == [made]
+    assert node.listed == [snapshot]
     assert (node.archiver.failures_in_row, node.archiver.error) == (0, None)
     assert node.archiver.failures == len(tried)
 
@@ -283,36 +283,36 @@ def test_no_snapshot_is_requested_while_the_store_fails(node: Node, monkeypatch:
 def test_requested_snapshot_is_published_immediately(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
     node.snapshot(5)
     node.step()
-    made = node.snapshot(6)
-    answers: list[object] = []
-    node.archiver.request(made, answers.append)
+    snapshot = node.snapshot(6)
+    outcomes: list[object] = []
+    node.archiver.request(snapshot, outcomes.append)
     assert node.step() == 1
-    assert answers == [made]
+    assert outcomes == [snapshot]
     with monkeypatch.context() as patch:
         away(node, patch)
-        node.archiver.request(node.snapshot(7), answers.append)
+        node.archiver.request(node.snapshot(7), outcomes.append)
         node.step()
-        assert isinstance(answers[-1], StoreUnavailable)
+        assert isinstance(outcomes[-1], StoreUnavailable)
         # Explicit requests bypass the backoff after a failure.
-        node.archiver.request(node.snapshot(7), answers.append)
+        node.archiver.request(node.snapshot(7), outcomes.append)
         assert node.step() == 1
-    node.archiver.request(node.snapshot(8), answers.append)
+    node.archiver.request(node.snapshot(8), outcomes.append)
     node.term = None
     node.advance()
-    assert isinstance(answers[-1], StoreFenced)
+    assert isinstance(outcomes[-1], StoreFenced)
 
 
 def test_request_during_a_job_runs_after_it(node: Node) -> None:
     node.snapshot(5)
     node.advance()
-    answers: list[object] = []
-    made = node.snapshot(6)
-    node.archiver.request(made, answers.append)
+    outcomes: list[object] = []
+    snapshot = node.snapshot(6)
+    node.archiver.request(snapshot, outcomes.append)
     node.advance()
     node.work()
-    assert answers == []
+    assert outcomes == []
     node.step()
-    assert answers == [made]
+    assert outcomes == [snapshot]
 
 
 def test_deposed_leader_publishes_nothing_and_counts_no_failure(tmp_path: Path) -> None:
@@ -326,18 +326,18 @@ def test_deposed_leader_publishes_nothing_and_counts_no_failure(tmp_path: Path) 
     assert old.listed == []
     assert old.archiver.failures == 0
     new.term = 2
-    made = new.snapshot(6)
+    snapshot = new.snapshot(6)
     new.step()
     # The old leader doesn't know yet that it was deposed, but the store does.
     old.term = 1
     old.snapshot(20)
     old.step(100)
-    assert new.listed == [made]
+    assert new.listed == [snapshot]
     assert isinstance(old.archiver.error, StoreFenced)
 
 
 def test_local_retention_waits_for_an_upload_in_progress(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    made = node.snapshot(5)
+    snapshot = node.snapshot(5)
     write = node.bucket.write
 
     def overtaken(objects: Any) -> None:
@@ -348,9 +348,9 @@ def test_local_retention_waits_for_an_upload_in_progress(node: Node, monkeypatch
 
     monkeypatch.setattr(node.bucket, "write", overtaken)
     node.step()
-    verify(node.remote, made.id)
+    verify(node.remote, snapshot.id)
     node.local.retain(1)
-    assert [each.index for each in node.local.list()] == [node.newest.index]  # type: ignore[union-attr]
+    assert [stored.index for stored in node.local.list()] == [node.newest.index]  # type: ignore[union-attr]
 
 
 def test_snapshot_removed_by_retention_is_not_a_failure(node: Node) -> None:
@@ -365,7 +365,7 @@ def test_snapshot_removed_by_retention_is_not_a_failure(node: Node) -> None:
 
 
 def test_corruption_in_the_store_is_listed_and_does_not_block_new_snapshots(node: Node) -> None:
-    made = node.snapshot(5)
+    snapshot = node.snapshot(5)
     node.step()
     (upload,) = node.remote.catalogue().snapshots
     node.bucket.remove([upload.manifest_object])
@@ -374,7 +374,7 @@ def test_corruption_in_the_store_is_listed_and_does_not_block_new_snapshots(node
     assert node.published == newer.id
     assert node.archiver.failures == 0
     first, second = node.remote.list()
-    assert (first.manifest.id, second.manifest) == (made.id, newer)
+    assert (first.manifest.id, second.manifest) == (snapshot.id, newer)
     assert "it is gone" in first.damage
 
 
@@ -428,25 +428,25 @@ def test_failed_prune_is_retried_and_does_not_fail_the_request(
     def fail(*_: object, **__: object) -> None:
         raise StoreUnavailable("no answer", reason="timed_out")
 
-    answers: list[object] = []
+    outcomes: list[object] = []
     with monkeypatch.context() as patch:
         patch.setattr(node.archiver._snapshots, "prune", fail)
-        made = node.snapshot(5)
-        node.archiver.request(made, answers.append)
+        snapshot = node.snapshot(5)
+        node.archiver.request(snapshot, outcomes.append)
         node.step()
-        assert answers == [made]
+        assert outcomes == [snapshot]
         assert node.archiver.failures_in_row == 1
     assert node.step(1.5) == 1
     assert (node.archiver.failures_in_row, node.archiver.failures) == (0, 1)
 
 
 def test_stop_aborts_the_job_and_completes_pending_requests(node: Node) -> None:
-    answers: list[object] = []
-    made = node.snapshot(5)
-    node.archiver.request(made, answers.append)
+    outcomes: list[object] = []
+    snapshot = node.snapshot(5)
+    node.archiver.request(snapshot, outcomes.append)
     node.advance()
     node.archiver.stop()
     node.work()
-    assert isinstance(answers[0], StoreFenced)
+    assert isinstance(outcomes[0], StoreFenced)
     assert node.listed == []
     assert node.step(1e6) == 0

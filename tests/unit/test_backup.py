@@ -106,8 +106,8 @@ def test_unmounted_store_is_not_written_and_loses_nothing(member: Member, mount:
     member.write(b"a", b"b")
     member.pass_time(3)
     assert member.restored() == [b"a", b"b"]
-    away = mount.with_name("away")
-    mount.rename(away)
+    unmounted = mount.with_name("away")
+    mount.rename(unmounted)
     mount.mkdir()
     member.write(b"c")
     member.pass_time(30)
@@ -116,7 +116,7 @@ def test_unmounted_store_is_not_written_and_loses_nothing(member: Member, mount:
     assert status is not None
     assert (status.state, "is the right file system mounted" in status.error) == ("failing", True)
     mount.rmdir()
-    away.rename(mount)
+    unmounted.rename(mount)
     member.write(b"d")
     member.pass_time(12)
     assert member.restored() == [b"a", b"b", b"c", b"d"]

@@ -64,20 +64,20 @@ def stored(dialect: Dialect, request: bytes) -> tuple[str, str] | None:
 @pytest.mark.parametrize("size", [128, 4096])
 @pytest.mark.parametrize("dialect", ["raftkv", "etcd", "plain"])
 def test_every_dialect_puts_the_same_keys_and_values(dialect: Dialect, size: int) -> None:
-    puts = [stored(dialect, each) for each in requests(dialect, Case("put", size, 1), "tag")]
+    puts = [stored(dialect, request) for request in requests(dialect, Case("put", size, 1), "tag")]
     assert puts == [(key(number), value(number, "tag", size)) for number in range(KEYS)]
 
 
 @pytest.mark.parametrize("dialect", ["raftkv", "etcd", "plain"])
 def test_mixed_load_is_ten_percent_puts(dialect: Dialect) -> None:
-    puts = [stored(dialect, each) for each in requests(dialect, Case("mix", 128, 1), "tag")]
-    assert sum(each is not None for each in puts) == len(puts) / 10
+    puts = [stored(dialect, request) for request in requests(dialect, Case("mix", 128, 1), "tag")]
+    assert sum(request is not None for request in puts) == len(puts) / 10
 
 
 def test_only_stale_reads_request_stale_consistency() -> None:
     for dialect, word in (("raftkv", b"consistency=stale"), ("etcd", b'"serializable": true')):
-        assert all(word in each for each in requests(dialect, Case("stale", 128, 1), ""))  # type: ignore[arg-type]
-        assert not any(word in each for each in requests(dialect, GET, ""))  # type: ignore[arg-type]
+        assert all(word in request for request in requests(dialect, Case("stale", 128, 1), ""))  # type: ignore[arg-type]
+        assert not any(word in request for request in requests(dialect, GET, ""))  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize(("size", "count"), [(128, 1000), (4096, 256)])
@@ -100,21 +100,21 @@ def test_values_have_their_size_and_differ_by_key_and_tag() -> None:
 @pytest.mark.parametrize("done", [0, 1, 11, 5000])
 def test_only_keys_known_to_be_written_are_verified(operation: Operation, done: int) -> None:
     case = Case(operation, 128, 1)
-    asked = requests("raftkv", case, "tag")[:done]
-    puts = {found for each in asked if (found := stored("raftkv", each)) is not None}
+    sent = requests("raftkv", case, "tag")[:done]
+    puts = {found for request in sent if (found := stored("raftkv", request)) is not None}
     assert {(key(number), value(number, "tag", 128)) for number in written(case, done)} <= puts
     assert len(written(case, 5000)) == 5
-    assert writes_expected(case, done) <= done * len(puts) / max(1, len(asked)) + 1
+    assert writes_expected(case, done) <= done * len(puts) / max(1, len(sent)) + 1
 
 
 def test_packed_requests_can_be_separated() -> None:
     items = [b"GET / HTTP/1.1\r\n\r\n", b"12\n34\n", b""]
-    packed, found = pack(items), []
+    packed, unpacked = pack(items), []
     while packed:
         size, _, rest = packed.partition(b"\n")
-        found.append(rest[: int(size)])
+        unpacked.append(rest[: int(size)])
         packed = rest[int(size) :]
-    assert found == items
+    assert unpacked == items
 
 
 # --- results ---------------------------------------------------------------------------------------------
@@ -209,20 +209,20 @@ def seen(situation: str, *rates: float) -> list[Seen]:
 
 def test_knee_is_where_doubling_the_load_gains_little() -> None:
     rates = dict(zip(LOADS, (100, 190, 350, 600, 650, 660, 600, 500), strict=True))
-    found = [each for load, rate in rates.items() for each in seen(under_way(load), rate)]
-    assert knee_of(found) == 128
-    rising = [each for load in LOADS for each in seen(under_way(load), load)]
+    samples = [sample for load, rate in rates.items() for sample in seen(under_way(load), rate)]
+    assert knee_of(samples) == 128
+    rising = [sample for load in LOADS for sample in seen(under_way(load), load)]
     assert knee_of(rising) == LOADS[-2]
 
 
 def test_bound_compares_medians_and_reports_violations() -> None:
-    found = [*seen("base", 10.0, 100.0, 1000.0), *seen("other", 85.0, 85.0, 1.0)]
+    samples = [*seen("base", 10.0, 100.0, 1000.0), *seen("other", 85.0, 85.0, 1.0)]
     good = Bound("other", "other", "base", "rate", at_least=0.8)
-    assert holds(found, good) == (0.85, True)
-    assert holds(found, dataclasses.replace(good, at_least=0.9))[1] is False
-    assert holds(found, Bound("cpu", "other", "base", "cpu_us", at_most=0.99)) == (1.0, False)
-    assert [row.split("|")[4].strip() for row in bounds_table(found, [good]).splitlines()[2:]] == ["yes"]
-    assert "| other" in probes_table(found).splitlines()[3]
+    assert holds(samples, good) == (0.85, True)
+    assert holds(samples, dataclasses.replace(good, at_least=0.9))[1] is False
+    assert holds(samples, Bound("cpu", "other", "base", "cpu_us", at_most=0.99)) == (1.0, False)
+    assert [row.split("|")[4].strip() for row in bounds_table(samples, [good]).splitlines()[2:]] == ["yes"]
+    assert "| other" in probes_table(samples).splitlines()[3]
 
 
 # --- watches -----------------------------------------------------------------------------------------------
@@ -233,8 +233,8 @@ def test_watch_table_favors_higher_rates_and_lower_costs() -> None:
         pair = {"raftkv": ours, "etcd": theirs}
         return [watching.Seen(system, 1, measure.name, value) for system, value in pair.items()]
 
-    found = [*seen(watching.PUTS, 2_000.0, 1_000.0), *seen(watching.CPU, 2.0, 1.0)]
-    rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in watching.table(found).splitlines()]
+    samples = [*seen(watching.PUTS, 2_000.0, 1_000.0), *seen(watching.CPU, 2.0, 1.0)]
+    rows = [[cell.strip() for cell in row.split("|")[1:-1]] for row in watching.table(samples).splitlines()]
     assert ["PUT without watches", "/s", "2,000", "1,000", "yes"] in rows
     assert ["CPU time of a PUT without watches", "µs", "2.00", "1.00", "NO"] in rows
     assert rows[-1][2:] == ["not measured", "not measured", ""]
@@ -243,7 +243,7 @@ def test_watch_table_favors_higher_rates_and_lower_costs() -> None:
 # --- checks on a system ----------------------------------------------------------------------------------
 
 
-class Pretender(Raftkv):
+class FakeSystem(Raftkv):
     """Returns canned responses, which `check` must detect as wrong."""
 
     def __init__(self, made: int, found: str) -> None:
@@ -261,21 +261,21 @@ def a_load(**changes: Any) -> Load:
     return dataclasses.replace(Load(1, 0, 1.0, 1.0, 1.0, 1.0, 0.0, 500.0), **changes)
 
 
-def wrong() -> Iterator[tuple[str, Case, Load, Pretender]]:
+def wrong() -> Iterator[tuple[str, Case, Load, FakeSystem]]:
     right = value(0, "tag", 128)
-    yield "3 requests failed", PUT, a_load(errors=3), Pretender(11, right)
-    yield "no request", PUT, a_load(requests=0), Pretender(11, right)
-    yield "1 writes were acknowledged, 0 were made", PUT, a_load(), Pretender(10, right)
-    yield "holds 'other", PUT, a_load(), Pretender(11, "other")
-    yield "an answer has 90 bytes", GET, a_load(bytes_an_answer=90.0), Pretender(10, right)
+    yield "3 requests failed", PUT, a_load(errors=3), FakeSystem(11, right)
+    yield "no request", PUT, a_load(requests=0), FakeSystem(11, right)
+    yield "1 writes were acknowledged, 0 were made", PUT, a_load(), FakeSystem(10, right)
+    yield "holds 'other", PUT, a_load(), FakeSystem(11, "other")
+    yield "an answer has 90 bytes", GET, a_load(bytes_an_answer=90.0), FakeSystem(10, right)
 
 
 @pytest.mark.parametrize(("words", "case", "load", "system"), list(wrong()))
-def test_wrong_response_is_detected(words: str, case: Case, load: Load, system: Pretender) -> None:
+def test_wrong_response_is_detected(words: str, case: Case, load: Load, system: FakeSystem) -> None:
     assert words in campaign.check(system, case, "tag", load, writes_before=10)
 
 
 def test_correct_responses_pass() -> None:
-    system = Pretender(11, value(0, "tag", 128))
+    system = FakeSystem(11, value(0, "tag", 128))
     assert campaign.check(system, PUT, "tag", a_load(), writes_before=10) == ""
     assert campaign.check(system, GET, "tag", a_load(), writes_before=10) == ""

@@ -13,15 +13,15 @@ from raftkv.budget import LOOKS_MAX, Budget, Part
 @dataclass(eq=False)
 class Holding:
     is_idle: bool = False
-    gives_way: bool = True
+    evictable: bool = True
     ended: bool = False
 
     def evict(self) -> bool:
-        self.ended = self.gives_way
-        return self.gives_way
+        self.ended = self.evictable
+        return self.evictable
 
 
-BUSY = Holding(gives_way=False)
+BUSY = Holding(evictable=False)
 
 
 def taken(budget: Budget, caller: str, *holders: Holding) -> list[Part]:
@@ -72,7 +72,7 @@ def test_callers_idle_parts_are_evicted_for_its_new_ones() -> None:
 
 def test_unevictable_parts_stay_and_oversized_requests_evict_nothing() -> None:
     budget = Budget(10)
-    fixed, other = Holding(gives_way=False), Holding(is_idle=True)
+    fixed, other = Holding(evictable=False), Holding(is_idle=True)
     assert budget.take("a", fixed, 8) is not None
     assert budget.take("b", Holding(), 3) is None
     assert budget.take("b", other, 2) is not None

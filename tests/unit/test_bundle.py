@@ -51,9 +51,9 @@ MHcCAQEEIIrYSSNQFaA2Hwf1duRSxKtLYX5CB04fSeQ6tF1aY/PuoAoGCCqGSM49
     ],
 )
 def test_secrets_and_keys_are_redacted(line: str, gone: str) -> None:
-    shown = struck(line)
-    assert gone not in shown
-    assert STRUCK in shown
+    redacted = struck(line)
+    assert gone not in redacted
+    assert STRUCK in redacted
 
 
 @pytest.mark.parametrize(
@@ -74,7 +74,7 @@ def test_diagnostic_text_is_kept(line: str) -> None:
 
 
 def test_only_known_settings_are_included_from_the_config_file() -> None:
-    told = settings_told(
+    included = settings_told(
         {
             "name": "n1",
             "secret_file": "/etc/raftkv/secret",
@@ -86,18 +86,22 @@ def test_only_known_settings_are_included_from_the_config_file() -> None:
             "slow_request_ms": 500,
         }
     )
-    assert SECRET not in str(told)
-    assert "hunter2" not in str(told)
-    assert (told["name"], told["secret_file"], told["slow_request_ms"]) == ("n1", "/etc/raftkv/secret", 500)
-    assert told["snapshots"] == "rados://raftkv/prod"
-    assert told["something"] == STRUCK
+    assert SECRET not in str(included)
+    assert "hunter2" not in str(included)
+    assert (included["name"], included["secret_file"], included["slow_request_ms"]) == (
+        "n1",
+        "/etc/raftkv/secret",
+        500,
+    )
+    assert included["snapshots"] == "rados://raftkv/prod"
+    assert included["something"] == STRUCK
 
 
 def test_only_known_settings_are_included_from_the_environment() -> None:
-    told = environment_told(
+    included = environment_told(
         {"RAFTKV_NAME": "n1", "RAFTKV_SECRET": SECRET, "RAFTKV_TOKEN": "t", "HOME": "/root"}
     )
-    assert told == {"name": "n1", "secret": STRUCK, "token": STRUCK}
+    assert included == {"name": "n1", "secret": STRUCK, "token": STRUCK}
 
 
 def test_long_log_is_cut_to_its_last_complete_lines(tmp_path: Path) -> None:
@@ -113,6 +117,6 @@ def test_long_log_is_cut_to_its_last_complete_lines(tmp_path: Path) -> None:
 def test_bundle_extracts_with_owner_only_permissions() -> None:
     files = {"a/b.json": b"{}", "c": b"\x00\xff"}
     with tarfile.open(fileobj=io.BytesIO(packed(files, "root", 0.0))) as archive:
-        out = {each.name: archive.extractfile(each).read() for each in archive}  # type: ignore[union-attr]
-        assert {each.mode for each in archive} == {0o600}
+        out = {member.name: archive.extractfile(member).read() for member in archive}  # type: ignore[union-attr]
+        assert {member.mode for member in archive} == {0o600}
     assert out == {f"root/{name}": content for name, content in files.items()}

@@ -55,9 +55,9 @@ def test_estimated_growth_is_an_upper_bound(before: list[Command], command: Comm
     machine = Machine()
     for index, each in enumerate(before, 1):
         machine.apply(index, index, each)
-    said, had = growth(command, machine), machine.bytes
+    estimate, had = growth(command, machine), machine.bytes
     machine.apply(len(before) + 1, len(before) + 1, command)
-    assert machine.bytes - had <= max(said, 0) + DIGITS_MAX * numbers_of(command)
+    assert machine.bytes - had <= max(estimate, 0) + DIGITS_MAX * numbers_of(command)
 
 
 @pytest.mark.parametrize(
@@ -93,19 +93,19 @@ def test_nested_transaction_growth_starts_from_the_outer_state() -> None:
     assert growth(Transaction((), (Delete(b"a"), again, Put(b"c", b"v" * 10)), ()), holding(a=10)) == 11
 
 
-def fits(room: Capacity, machine: Machine, *commands: Command, in_flight: int = 0) -> int:
-    size = sum(len(getattr(each, "value", b"")) for each in commands)
-    return room.fits(commands, machine, in_flight, size)
+def fits(capacity: Capacity, machine: Machine, *commands: Command, in_flight: int = 0) -> int:
+    size = sum(len(getattr(command, "value", b"")) for command in commands)
+    return capacity.fits(commands, machine, in_flight, size)
 
 
 def test_quota_is_enforced_to_the_byte() -> None:
     machine = holding(a=10)
-    room = Capacity(quota_bytes=20)
-    assert fits(room, machine, Put(b"b", b"v" * 8)) == 1
-    assert fits(room, machine, Put(b"b", b"v" * 9)) == 0
-    assert fits(room, machine, Put(b"b", b"v" * 8), in_flight=1) == 0
-    assert fits(room, machine, Put(b"b", b"v" * 3), Put(b"c", b"v" * 3), Put(b"d", b"v")) == 2
-    error = room.refusal(machine)
+    capacity = Capacity(quota_bytes=20)
+    assert fits(capacity, machine, Put(b"b", b"v" * 8)) == 1
+    assert fits(capacity, machine, Put(b"b", b"v" * 9)) == 0
+    assert fits(capacity, machine, Put(b"b", b"v" * 8), in_flight=1) == 0
+    assert fits(capacity, machine, Put(b"b", b"v" * 3), Put(b"c", b"v" * 3), Put(b"d", b"v")) == 2
+    error = capacity.refusal(machine)
     assert isinstance(error, QuotaExceeded)
     assert (error.limit, error.size, error.flag) == (20, 11, "--quota-bytes")
 
@@ -114,11 +114,11 @@ def test_quota_is_enforced_to_the_byte() -> None:
 @given(st.lists(Commands, max_size=60), st.integers(1, 60))
 def test_admitted_writes_stay_within_the_quota(commands: list[Command], quota: int) -> None:
     """Writes run one at a time, so none is in flight. Numbers that get longer are the only exception."""
-    machine, room = Machine(), Capacity(quota_bytes=quota)
+    machine, capacity = Machine(), Capacity(quota_bytes=quota)
     longer = 0
     for index, command in enumerate(commands, 1):
         before = machine.bytes
-        if fits(room, machine, command):
+        if fits(capacity, machine, command):
             machine.apply(index, index, command)
             longer += DIGITS_MAX * numbers_of(command)
             assert machine.bytes <= max(quota, before) + longer
@@ -128,14 +128,14 @@ def test_admitted_writes_stay_within_the_quota(commands: list[Command], quota: i
 
 def test_usage_can_be_reduced_when_over_quota() -> None:
     machine = holding(a=30, b=30)
-    room = Capacity(quota_bytes=40)
-    assert room.refusing(machine.bytes).keys() == {"quota"}
-    assert fits(room, machine, Put(b"c", b"")) == 0
+    capacity = Capacity(quota_bytes=40)
+    assert capacity.refusing(machine.bytes).keys() == {"quota"}
+    assert fits(capacity, machine, Put(b"c", b"")) == 0
     for index, command in enumerate((Put(b"a", b"v" * 29), Delete(b"b"), DeletePrefix(b"zz", 1)), 9):
-        assert fits(room, machine, command) == 1
+        assert fits(capacity, machine, command) == 1
         machine.apply(index, 0, command)
-    assert not room.refusing(machine.bytes)
-    assert fits(room, machine, Put(b"c", b"v")) == 1
+    assert not capacity.refusing(machine.bytes)
+    assert fits(capacity, machine, Put(b"c", b"v")) == 1
 
 
 @pytest.mark.parametrize(
@@ -149,21 +149,21 @@ def test_floor_rejects_growth_and_its_alarm_clears_itself(
     low: Reading, kind: type[Exception], flag: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     machine = holding(a=10)
-    room = Capacity(disk_free_bytes_min=100, memory_available_bytes_min=50)
-    assert not room.bounded
-    room.read(low)
-    room.read(low)
-    assert room.bounded
-    assert fits(room, machine, Put(b"b", b"v")) == 0
-    assert fits(room, machine, Delete(b"a"), Put(b"a", b"v" * 10), Put(b"b", b"")) == 2
-    error = room.refusal(machine)
+    capacity = Capacity(disk_free_bytes_min=100, memory_available_bytes_min=50)
+    assert not capacity.bounded
+    capacity.read(low)
+    capacity.read(low)
+    assert capacity.bounded
+    assert fits(capacity, machine, Put(b"b", b"v")) == 0
+    assert fits(capacity, machine, Delete(b"a"), Put(b"a", b"v" * 10), Put(b"b", b"")) == 2
+    error = capacity.refusal(machine)
     assert isinstance(error, kind)
     assert flag in str(error)
     assert [record.levelname for record in caplog.records] == ["WARNING"]
-    room.read(Reading(disk_free=101, memory_available=51))
-    assert room.bounded, "a floor that is just passed is not clear yet"
-    room.read(Reading(disk_free=113, memory_available=57))
-    assert not room.bounded
+    capacity.read(Reading(disk_free=101, memory_available=51))
+    assert capacity.bounded, "a floor that is just passed is not clear yet"
+    capacity.read(Reading(disk_free=113, memory_available=57))
+    assert not capacity.bounded
     assert len(caplog.records) == 1  # the other is logged at INFO
 
 
@@ -180,26 +180,26 @@ def test_floor_rejects_growth_and_its_alarm_clears_itself(
 def test_the_memory_of_deleted_keys_counts_as_available_while_it_is_resident(
     data_bytes: int, resident: int, available: int, accepted: bool
 ) -> None:
-    room = Capacity(memory_available_bytes_min=100)
-    room.read(Reading(memory_available=95, memory_resident=905), 600)
-    room.read(Reading(memory_available=available, memory_resident=resident), data_bytes)
+    capacity = Capacity(memory_available_bytes_min=100)
+    capacity.read(Reading(memory_available=95, memory_resident=905), 600)
+    capacity.read(Reading(memory_available=available, memory_resident=resident), data_bytes)
 
-    assert fits(room, holding(), Put(b"k", b"v")) == accepted
+    assert fits(capacity, holding(), Put(b"k", b"v")) == accepted
 
 
 def test_memory_is_tight_well_before_writes_are_rejected() -> None:
-    room = Capacity(memory_available_bytes_min=100)
-    room.read(Reading(memory_available=1000))
-    assert not room.memory_is_tight
-    room.read(Reading(memory_available=300))
-    assert room.memory_is_tight
-    assert not room.bounded
+    capacity = Capacity(memory_available_bytes_min=100)
+    capacity.read(Reading(memory_available=1000))
+    assert not capacity.memory_is_tight
+    capacity.read(Reading(memory_available=300))
+    assert capacity.memory_is_tight
+    assert not capacity.bounded
 
 
 def test_unreadable_measurements_reject_nothing() -> None:
-    room = Capacity(disk_free_bytes_min=100, memory_available_bytes_min=50)
-    room.read(Reading())
-    assert not room.bounded
+    capacity = Capacity(disk_free_bytes_min=100, memory_available_bytes_min=50)
+    capacity.read(Reading())
+    assert not capacity.bounded
 
 
 # --- readings --------------------------------------------------------------------------------------------
@@ -267,8 +267,8 @@ def test_available_memory_under_the_process_limit(tmp_path: Path) -> None:
 
 
 def test_measurements_work_on_this_machine(tmp_path: Path) -> None:
-    found = resources.read(tmp_path)
-    assert found.disk_free
-    assert found.memory_available
-    assert found.memory_resident
+    readings = resources.read(tmp_path)
+    assert readings.disk_free
+    assert readings.memory_available
+    assert readings.memory_resident
     assert resources.disk_free(tmp_path / "nothing") is None

@@ -45,8 +45,8 @@ def a_catalogue(*minutes: int, log: tuple[Stretch, ...] = (Stretch(2),)) -> Cata
 
 
 def gone(catalogue: Catalogue, window_minutes: int, now: int) -> list[int]:
-    found, _ = doomed(catalogue, Window(window_minutes * 60), now * MINUTE_MS)
-    return sorted(each.upload.revision for each in found)
+    expired, _ = doomed(catalogue, Window(window_minutes * 60), now * MINUTE_MS)
+    return sorted(snapshot.upload.revision for snapshot in expired)
 
 
 def test_few_snapshots_cover_every_moment_of_a_week() -> None:
@@ -54,11 +54,11 @@ def test_few_snapshots_cover_every_moment_of_a_week() -> None:
     catalogue = a_catalogue()
     for now in range(0, 3 * week, 10):
         catalogue = catalogue.with_uploads(a_snapshot(now))
-        old = {each.upload.name for each in doomed(catalogue, Window(week * 60), now * MINUTE_MS)[0]}
+        old = {snapshot.upload.name for snapshot in doomed(catalogue, Window(week * 60), now * MINUTE_MS)[0]}
         catalogue = replace(
-            catalogue, uploads=tuple(each for each in catalogue.uploads if each.name not in old)
+            catalogue, uploads=tuple(snapshot for snapshot in catalogue.uploads if snapshot.name not in old)
         )
-        kept = [each.revision for each in catalogue.snapshots]
+        kept = [snapshot.revision for snapshot in catalogue.snapshots]
         assert kept[0] <= max(0, now - week)
         assert kept[-1] == now
         assert len(kept) <= 65
@@ -84,8 +84,8 @@ def test_snapshots_next_to_a_log_gap_are_retained() -> None:
 def test_corrupt_snapshots_do_not_count() -> None:
     catalogue = a_catalogue(0, 10, 20, 30)
     broken = replace(catalogue.snapshots[3], damage="rot")
-    found, log_index = doomed(catalogue.with_uploads(broken), Newest(1), 0)
-    assert [(each.upload.revision, each.heir.revision) for each in found] == [(0, 20), (10, 20)]
+    expired, log_index = doomed(catalogue.with_uploads(broken), Newest(1), 0)
+    assert [(snapshot.upload.revision, snapshot.heir.revision) for snapshot in expired] == [(0, 20), (10, 20)]
     assert log_index == 201
 
 

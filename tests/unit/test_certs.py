@@ -21,14 +21,14 @@ def dev(directory: Path, *arguments: str) -> Result:
 
 def test_each_member_and_a_client_get_a_private_key_pair(tmp_path: Path) -> None:
     out = tmp_path / "certs"
-    made = dev(out, "--member", "n1", "--member", "n2,10.0.0.2,n2.example.org")
+    result = dev(out, "--member", "n1", "--member", "n2,10.0.0.2,n2.example.org")
     names = {"ca.pem", "ca.key", "n1.pem", "n1.key", "n2.pem", "n2.key", "client.pem", "client.key"}
-    assert (made.exit_code, {Path(line).name for line in made.output.split()}) == (0, names)
+    assert (result.exit_code, {Path(line).name for line in result.output.split()}) == (0, names)
     assert {path.name for path in out.iterdir()} == names
     assert {path.stat().st_mode & 0o777 for path in out.iterdir()} == {0o600}
     assert out.stat().st_mode & 0o777 == 0o700
-    found = x509.load_pem_x509_certificate((out / "n2.pem").read_bytes())
-    shown = found.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    certificate = x509.load_pem_x509_certificate((out / "n2.pem").read_bytes())
+    shown = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     assert [str(name.value) for name in shown] == ["n2.raftkv", "n2", "10.0.0.2", "n2.example.org"]
 
 

@@ -28,7 +28,7 @@ from raftkv.metrics import SHORT_BUCKETS, Distribution, Histogram, Metrics, Samp
 from tests.unit.test_health import gone, node, peers, quorum
 
 LIMITS = {"limits": [{"name": "connections_max", "value": 10_000}]}
-SOUND: Mapping[str, float] = {
+HEALTHY: Mapping[str, float] = {
     "memory_limit_bytes": 8e9,
     "open_fds": 100,
     "max_fds": 20_000,
@@ -43,23 +43,23 @@ SOUND: Mapping[str, float] = {
 
 
 def readings(**changed: float) -> Readings:
-    told = {**SOUND, "memory_left": 7e9, **changed}
+    values = {**HEALTHY, "memory_left": 7e9, **changed}
     histograms = {name: Histogram(SHORT_BUCKETS) for name in ("sync", "late")}
     for name, histogram in histograms.items():
-        histogram.add(told[name])
-        histogram.counts = [count * int(told["count"]) for count in histogram.counts]
-    for _ in range(int(told["slow"])):
+        histogram.add(values[name])
+        histogram.counts = [count * int(values["count"]) for count in histogram.counts]
+    for _ in range(int(values["slow"])):
         histograms["sync"].add(0.2)
     metrics = Metrics(process=False)
     metrics.source(
         lambda: [
-            Sample("memory_limit_bytes", "", told["memory_limit_bytes"], {}),
-            Sample("memory_available_bytes", "", told["memory_left"], {}),
-            Sample("process_open_fds", "", told["open_fds"], {}),
-            Sample("process_max_fds", "", told["max_fds"], {}),
-            Sample("peer_round_trip_seconds", "", told["round_trip"], {"peer": "n2"}),
-            Sample("tls_certificate_expiry_seconds", "", told["certificate"], {"use": "api"}),
-            Sample("alarm", "", told["expiring"], {"alarm": "certificate_expiring"}),
+            Sample("memory_limit_bytes", "", values["memory_limit_bytes"], {}),
+            Sample("memory_available_bytes", "", values["memory_left"], {}),
+            Sample("process_open_fds", "", values["open_fds"], {}),
+            Sample("process_max_fds", "", values["max_fds"], {}),
+            Sample("peer_round_trip_seconds", "", values["round_trip"], {"peer": "n2"}),
+            Sample("tls_certificate_expiry_seconds", "", values["certificate"], {"use": "api"}),
+            Sample("alarm", "", values["expiring"], {"alarm": "certificate_expiring"}),
             Distribution("journal_sync_seconds", "", histograms["sync"]),
             Distribution("loop_late_seconds", "", histograms["late"]),
         ]
@@ -68,10 +68,10 @@ def readings(**changed: float) -> Readings:
 
 
 def test_healthy_node_passes_all_checks() -> None:
-    found = list(readings_checks(readings(), LIMITS))
+    checks = list(readings_checks(readings(), LIMITS))
     names = {"fsync", "cpu", "round trip", "memory", "open files", "certificates"}
-    assert {check.name for check in found} == names
-    assert {check.state for check in found} == {"ok"}
+    assert {check.name for check in checks} == names
+    assert {check.state for check in checks} == {"ok"}
 
 
 @pytest.mark.parametrize(
@@ -113,9 +113,9 @@ def test_space_check_follows_the_nodes_alarms(alarm: str, state: str) -> None:
 
 
 def timed(number: int, offset_s: float, answered_s: float = 0.01) -> Node:
-    made = node(number, time=0.0)
-    made.offset_s, made.answered_s = offset_s, answered_s
-    return made
+    status = node(number, time=0.0)
+    status.offset_s, status.answered_s = offset_s, answered_s
+    return status
 
 
 def test_secret_rotation_steps_are_reported() -> None:
@@ -140,10 +140,10 @@ def test_differing_data_directory_keys_are_reported() -> None:
     assert disk_key_check([node(1), node(2)]).state == "ok"
     nodes = [node(number, disk_key="ab") for number in (1, 2, 3)]
     assert disk_key_check(nodes).state == "ok"
-    found = disk_key_check(nodes[:2])
-    assert (found.state, found.detail.startswith("n3 did not respond")) == ("warn", True)
-    found = disk_key_check([node(1, disk_key="ab"), node(2, disk_key=None)])
-    assert (found.state, "n1 ab, n2 with none" in found.detail) == ("warn", True)
+    check = disk_key_check(nodes[:2])
+    assert (check.state, check.detail.startswith("n3 did not respond")) == ("warn", True)
+    check = disk_key_check([node(1, disk_key="ab"), node(2, disk_key=None)])
+    assert (check.state, "n1 ab, n2 with none" in check.detail) == ("warn", True)
 
 
 def test_backup_configured_on_only_some_members_is_reported() -> None:
@@ -155,9 +155,9 @@ def test_backup_configured_on_only_some_members_is_reported() -> None:
 
 def test_clock_skew_beyond_network_latency_is_reported() -> None:
     assert clocks_check([timed(1, 0.0), timed(2, 0.2)]).state == "ok"
-    found = clocks_check([timed(1, 0.0), timed(2, -7.0), timed(3, 0.1)])
-    assert found.state == "warn"
-    assert "n2 and n3" in found.detail
+    check = clocks_check([timed(1, 0.0), timed(2, -7.0), timed(3, 0.1)])
+    assert check.state == "warn"
+    assert "n2 and n3" in check.detail
     assert clocks_check([timed(1, 0.0), timed(2, 1.5, answered_s=2.0)]).state == "ok"
 
 
@@ -174,12 +174,12 @@ def test_unreachable_unready_and_alarmed_nodes_are_reported() -> None:
         node(4, version="1", alarms=[{"name": "archive_failing", "detail": "pool is full"}]),
         gone(3),
     ]
-    found = list(node_checks(nodes, LIMITS))
-    assert Check("node", "warn", "n1 at http://h1:8400 can't reach n2 at their raft addresses") in found
-    assert Check("node", "fail", "n2 at http://h2:8400: no leader is known here") in found
-    assert Check("node", "fail", "n3: refused") in found
-    assert Check("n4: alarm", "fail", "pool is full") in found
-    assert next(check for check in found if check.name == "versions").state == "warn"
+    checks = list(node_checks(nodes, LIMITS))
+    assert Check("node", "warn", "n1 at http://h1:8400 can't reach n2 at their raft addresses") in checks
+    assert Check("node", "fail", "n2 at http://h2:8400: no leader is known here") in checks
+    assert Check("node", "fail", "n3: refused") in checks
+    assert Check("n4: alarm", "fail", "pool is full") in checks
+    assert next(check for check in checks if check.name == "versions").state == "warn"
     assert [check.state for check in node_checks([gone(1)], {})] == ["fail"]
 
 
@@ -187,8 +187,8 @@ def test_unreachable_unready_and_alarmed_nodes_are_reported() -> None:
 
 
 def test_disk_is_timed_and_left_unchanged(tmp_path: Path) -> None:
-    found = sync_check(tmp_path)
-    assert "p99" in found.detail
+    check = sync_check(tmp_path)
+    assert "p99" in check.detail
     assert list(tmp_path.iterdir()) == []
     assert room_check(tmp_path).name == "room"
     assert sync_check(tmp_path / "not there").state == "fail"
@@ -200,9 +200,9 @@ def test_disk_is_timed_and_left_unchanged(tmp_path: Path) -> None:
 def test_file_system_type_is_detected(tmp_path: Path, kind: str, state: str) -> None:
     mounts = tmp_path / "mounts"
     mounts.write_text(f"/dev/a / ext4 rw 0 0\nb {tmp_path} {kind} rw 0 0\nc {tmp_path}-other nfs rw 0 0\n")
-    found = file_system_check(tmp_path, mounts)
-    assert found.state == state
-    assert kind in found.detail
+    check = file_system_check(tmp_path, mounts)
+    assert check.state == state
+    assert kind in check.detail
 
 
 def test_low_open_file_limit_is_reported() -> None:

@@ -70,16 +70,16 @@ def commands() -> Iterator[tuple[str, ...]]:
 
 def test_every_command_has_help_with_an_example() -> None:
     for path in commands():
-        shown = run(*path, "--help")
-        assert shown.exit_code == 0, path
+        result = run(*path, "--help")
+        assert result.exit_code == 0, path
         if path[0] != "journal":
-            assert "Example" in shown.output, path
+            assert "Example" in result.output, path
 
 
 def test_get_prints_the_bytes_and_nothing_else() -> None:
     with node(Reply(200, b"\x00\xffbytes", {"ETag": '"3"'})) as fake:
-        shown = on(fake, "kv", "get", "k")
-    assert (shown.exit_code, shown.stdout_bytes) == (0, b"\x00\xffbytes")
+        result = on(fake, "kv", "get", "k")
+    assert (result.exit_code, result.stdout_bytes) == (0, b"\x00\xffbytes")
 
 
 @pytest.mark.parametrize(
@@ -97,19 +97,19 @@ def test_get_prints_the_bytes_and_nothing_else() -> None:
 )
 def test_exit_code_reflects_the_write_outcome(reply: Word, code: int) -> None:
     with node(reply) as fake:
-        shown = on(fake, "kv", "put", "k", "v")
-    assert shown.exit_code == code
-    assert shown.stderr.startswith("raftkv: ")
-    assert shown.stdout == ""
-    assert ("may have been written" in shown.stderr) == (code == 6)
+        result = on(fake, "kv", "put", "k", "v")
+    assert result.exit_code == code
+    assert result.stderr.startswith("raftkv: ")
+    assert result.stdout == ""
+    assert ("may have been written" in result.stderr) == (code == 6)
 
 
 @pytest.mark.parametrize("words", [("kv", "put", "k", "v"), ("watch", "k")], ids=" ".join)
 def test_unreachable_node_is_unavailable(words: tuple[str, ...]) -> None:
     with node(written()) as fake:
         url = fake.url
-    shown = run(*words, "--endpoints", url, "--timeout", "0.2")
-    assert shown.exit_code == 5
+    result = run(*words, "--endpoints", url, "--timeout", "0.2")
+    assert result.exit_code == 5
 
 
 def test_watch_times_out_on_an_unresponsive_node() -> None:
@@ -121,8 +121,8 @@ def test_watch_times_out_on_an_unresponsive_node() -> None:
 def test_wrong_port_is_reported_during_retries() -> None:
     with node(written()) as fake:
         url = fake.url
-    shown = run("kv", "put", "k", "v", "--endpoints", url, "--timeout", "3")
-    first, *_, last = shown.stderr.splitlines()
+    result = run("kv", "put", "k", "v", "--endpoints", url, "--timeout", "3")
+    first, *_, last = result.stderr.splitlines()
     assert first == f"raftkv: still trying: unreachable: PUT {url}: connection refused"
     assert "RAFTKV_ENDPOINTS" in last
 
@@ -152,8 +152,8 @@ def test_each_reason_has_its_own_advice(reason: str, advice: str, capsys: pytest
 
 def test_missing_token_error_says_what_to_set() -> None:
     with node(problem(401, "unauthenticated")) as fake:
-        shown = run("kv", "get", "k", "--endpoints", fake.url)
-    assert "--token-file or RAFTKV_TOKEN_FILE" in shown.stderr
+        result = run("kv", "get", "k", "--endpoints", fake.url)
+    assert "--token-file or RAFTKV_TOKEN_FILE" in result.stderr
 
 
 def test_only_prolonged_retries_are_reported(
@@ -163,14 +163,14 @@ def test_only_prolonged_retries_are_reported(
     now = [100.0]
     monkeypatch.setattr(connection.time, "monotonic", lambda: now[0])
     log = logging.getLogger("raftkv.client")
-    told = []
+    reported = []
     with connection.retries_shown():
         for at in (100.0, 100.3, 200.0, 200.4, 201.0, 204.0, 205.5):
             now[0] = at
             log.debug("retry code=%s reason=%s", "no_leader", "none")
             if capsys.readouterr().err:
-                told.append(at)
-    assert told == [200.4, 205.5]
+                reported.append(at)
+    assert reported == [200.4, 205.5]
 
 
 @pytest.mark.parametrize(
@@ -181,8 +181,8 @@ def test_malformed_endpoints_in_the_environment_are_named(
 ) -> None:
     monkeypatch.setenv("RAFTKV_ENDPOINTS", endpoints)
     for command in (("kv", "get", "k"), ("status",), ("doctor",)):
-        shown = run(*command)
-        assert (shown.exit_code, "RAFTKV_ENDPOINTS" in shown.stderr) == (2, True), shown.stderr
+        result = run(*command)
+        assert (result.exit_code, "RAFTKV_ENDPOINTS" in result.stderr) == (2, True), result.stderr
 
 
 @pytest.fixture
@@ -205,8 +205,8 @@ def terminal(monkeypatch: pytest.MonkeyPatch) -> None:
 )
 def test_destructive_commands_prompt_on_a_terminal(command: tuple[str, ...]) -> None:
     done = {"revision": 3, "deleted": 5, "more": False, "dry_run": False}
-    standing = {"voters": ["n1"], "learners": [], "quorum": 1, "reachable": 1, "tolerance": 0}
-    with node(Reply(200, json.dumps({**done, "before": standing, "after": standing}).encode())) as fake:
+    current = {"voters": ["n1"], "learners": [], "quorum": 1, "reachable": 1, "tolerance": 0}
+    with node(Reply(200, json.dumps({**done, "before": current, "after": current}).encode())) as fake:
         refused = on(fake, *command, stdin=b"n\n")
         assert (refused.exit_code, fake.requests) == (1, [])
         assert on(fake, *command, stdin=b"y\n").exit_code == 0
@@ -218,9 +218,9 @@ def test_destructive_commands_prompt_on_a_terminal(command: tuple[str, ...]) -> 
 def test_member_list_prompts_before_removing_omitted_members() -> None:
     listed = ("--member", "n1=10.0.0.1:8401,http://10.0.0.1:8400")
     with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
-        shown = on(fake, "member", "reconcile", *listed, stdin=b"n\n")
-    assert (shown.exit_code, "Remove n2, n3 from the cluster?" in shown.stderr) == (1, True)
-    assert [each.method for each in fake.requests] == ["GET"]
+        result = on(fake, "member", "reconcile", *listed, stdin=b"n\n")
+    assert (result.exit_code, "Remove n2, n3 from the cluster?" in result.stderr) == (1, True)
+    assert [request.method for request in fake.requests] == ["GET"]
 
 
 MEMBERS = [
@@ -242,9 +242,9 @@ MEMBERS = [
 )
 def test_no_member_is_removed_if_its_replacement_cannot_be_added(words: tuple[str, ...], said: str) -> None:
     with node(Reply(200, json.dumps({"members": MEMBERS}).encode())) as fake:
-        shown = on(fake, "member", "replace", "n2", *words)
-    assert (shown.exit_code, said in shown.stderr) == (2, True), shown.stderr
-    assert {each.method for each in fake.requests} <= {"GET"}
+        result = on(fake, "member", "replace", "n2", *words)
+    assert (result.exit_code, said in result.stderr) == (2, True), result.stderr
+    assert {request.method for request in fake.requests} <= {"GET"}
 
 
 def test_unfinished_replacement_explains_how_to_resume() -> None:
@@ -254,10 +254,10 @@ def test_unfinished_replacement_explains_how_to_resume() -> None:
         Reply(200, json.dumps(removed).encode()),
         problem(503, "draining"),
     ) as fake:
-        shown = on(fake, "member", "replace", "n2", "--by", "n4")
-    assert shown.exit_code == 5
+        result = on(fake, "member", "replace", "n2", "--by", "n4")
+    assert result.exit_code == 5
     to_do = "raftkv member add n4 --peer 10.0.0.2:8401 --client-url http://10.0.0.2:8400 --auto-promote"
-    assert to_do in shown.stderr
+    assert to_do in result.stderr
 
 
 def test_scripts_are_not_prompted() -> None:
@@ -270,8 +270,8 @@ def test_snapshot_id_is_never_wrapped(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("COLUMNS", "40")
     name = "0000000000000008-00000003-r7-20261123T171834.724Z-1f0c2a77"
     with node(Reply(200, json.dumps({"snapshots": [{"id": name, "keys": 3}]}).encode())) as fake:
-        shown = on(fake, "snapshot", "list")
-    assert any(line.startswith(f"{name}  ") for line in shown.stdout.splitlines())
+        result = on(fake, "snapshot", "list")
+    assert any(line.startswith(f"{name}  ") for line in result.stdout.splitlines())
 
 
 def test_values_come_from_the_argument_a_file_or_stdin(tmp_path: Path) -> None:
@@ -298,8 +298,8 @@ def test_values_come_from_the_argument_a_file_or_stdin(tmp_path: Path) -> None:
 def test_put_reports_its_result_as_text_and_json() -> None:
     with node(written(57)) as fake:
         assert on(fake, "kv", "put", "k", "v").stdout == "revision 57  created true\n"
-        shown = on(fake, "kv", "put", "k", "v", "-o", "json")
-    assert json.loads(shown.stdout) == {"revision": 57, "created": True}
+        result = on(fake, "kv", "put", "k", "v", "-o", "json")
+    assert json.loads(result.stdout) == {"revision": 57, "created": True}
 
 
 @pytest.mark.parametrize(
@@ -322,8 +322,8 @@ def test_put_reports_its_result_as_text_and_json() -> None:
 def test_usage_error_exits_2_and_sends_nothing(arguments: tuple[str, ...]) -> None:
     with node(written()) as fake:
         endpoints = () if "--endpoints" in arguments else ("--endpoints", fake.url)
-        shown = run("kv", *arguments, *endpoints)
-        assert shown.exit_code == 2
+        result = run("kv", *arguments, *endpoints)
+        assert result.exit_code == 2
         assert fake.requests == []
 
 
@@ -347,12 +347,12 @@ def test_write_can_be_conditional_on_holding_a_lock(
 ) -> None:
     monkeypatch.setenv("RAFTKV_LOCK_TOKEN", "57")
     with node(problem(412, "lock_lost")) as fake:
-        shown = on(fake, "kv", *words, "--lock", "jobs", stdin=b'{"success": [{"delete": {"key": "k"}}]}')
+        result = on(fake, "kv", *words, "--lock", "jobs", stdin=b'{"success": [{"delete": {"key": "k"}}]}')
         assert "lock=jobs&token=57" in fake.requests[0].target
         monkeypatch.delenv("RAFTKV_LOCK_TOKEN")
         assert on(fake, "kv", *words, "--lock", "jobs", stdin=b"{}").exit_code == 2
         assert len(fake.requests) == 1
-    assert (shown.exit_code, "lock_lost" in shown.stderr) == (4, True)
+    assert (result.exit_code, "lock_lost" in result.stderr) == (4, True)
 
 
 def test_key_can_be_written_with_a_ttl() -> None:
@@ -360,20 +360,20 @@ def test_key_can_be_written_with_a_ttl() -> None:
         for words in (("put", "k", "v"), ("touch", "k")):
             assert on(fake, "kv", *words, "--ttl", "30").exit_code == 0
             assert on(fake, "kv", *words, "--lease", "6d2f").exit_code == 0
-        asked = [request.target.partition("?")[2] for request in fake.requests]
-    assert asked == ["ttl=30.000s", "lease=6d2f", "op=touch&ttl=30.000s", "op=touch&lease=6d2f"]
+        paths = [request.target.partition("?")[2] for request in fake.requests]
+    assert paths == ["ttl=30.000s", "lease=6d2f", "op=touch&ttl=30.000s", "op=touch&lease=6d2f"]
 
 
 def test_leaderless_election_is_not_reported_as_a_cluster_outage() -> None:
     with node(Reply(200, b'{"value": null}')) as fake:
-        shown = on(fake, "elect", "db", "--show")
-    assert (shown.exit_code, shown.stderr) == (3, "raftkv: db has no leader\n")
+        result = on(fake, "elect", "db", "--show")
+    assert (result.exit_code, result.stderr) == (3, "raftkv: db has no leader\n")
 
 
 def test_token_is_never_permanent_by_accident() -> None:
     with node(written()) as fake:
-        shown = on(fake, "token", "create", "ci", "--read", "", "--expires-in", "0d")
-    assert (shown.exit_code, fake.requests) == (2, [])
+        result = on(fake, "token", "create", "ci", "--read", "", "--expires-in", "0d")
+    assert (result.exit_code, fake.requests) == (2, [])
 
 
 @pytest.mark.parametrize(
@@ -445,8 +445,8 @@ def test_prefix_delete_repeats_until_nothing_is_left() -> None:
     more = Reply(200, b'{"revision": 3, "deleted": 10000, "more": true}')
     last = Reply(200, b'{"revision": 4, "deleted": 5, "more": false}')
     with node(more, last) as fake:
-        shown = on(fake, "kv", "del", "--prefix", "tmp/")
-    assert shown.stdout == "revision 4  deleted 10005\n"
+        result = on(fake, "kv", "del", "--prefix", "tmp/")
+    assert result.stdout == "revision 4  deleted 10005\n"
     assert fake.requests[0].target == "/v1/kv?prefix=tmp%2F"
     with node(more, problem(503, "draining")) as fake:
         assert "10000 keys were deleted before that" in on(fake, "kv", "del", "--all").stderr
@@ -455,8 +455,8 @@ def test_prefix_delete_repeats_until_nothing_is_left() -> None:
 def test_incr_prints_the_sum() -> None:
     with node(Reply(200, b'{"revision": 3, "value": -2}')) as fake:
         assert on(fake, "kv", "incr", "k", "--", "-3").exit_code == 2  # the options came after --
-        shown = run("kv", "incr", "--endpoints", fake.url, "k", "--", "-3")
-    assert shown.stdout == "-2\n"
+        result = run("kv", "incr", "--endpoints", fake.url, "k", "--", "-3")
+    assert result.stdout == "-2\n"
     assert fake.requests[0].target == "/v1/kv/k?op=incr&by=-3"
 
 
@@ -506,16 +506,16 @@ def test_txn_takes_a_document_and_exits_4_if_nothing_ran() -> None:
         other = b'{"compare": [], "failure": [{"get": {"key": "k"}}]}'
         assert on(fake, "kv", "txn", "-", stdin=other).exit_code == 0
         for wrong in (b"{", b"[]", b'{"sucess": []}'):
-            shown = on(fake, "kv", "txn", "-", stdin=wrong)
-            assert shown.exit_code == 2
-        assert "sucess" in shown.stderr
+            result = on(fake, "kv", "txn", "-", stdin=wrong)
+            assert result.exit_code == 2
+        assert "sucess" in result.stderr
 
 
 def test_import_reports_the_malformed_line() -> None:
     with node(written()) as fake:
-        shown = on(fake, "kv", "import", "-", stdin=b'\n{"key": 3}\n')
-    assert shown.exit_code == 2
-    assert "failed after 0 lines were written: line 2" in shown.stderr
+        result = on(fake, "kv", "import", "-", stdin=b'\n{"key": 3}\n')
+    assert result.exit_code == 2
+    assert "failed after 0 lines were written: line 2" in result.stderr
 
 
 def test_failed_import_exits_while_its_source_is_idle() -> None:
@@ -539,9 +539,9 @@ def test_failed_import_exits_while_its_source_is_idle() -> None:
 
 def test_empty_import_succeeds() -> None:
     with node(written()) as fake:
-        shown = on(fake, "kv", "import", "-", stdin=b'{"_end":true,"count":0}\n')
-    assert shown.exit_code == 0
-    assert shown.stdout.startswith("0 written")
+        result = on(fake, "kv", "import", "-", stdin=b'{"_end":true,"count":0}\n')
+    assert result.exit_code == 0
+    assert result.stdout.startswith("0 written")
 
 
 def exported() -> tuple[bytes, bytes]:
@@ -584,9 +584,9 @@ def test_truncated_export_leaves_the_file_unchanged(tmp_path: Path) -> None:
     lines, _ = exported()
     (tmp_path / "out").write_bytes(b"the last good one")
     with node(Reply(200, lines)) as fake:
-        shown = on(fake, "kv", "export", "--file", str(tmp_path / "out"))
-    assert shown.exit_code == 1
-    assert "stream_cut" in shown.stderr
+        result = on(fake, "kv", "export", "--file", str(tmp_path / "out"))
+    assert result.exit_code == 1
+    assert "stream_cut" in result.stderr
     assert (tmp_path / "out").read_bytes() == b"the last good one"
     assert [path.name for path in tmp_path.iterdir()] == ["out"]
 
@@ -597,16 +597,16 @@ def test_status_shows_every_node_and_exits_5_if_none_responds() -> None:
     led |= {"revision": 5, "keys": 2, "bytes": 10, "ready": True, "peers": [itself]}
     with node(Reply(200, json.dumps(led).encode())) as fake:
         url = fake.url
-        shown = on(fake, "status")
-        assert shown.exit_code == 0
-        assert shown.stdout.splitlines()[1] == f"{url}\tn1\tleader\tn1\t3\t9\t9\t5\t2\t10"
+        result = on(fake, "status")
+        assert result.exit_code == 0
+        assert result.stdout.splitlines()[1] == f"{url}\tn1\tleader\tn1\t3\t9\t9\t5\t2\t10"
         document = json.loads(on(fake, "status", "-o", "json").stdout)
         assert document["nodes"][0]["leader"] == "n1"
-    shown = run("status", "--endpoints", url, "--timeout", "0.2")
-    assert shown.exit_code == 5
-    assert "unreachable" in shown.stdout
-    assert f"{url} can't be reached: unreachable: GET {url}: connection refused" in shown.stderr
-    assert "RAFTKV_ENDPOINTS" in shown.stderr
+    result = run("status", "--endpoints", url, "--timeout", "0.2")
+    assert result.exit_code == 5
+    assert "unreachable" in result.stdout
+    assert f"{url} can't be reached: unreachable: GET {url}: connection refused" in result.stderr
+    assert "RAFTKV_ENDPOINTS" in result.stderr
 
 
 def test_settings_can_be_checked_without_a_node(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -623,9 +623,9 @@ def test_settings_can_be_checked_without_a_node(monkeypatch: pytest.MonkeyPatch)
 
 def test_serve_explains_an_invalid_configuration(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("RAFTKV_SECRET", raising=False)
-    shown = run("serve", "--name", "n1", "--data-dir", "/d", "--member", "n1=h:1,http://h:2")
-    assert shown.exit_code == 2
-    assert shown.stderr.startswith("raftkv serve: --secret-file is not set")
-    shown = run("serve", "--name", "n1", "--data-dir", "/d", "--member", "n1=h:1")
-    assert "--member" in shown.stderr
-    assert shown.exit_code == 2
+    result = run("serve", "--name", "n1", "--data-dir", "/d", "--member", "n1=h:1,http://h:2")
+    assert result.exit_code == 2
+    assert result.stderr.startswith("raftkv serve: --secret-file is not set")
+    result = run("serve", "--name", "n1", "--data-dir", "/d", "--member", "n1=h:1")
+    assert "--member" in result.stderr
+    assert result.exit_code == 2

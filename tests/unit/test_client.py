@@ -113,8 +113,8 @@ async def test_leader_outside_the_endpoints_gets_no_request() -> None:
     """This holds even if only the scheme differs. The nodes forward writes to the leader."""
     async with FakeNode(written(2)) as leader:
         for url in (leader.url, "https://n1.invalid:8400"):
-            answer = written(1, **{"Raftkv-Leader": url})
-            async with FakeNode(answer) as follower, Client(follower.url, token="t0ken") as client:
+            response = written(1, **{"Raftkv-Leader": url})
+            async with FakeNode(response) as follower, Client(follower.url, token="t0ken") as client:
                 await client.put("k", b"1")
                 assert client.leader is None
                 await client.put("k", b"2")
@@ -142,8 +142,8 @@ async def test_dead_node_is_skipped() -> None:
 
 async def test_a_dead_leader_is_forgotten() -> None:
     dead = refused_port()
-    answers = written(1, **{"Raftkv-Leader": dead}), written(2)
-    async with FakeNode(*answers) as follower, Client([follower.url, dead]) as client:
+    responses = written(1, **{"Raftkv-Leader": dead}), written(2)
+    async with FakeNode(*responses) as follower, Client([follower.url, dead]) as client:
         await client.put("k", b"v")
         assert client.leader == dead
         assert (await client.put("k", b"v")).revision == 2
@@ -199,8 +199,8 @@ async def test_session_level_retry_is_disabled(method: str) -> None:
         session = client._requests.connections.session()
         for attempt in range(2):
             try:
-                async with session.request(method, node.url + "/v1/kv/k", data=b"v") as answer:
-                    await answer.read()
+                async with session.request(method, node.url + "/v1/kv/k", data=b"v") as response:
+                    await response.read()
                     assert attempt == 0
             except aiohttp.ClientError:
                 assert attempt == 1
@@ -322,7 +322,7 @@ async def test_all_leases_are_listed_however_many_pages_they_fill() -> None:
         return Reply(200, json.dumps(last if request.target == "/v1/leases?cursor=a" else first).encode())
 
     async with FakeNode(page) as node, Client(node.url) as client:
-        assert [each["id"] for each in await client.leases()] == ["a", "b"]
+        assert [lease["id"] for lease in await client.leases()] == ["a", "b"]
 
 
 async def test_idempotency_keys_increase_and_at_most_256_writes_are_in_flight(
@@ -422,14 +422,14 @@ def test_closing_does_not_wait_for_a_node_to_end_tls_and_leaves_no_socket_open(t
     ):
         warnings.simplefilter("always")
         listener.settimeout(20)
-        connected = thread.submit(_answer_over_tls, listener, context)
+        connected = thread.submit(_respond_over_tls, listener, context)
         url = f"https://127.0.0.1:{listener.getsockname()[1]}"
         with SyncClient(url, tls=trusting, idempotent=False) as client:  # uses its own connection
             assert client.put("k", "v").revision == 5
         gc.collect()
         with connected.result() as connection:
             assert _ends(connection)
-    assert [str(each.message) for each in warned] == []
+    assert [str(warning.message) for warning in warned] == []
 
 
 async def test_closing_a_lost_connection_does_not_block_client_close(
@@ -439,7 +439,7 @@ async def test_closing_a_lost_connection_does_not_block_client_close(
     context, trusting = _both_ends(tmp_path)
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as thread:
         listener.settimeout(20)
-        connected = thread.submit(_answer_over_tls, listener, context)
+        connected = thread.submit(_respond_over_tls, listener, context)
         async with Client(f"https://127.0.0.1:{listener.getsockname()[1]}", tls=trusting) as client:
             await client.put("k", b"v")
             connector = client._requests.connections.session().connector
@@ -462,7 +462,7 @@ def _both_ends(directory: Path) -> tuple[ssl.SSLContext, ssl.SSLContext]:
     return context, ssl.create_default_context(cafile=str(certificates.ca))
 
 
-def _answer_over_tls(listener: socket.socket, context: ssl.SSLContext) -> socket.socket:
+def _respond_over_tls(listener: socket.socket, context: ssl.SSLContext) -> socket.socket:
     """Serves one request and returns the underlying connection."""
     connection, _ = listener.accept()
     secured = context.wrap_socket(connection, server_side=True)
@@ -522,8 +522,8 @@ async def test_lock_with_any_ttl_is_acquired_and_released(ttl_s: float) -> None:
     node = FakeNode(Reply(200, b'{"token": 5}'), Reply(200, b'{"deleted": 1}'))
     async with node, Client(node.url) as client, client.lock("jobs", ttl_s=ttl_s):
         pass
-    asked, released = node.requests
-    assert float(json.loads(asked.body)["wait"].removesuffix("s")) < ttl_s / 2
+    requests, released = node.requests
+    assert float(json.loads(requests.body)["wait"].removesuffix("s")) < ttl_s / 2
     assert released.method == "DELETE"
 
 
@@ -544,10 +544,10 @@ async def test_lock_is_lost_at_expiry_even_if_the_loop_was_busy() -> None:
 async def test_lock_waiters_do_not_block_writes() -> None:
     """A client has at most 256 writes in flight."""
 
-    def answer(request: Request) -> Reply | Silence:
+    def response(request: Request) -> Reply | Silence:
         return Silence() if "/locks/" in request.target else written()
 
-    async with FakeNode(answer) as node, Client(node.url, timeout_s=100) as client:
+    async with FakeNode(response) as node, Client(node.url, timeout_s=100) as client:
         waiting = [asyncio.create_task(client.lock("jobs").__aenter__()) for _ in range(300)]
         try:
             await until(lambda: len(node.requests) >= 256)
@@ -562,7 +562,7 @@ async def test_a_lock_is_released_wherever_its_task_is_cancelled() -> None:
     """The task must also end. It used to hang if it was cancelled during the release."""
     held: set[str] = set()
 
-    def answer(request: Request) -> Reply:
+    def response(request: Request) -> Reply:
         if request.method == "POST":
             held.add(json.loads(request.body)["lease"])
             return Reply(200, b'{"token": 5}', {"Connection": "close"})
@@ -573,7 +573,7 @@ async def test_a_lock_is_released_wherever_its_task_is_cancelled() -> None:
         async with client.lock("jobs"):
             await asyncio.sleep(0)
 
-    async with FakeNode(answer) as node:
+    async with FakeNode(response) as node:
         for steps in itertools.count():
             async with Client(node.url) as client:
                 task = asyncio.create_task(work(client))
@@ -602,11 +602,11 @@ async def test_closing_the_client_notifies_lock_holders() -> None:
 async def test_lock_with_a_short_ttl_survives_a_paused_leader() -> None:
     """Waiting for the paused leader's response used up the remaining TTL."""
 
-    def answer(request: Request) -> Reply | Silence:
+    def response(request: Request) -> Reply | Silence:
         return Silence() if "keepalive" in request.target else Reply(200, b'{"token": 5}')
 
     async with (
-        FakeNode(answer) as paused,
+        FakeNode(response) as paused,
         FakeNode(Reply()) as other,
         Client([paused.url, other.url]) as client,
         client.lock("jobs", ttl_s=1.5) as lock,
@@ -835,7 +835,7 @@ def test_a_synchronous_client_fetches_many_items_at_a_time(
             yield number
         raise ValueError("cut")
 
-    found: list[int] = []
+    received: list[int] = []
     runs = 0
 
     with SyncClient("http://127.0.0.1:1") as client:
@@ -848,6 +848,6 @@ def test_a_synchronous_client_fetches_many_items_at_a_time(
 
         monkeypatch.setattr(client, "run", counted)
         with pytest.raises(ValueError, match="cut"):
-            found.extend(client._iterate(items(), together_s))
+            received.extend(client._iterate(items(), together_s))
         monkeypatch.undo()
-    assert (found, runs) == ([0, 1, 2], fetches)
+    assert (received, runs) == ([0, 1, 2], fetches)

@@ -203,8 +203,8 @@ async def test_writes_to_one_key_keep_their_order_across_retries() -> None:
     async with BatchNode(store, Stream(at=10, answer=NO_LEADER), Stream()) as node:
         await run(node.url, operations(400, keys=8))
     for key in range(8):
-        of_key = [int(value) for value in store.done if int(value) % 8 == key]
-        assert of_key == sorted(of_key)
+        values = [int(value) for value in store.done if int(value) % 8 == key]
+        assert values == sorted(values)
     assert len(store.done) == 400
 
 
@@ -223,7 +223,9 @@ async def test_rejected_line_with_a_lost_response_blocks_no_other() -> None:
     store = Store()
     async with BatchNode(store, Stream(cut_after=9), Stream(at=1, answer=TOO_LARGE)) as node:
         results = await run(node.url, operations(100))
-    assert [(each.number, type(each.error)) for each in results if each.error] == [(10, OutcomeUnknown)]
+    assert [(result.number, type(result.error)) for result in results if result.error] == [
+        (10, OutcomeUnknown)
+    ]
     assert len(store.done) == 99
 
 
@@ -242,8 +244,8 @@ async def test_the_stream_goes_to_the_leader() -> None:
 
 async def test_unreachable_cluster_yields_one_result_per_line(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftkv.client.batch.LINE_SECONDS_MAX", 0.3)
-    away = problem(503, "no_leader", retryable=True)
-    async with FakeNode(away) as node:
+    unavailable = problem(503, "no_leader", retryable=True)
+    async with FakeNode(unavailable) as node:
         results = await run(node.url, operations(3))
     assert [type(result.error) for result in results] == [Unavailable] * 3
     async with BatchNode(Store(), Stream(cut_after=0)) as node_that_drops:

@@ -39,17 +39,17 @@ class Clock:
 
 @pytest.fixture
 def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
-    made = Clock()
-    monkeypatch.setattr(asynchronous, "now_s", made)
-    return made
+    virtual_clock = Clock()
+    monkeypatch.setattr(asynchronous, "now_s", virtual_clock)
+    return virtual_clock
 
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
     """The real HTTP layer over a real state machine."""
-    made = await start_node(Limits())
-    yield made
-    await made.api.close()
+    started = await start_node(Limits())
+    yield started
+    await started.api.close()
 
 
 def client_of(node: Node, **options: int) -> Client:
@@ -74,8 +74,8 @@ async def test_cached_value_is_revalidated_without_transferring_it() -> None:
     ):
         assert await client.get("k") == await client.get("k") == Value(b"v", "text/plain", 7)
         assert (await client.get("k")).value == b"w"
-        asked = [request.headers.get("if-none-match") for request in node.requests]
-        assert asked == [None, '"7"', '"7"']
+        conditions = [request.headers.get("if-none-match") for request in node.requests]
+        assert conditions == [None, '"7"', '"7"']
         assert all("consistency" not in request.target for request in node.requests)
 
 
@@ -268,14 +268,14 @@ async def test_writes_to_other_keys_do_not_empty_the_cache(node: Node) -> None:
 # --- the cache by itself -----------------------------------------------------------------------------------
 
 
-def read_through(cache: Cache, key: str, found: Value) -> None:
+def read_through(cache: Cache, key: str, cached: Value) -> None:
     with cache.reading(key) as read:
-        cache.keep(read, found, store_revision=10)
+        cache.keep(read, cached, store_revision=10)
 
 
 def young(cache: Cache, key: str) -> bytes | None:
-    found = cache.young(key, age_ms_max=1e9, min_revision=None)
-    return None if found is None else found.value
+    cached = cache.young(key, age_ms_max=1e9, min_revision=None)
+    return None if cached is None else cached.value
 
 
 def test_memory_is_bounded_by_lru_eviction() -> None:
@@ -357,14 +357,14 @@ def test_cache_hits_respect_max_age_and_read_your_writes(
         elif what == "wait":
             clock.now += which
         elif what == "read":
-            found = cache.young("k", age_ms_max=1500, min_revision=None)
-            if found is not None:
-                assert found.revision >= own_at
+            cached = cache.young("k", age_ms_max=1500, min_revision=None)
+            if cached is not None:
+                assert cached.revision >= own_at
                 assert not writes
-                gone_at = [since for since, revision in history if revision == found.revision + 1]
-                assert found.age_ms <= 1500
+                gone_at = [since for since, revision in history if revision == cached.revision + 1]
+                assert cached.age_ms <= 1500
                 if gone_at:
-                    assert clock.now - gone_at[0] <= found.age_ms / 1000 + 1e-9
+                    assert clock.now - gone_at[0] <= cached.age_ms / 1000 + 1e-9
 
 
 def test_synchronous_client_caches_too() -> None:

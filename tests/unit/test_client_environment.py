@@ -143,8 +143,8 @@ for name, module in list(sys.modules.items()):
 
 
 def test_importing_the_client_loads_no_server_and_few_libraries() -> None:
-    shown = subprocess.run([sys.executable, "-I", "-c", LOADED], capture_output=True, text=True, check=True)
-    loaded = set(shown.stdout.split())
+    result = subprocess.run([sys.executable, "-I", "-c", LOADED], capture_output=True, text=True, check=True)
+    loaded = set(result.stdout.split())
     own = {name for name in loaded if name.startswith("raftkv") and not name.startswith("raftkv.client")}
     assert own == OWN
     libraries = {name.split(".")[0] for name in loaded if not name.startswith("__editable__")} - {"raftkv"}

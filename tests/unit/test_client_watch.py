@@ -22,7 +22,7 @@ class Stream:
     def __init__(self, revision: int, *messages: dict[str, Any]) -> None:
         self.headers = {"Raftkv-Revision": str(revision)}
         self.content = self
-        self._left = [msgspec.json.encode(each) + b"\n" for each in messages]
+        self._left = [msgspec.json.encode(message) + b"\n" for message in messages]
 
     async def readany(self) -> bytes:
         return self._left.pop(0) if self._left else b""
@@ -48,17 +48,17 @@ class Streams(Watching):
         return self._left.pop(0), self.nodes.current
 
     async def first(self, count: int, *, initial: bool = False) -> list[tuple[int, str, str]]:
-        found: list[Change] = []
+        received: list[Change] = []
         async for change in self.watch(initial=initial):
-            found.append(change)
-            if len(found) == count:
+            received.append(change)
+            if len(received) == count:
                 break
-        return [(each.revision, each.type, each.key) for each in found]
+        return [(event.revision, event.type, event.key) for event in received]
 
 
 def items(revision: int, *keys: str) -> dict[str, Any]:
-    made = [envelope(Item(key.encode(), b"", "text/plain", 1, 1, 1)) for key in keys]
-    return {"revision": revision, "items": made}
+    envelopes = [envelope(Item(key.encode(), b"", "text/plain", 1, 1, 1)) for key in keys]
+    return {"revision": revision, "items": envelopes}
 
 
 def deleted(revision: int, key: str) -> dict[str, Any]:
@@ -101,16 +101,16 @@ async def test_keys_removed_during_an_interrupted_list_are_reported_as_deleted()
 
 async def test_a_long_wait_for_a_change_is_made_of_short_requests() -> None:
     """A client considers a node paused if it takes longer to respond, and tries another."""
-    asked: list[dict[str, Any]] = []
+    requests: list[dict[str, Any]] = []
     statuses = [304, 304, 200]
 
-    class Answers(Watching):
+    class FakeClient(Watching):
         def __init__(self) -> None:
             self._requests = cast(Requests, self)
 
         async def read(self, path: str, query: dict[str, Any]) -> Response:
-            asked.append(dict(query))
+            requests.append(dict(query))
             return Response(statuses.pop(0), {}, b"")
 
-    assert await Answers().changed("a/", after=7, timeout_s=60)
-    assert [(each["after"], each["timeout"]) for each in asked] == [(7, "2.000s")] * 3
+    assert await FakeClient().changed("a/", after=7, timeout_s=60)
+    assert [(request["after"], request["timeout"]) for request in requests] == [(7, "2.000s")] * 3

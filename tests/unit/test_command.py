@@ -24,10 +24,10 @@ def test_entries_round_trip(log_time_ms: int, commands: list[Command]) -> None:
 def test_a_torn_entry_is_refused_or_ends_between_commands(log_time_ms: int, commands: list[Command]) -> None:
     encoded = [encode(command) for command in commands]
     payload = encode_entry(log_time_ms, encoded)
-    whole = {len(encode_entry(0, encoded[:count])): count for count in range(len(encoded) + 1)}
+    boundaries = {len(encode_entry(0, encoded[:count])): count for count in range(len(encoded) + 1)}
     for cut in range(len(payload)):
-        if cut in whole:
-            assert decode_entry(payload[:cut]) == (log_time_ms, commands[: whole[cut]])
+        if cut in boundaries:
+            assert decode_entry(payload[:cut]) == (log_time_ms, commands[: boundaries[cut]])
         else:
             with pytest.raises(ValueError, match="log entry"):
                 decode_entry(payload[:cut])

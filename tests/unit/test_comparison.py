@@ -40,10 +40,10 @@ def item(
     return Item(key, value, kind, revision, revision, 1, lease)
 
 
-def planned(now: Iterable[Item], then: Iterable[Item], *, only_missing: bool = False) -> Plan:
-    made = Plan(only_missing)
-    made.add(now, then)
-    return made
+def planned(now: Iterable[Item], past_state: Iterable[Item], *, only_missing: bool = False) -> Plan:
+    plan = Plan(only_missing)
+    plan.add(now, past_state)
+    return plan
 
 
 # --- the difference --------------------------------------------------------------------------------------
@@ -52,21 +52,21 @@ def planned(now: Iterable[Item], then: Iterable[Item], *, only_missing: bool = F
 def test_diff_compares_value_and_type_but_not_revision() -> None:
     old = [item(b"a", b"1"), item(b"b", b"1"), item(b"c", b"1"), item(b"d", b"1")]
     new = [item(b"b", b"1", 7), item(b"c", b"2", 8), item(b"d", b"1", 9, "text/plain"), item(b"e", b"1")]
-    found = [(each.key, each.kind) for each in differences(old, new)]
-    assert found == [(b"a", "deleted"), (b"c", "changed"), (b"d", "changed"), (b"e", "created")]
+    diffs = [(diff.key, diff.kind) for diff in differences(old, new)]
+    assert diffs == [(b"a", "deleted"), (b"c", "changed"), (b"d", "changed"), (b"e", "created")]
 
 
 def test_a_plan_leaves_keys_with_a_lease_alone() -> None:
     now = [item(b"lock", b"me", lease=5), item(b"mine", b"1"), item(b"new", b"1", lease=6)]
-    then = [item(b"gone", b"1", lease=4), item(b"lock", b"you"), item(b"mine", b"2", lease=3)]
-    made = planned(now, then)
-    assert (made.writes, made.leased) == ([], 4)
+    past_state = [item(b"gone", b"1", lease=4), item(b"lock", b"you"), item(b"mine", b"2", lease=3)]
+    plan = planned(now, past_state)
+    assert (plan.writes, plan.leased) == ([], 4)
 
 
 def test_a_plan_for_missing_keys_changes_and_deletes_nothing() -> None:
-    now, then = [item(b"b", b"1", 7), item(b"c", b"1", 8)], [item(b"a", b"1"), item(b"b", b"2")]
-    assert planned(now, then).writes == [(b"a", 0), (b"b", 7), (b"c", 8)]
-    assert planned(now, then, only_missing=True).writes == [(b"a", 0)]
+    now, past_state = [item(b"b", b"1", 7), item(b"c", b"1", 8)], [item(b"a", b"1"), item(b"b", b"2")]
+    assert planned(now, past_state).writes == [(b"a", 0), (b"b", 7), (b"c", 8)]
+    assert planned(now, past_state, only_missing=True).writes == [(b"a", 0)]
 
 
 # --- against the model -----------------------------------------------------------------------------------
@@ -98,7 +98,7 @@ class Past:
             begins = isinstance(command, KeepHistory)
             self.revisions.append(self.revisions[-1] + (len(touched) > 0 or begins))
         newest = None
-        for index in sorted({each for each in snapshots if each < self.last} | {self.last}):
+        for index in sorted({snapshot for snapshot in snapshots if snapshot < self.last} | {self.last}):
             newest = self.source.archive(index, newest=newest)
             if index in snapshots:
                 self.source.publish(index)
@@ -149,20 +149,23 @@ def test_diff_and_rollback_agree_with_the_model(
             return old, after.machine.view(prefix, prefix_end(prefix))
 
         old, new = read_history(past.source.store, "", read)
-        found = {
+        diffs = {
             each.key: tuple(side and side.value for side in each)
             for each in differences(items_of(old), items_of(new))
         }
-        then, now = within(past.models[first], prefix), within(past.models[last], prefix)
-        assert found == {
-            key: (then.get(key), now.get(key)) for key in then | now if then.get(key) != now.get(key)
+        past_state, now = within(past.models[first], prefix), within(past.models[last], prefix)
+        assert diffs == {
+            key: (past_state.get(key), now.get(key))
+            for key in past_state | now
+            if past_state.get(key) != now.get(key)
         }
 
         running = past.source.machine(past.last)
         recovered = past.source.recover(to_index=first).machine
-        write(running, made_plan(running, recovered, prefix), recovered)
+        write(running, build_plan(running, recovered, prefix), recovered)
         assert values(running) == (
-            past.models[past.last].items() - within(past.models[past.last], prefix).items() | then.items()
+            past.models[past.last].items() - within(past.models[past.last], prefix).items()
+            | past_state.items()
         )
 
 
@@ -184,19 +187,19 @@ def test_last_change_matches_the_model(
         for index in range(1, past.last + 1):
             history = History(past.source.store, CLUSTER)
             parts = history.search(Target(to_index=index), changes)
-            found = next((changes.found[-1].revision for _ in parts if changes.found), 0)
-            assert found == past.last_change(prefix, index)
+            actual = next((changes.found[-1].revision for _ in parts if changes.found), 0)
+            assert actual == past.last_change(prefix, index)
 
 
-def made_plan(running: Machine, then: Machine, prefix: bytes = b"") -> Plan:
+def build_plan(running: Machine, past_state: Machine, prefix: bytes = b"") -> Plan:
     end = prefix_end(prefix)
-    return planned(items_of(running.view(prefix, end)), items_of(then.view(prefix, end)))
+    return planned(items_of(running.view(prefix, end)), items_of(past_state.view(prefix, end)))
 
 
-def write(running: Machine, made: Plan, then: Machine) -> int:
+def write(running: Machine, plan: Plan, past_state: Machine) -> int:
     """Applies the lines of a batch as a node does. Returns how many were rejected."""
     refused = 0
-    for line in operations(made.writes, then.get):
+    for line in operations(plan.writes, past_state.get):
         operation = parse_line(encode_json(to_json(line)), Limits()).operation
         assert operation is not None
         applied = running.apply(running.applied_index + 1, 0, operation)
@@ -220,9 +223,9 @@ def test_keys_written_after_planning_are_left_alone(tmp_path: Path) -> None:
         Put(b"d", b"1"),
     ]
     past = Past(tmp_path, log, set())
-    running, then = past.source.machine(past.last), past.source.machine(4)
-    made = made_plan(running, then)
+    running, past_state = past.source.machine(past.last), past.source.machine(4)
+    plan = build_plan(running, past_state)
     for command in (Put(b"a", b"mine"), Put(b"d", b"mine")):
         running.apply(running.applied_index + 1, 0, command)
-    assert write(running, made, then) == 2
+    assert write(running, plan, past_state) == 2
     assert values(running) == {(b"a", b"mine"), (b"b", b"1"), (b"c", b"1"), (b"d", b"mine")}

@@ -82,14 +82,14 @@ def test_container_core_count_follows_its_cpu_quota(tmp_path: Path) -> None:
     assert there >= 1
     limit = tmp_path / "sys/fs/cgroup/cpu.max"
     limit.parent.mkdir(parents=True)
-    for text, found in (
+    for text, expected in (
         ("max 100000", there),
         ("100000 100000", 1),
         ("50000 100000", 1),
         ("9900000 100000", there),
     ):
         limit.write_text(text + "\n")
-        assert cores(tmp_path) == found, text
+        assert cores(tmp_path) == expected, text
 
 
 V1_QUOTA = {"cpu.cfs_quota_us": "200000", "cpu.cfs_period_us": "100000"}
@@ -485,7 +485,9 @@ def test_readable_key_and_plaintext_url_cause_warnings(tmp_path: Path) -> None:
     key.write_text("key")
     key.chmod(0o644)
     config = configured({"tls_cert": str(tmp_path / "n1.pem"), "tls_key": str(key)})
-    assert [word for text in config.warnings for word in ("chmod 600", "https://") if word in text] == [
+    assert [
+        fragment for text in config.warnings for fragment in ("chmod 600", "https://") if fragment in text
+    ] == [
         "chmod 600",
         "https://",
     ]

@@ -51,7 +51,7 @@ def test_context_token_is_not_sent_to_another_address(tmp_path: Path) -> None:
     with node(written()) as other:
         run("kv", "put", "k", "v", "--endpoints", other.url)
         run("kv", "put", "k", "v", "--endpoints", other.url, "--context", "stored")  # a node of that cluster
-    assert [each.headers.get("authorization") for each in other.requests] == [None, "Bearer secret"]
+    assert [request.headers.get("authorization") for request in other.requests] == [None, "Bearer secret"]
 
 
 def test_removed_context_is_no_longer_current() -> None:

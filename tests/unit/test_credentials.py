@@ -32,7 +32,7 @@ def files(certificates: Certificates) -> PeerFiles:
     return PeerFiles(NAME, *certificates.node(NAME), certificates.ca)
 
 
-def look(credentials: Credentials) -> Loaded | ConfigError | None:
+def poll_twice(credentials: Credentials) -> Loaded | ConfigError | None:
     """Polls twice, as a change requires."""
     first = credentials.look()
     assert first is None
@@ -117,7 +117,7 @@ def test_old_files_stay_in_use_while_the_new_ones_are_invalid(
     credentials = Credentials("peer", files)
     server, client = credentials.server, credentials.client
     broken(what, files, certificates)
-    outcome = look(credentials)
+    outcome = poll_twice(credentials)
     assert isinstance(outcome, ConfigError)
     credentials.take(outcome)
     assert (credentials.server, credentials.client) == (server, client)
@@ -188,7 +188,7 @@ def test_new_key_pair_is_loaded_into_new_contexts(files: PeerFiles, certificates
     files.cert.write_bytes(pair.certificate)
     assert credentials.look() is None
     files.key.write_bytes(pair.key)
-    outcome = look(credentials)
+    outcome = poll_twice(credentials)
     assert isinstance(outcome, Loaded)
     credentials.take(outcome)
     assert credentials.server is not server
@@ -202,7 +202,7 @@ def test_expired_certificate_does_not_replace_a_valid_one(
 ) -> None:
     credentials = Credentials("peer", files)
     put(files, certificates.authority.node(NAME, days=-1))
-    outcome = look(credentials)
+    outcome = poll_twice(credentials)
     assert isinstance(outcome, ConfigError)
     assert "expired" in str(outcome)
 
@@ -213,7 +213,7 @@ def test_not_yet_valid_certificate_is_loaded_once_it_is_valid(
     """The CA's clock may be ahead of this node's. The files do not change again."""
     credentials = Credentials("peer", files)
     put(files, early(certificates, monkeypatch))
-    outcome = look(credentials)
+    outcome = poll_twice(credentials)
     assert isinstance(outcome, ConfigError)
     assert "not valid before" in str(outcome)
     assert credentials.look() is None
@@ -232,7 +232,7 @@ def test_corrected_permissions_count_as_a_change(files: PeerFiles) -> None:
     """Changing the owner of a key that only root could read leaves its content unchanged."""
     credentials = Credentials("peer", files)
     files.key.chmod(0o640)
-    assert isinstance(look(credentials), Loaded)
+    assert isinstance(poll_twice(credentials), Loaded)
 
 
 def test_expired_ca_next_to_a_valid_one_does_not_block_renewal(
@@ -242,11 +242,11 @@ def test_expired_ca_next_to_a_valid_one_does_not_block_renewal(
     credentials = Credentials("peer", files)
     old = Authority.made("the old CA", days=-1).pair.certificate
     files.ca.write_bytes(old + certificates.ca.read_bytes())
-    outcome = look(credentials)
+    outcome = poll_twice(credentials)
     assert isinstance(outcome, Loaded)
     credentials.take(outcome)
     put(files, certificates.authority.node(NAME, days=-1))
-    assert "expired" in str(look(credentials))
+    assert "expired" in str(poll_twice(credentials))
 
 
 @pytest.mark.parametrize("what", ["for servers alone", "for another host"])
@@ -261,7 +261,7 @@ def test_certificate_that_peers_reject_does_not_replace_an_accepted_one(
     assert not caplog.records
     alone, other = certificates.servers_alone(NAME), certificates.authority.node(NAME, ["10.0.0.1"])
     put(files, alone if what == "for servers alone" else other)
-    assert "would be refused by a node with" in str(look(credentials))
+    assert "would be refused by a node with" in str(poll_twice(credentials))
     Credentials("api", api)
     assert "certificate_refused use=api" in caplog.text
 
@@ -270,11 +270,11 @@ def test_repaired_file_is_loaded_and_clears_the_problem(files: PeerFiles, certif
     credentials = Credentials("peer", files)
     good = files.key.read_bytes()
     files.key.write_text("")
-    outcome = look(credentials)
+    outcome = poll_twice(credentials)
     assert isinstance(outcome, ConfigError)
     credentials.take(outcome)
     files.key.write_bytes(good)
-    repaired = look(credentials)
+    repaired = poll_twice(credentials)
     assert isinstance(repaired, Loaded)
     credentials.take(repaired)
     assert (credentials.problem, credentials.reloads, credentials.failures) == ("", 1, 1)
@@ -291,7 +291,7 @@ def test_replaced_symlink_counts_as_a_change(tmp_path: Path, certificates: Certi
     credentials = Credentials("api", ApiFiles(link / "tls.pem", link / "tls.key"))
     (tmp_path / "new").symlink_to("data2")
     os.replace(tmp_path / "new", link)
-    assert isinstance(look(credentials), Loaded)
+    assert isinstance(poll_twice(credentials), Loaded)
 
 
 def test_watcher_reloads_changes_and_checks_immediately_on_request(

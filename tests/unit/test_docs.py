@@ -44,13 +44,13 @@ def test_troubleshooting_explains_every_refusal_between_members() -> None:
 
 
 def fatal_codes() -> set[str]:
-    found = set[str]()
+    codes = set[str]()
     kinds = [errors.Fatal]
     while kinds:
         kind = kinds.pop()
         kinds += kind.__subclasses__()
-        found.add(kind.code)
-    return found - {errors.Fatal.code}
+        codes.add(kind.code)
+    return codes - {errors.Fatal.code}
 
 
 def test_troubleshooting_explains_everything_that_stops_a_node() -> None:
@@ -76,7 +76,7 @@ def test_every_metric_has_one_description() -> None:
 def log_events() -> set[str]:
     """Returns the first word of every message that the node logs at INFO or above."""
     levels = {"info", "warning", "error", "exception", "critical"}
-    found = set[str]()
+    events = set[str]()
     for path in (ROOT / "raftkv").rglob("*.py"):
         for node in ast.walk(ast.parse(path.read_text())):
             match node:
@@ -84,8 +84,8 @@ def log_events() -> set[str]:
                     func=ast.Attribute(value=ast.Name(id="log" | "logger"), attr=level),
                     args=[ast.Constant(value=str(message)), *_],
                 ) if level in levels:
-                    found.add(message.split()[0])
-    return found
+                    events.add(message.split()[0])
+    return events
 
 
 def test_reading_a_node_explains_every_event_in_the_log() -> None:

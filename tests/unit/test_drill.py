@@ -88,7 +88,7 @@ def start(request: Request) -> subprocess.Popen[bytes]:
     return process
 
 
-def answer_of(request: Request) -> bytes:
+def read_result(request: Request) -> bytes:
     with start(request) as process:
         assert process.stdout is not None
         return process.stdout.readline()
@@ -96,14 +96,16 @@ def answer_of(request: Request) -> bytes:
 
 def test_process_prints_one_result_line(tmp_path: Path) -> None:
     source, expected = a_backup(tmp_path)
-    assert answer_of(Request(source.store.url, expected, ENOUGH_BYTES)) == b"\n"
+    assert read_result(Request(source.store.url, expected, ENOUGH_BYTES)) == b"\n"
     other = msgspec.structs.replace(expected, keys=7)
-    assert b"this node has 7" in answer_of(Request(source.store.url, other, ENOUGH_BYTES))
+    assert b"this node has 7" in read_result(Request(source.store.url, other, ENOUGH_BYTES))
 
 
 def test_process_respects_its_memory_limit(tmp_path: Path) -> None:
     source, expected = a_backup(tmp_path)
-    assert b"MiB of memory, and may have 100 MiB" in answer_of(Request(source.store.url, expected, 100 << 20))
+    assert b"MiB of memory, and may have 100 MiB" in read_result(
+        Request(source.store.url, expected, 100 << 20)
+    )
 
 
 def test_process_runs_at_low_priority_and_exits_with_the_node(tmp_path: Path) -> None:

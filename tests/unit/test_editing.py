@@ -55,11 +55,11 @@ def test_edited_value_is_saved_if_not_concurrently_modified(
 def test_unsaved_text_is_not_lost(refused: Word, monkeypatch: pytest.MonkeyPatch, drafts: Path) -> None:
     edit_with(monkeypatch, "sed -i s/old/new/")
     with node(stored("old"), refused) as fake:
-        shown = on(fake, "kv", "edit", "k")
-    assert shown.exit_code != 0
+        result = on(fake, "kv", "edit", "k")
+    assert result.exit_code != 0
     (draft,) = drafts.iterdir()
     assert (draft.read_text(), draft.stat().st_mode & 0o777) == ("new", 0o600)
-    assert str(draft) in shown.stderr
+    assert str(draft) in result.stderr
 
 
 def test_an_unchanged_value_is_not_written(monkeypatch: pytest.MonkeyPatch, drafts: Path) -> None:
@@ -76,27 +76,27 @@ def test_failed_editor_leaves_only_what_was_typed(
 ) -> None:
     edit_with(monkeypatch, editor)
     with node(stored("old")) as fake:
-        shown = on(fake, "kv", "edit", "k")
-        assert (shown.exit_code, len(fake.requests)) == (1, 1)
-    found = list(drafts.iterdir())
-    assert len(found) == left
-    assert all(str(each) in shown.stderr for each in found)
+        result = on(fake, "kv", "edit", "k")
+        assert (result.exit_code, len(fake.requests)) == (1, 1)
+    saved = list(drafts.iterdir())
+    assert len(saved) == left
+    assert all(str(draft) in result.stderr for draft in saved)
 
 
 def test_json_value_must_remain_json(monkeypatch: pytest.MonkeyPatch, drafts: Path) -> None:
     edit_with(monkeypatch, "sed -i s/}//")
     with node(stored('{"a": 1}')) as fake:
-        shown = on(fake, "kv", "edit", "k", stdin=b"n\n")
-        assert (shown.exit_code, len(fake.requests)) == (1, 1)
+        result = on(fake, "kv", "edit", "k", stdin=b"n\n")
+        assert (result.exit_code, len(fake.requests)) == (1, 1)
     assert [draft.read_text() for draft in drafts.iterdir()] == ['{"a": 1']
-    assert "no longer JSON" in shown.stderr
+    assert "no longer JSON" in result.stderr
 
 
 def test_diff_exit_code_reports_a_difference() -> None:
     with node(value_of(b"one\ntwo\n")) as fake:
-        shown = on(fake, "kv", "diff", "k", "one\nthree\n")
-        assert shown.exit_code == 1
-        assert shown.stdout.splitlines()[3:] == [" one", "-two", "+three"]
+        result = on(fake, "kv", "diff", "k", "one\nthree\n")
+        assert result.exit_code == 1
+        assert result.stdout.splitlines()[3:] == [" one", "-two", "+three"]
         assert on(fake, "kv", "diff", "k", "one\ntwo\n").exit_code == 0
         assert "line endings" in on(fake, "kv", "diff", "k", "one\ntwo").stdout
         assert on(fake, "kv", "diff", "k").exit_code == 2
@@ -120,7 +120,7 @@ def test_terminal_escapes_in_keys_and_values_are_neutralized() -> None:
     value = value_of(HOSTILE.encode() + b"\n")
     body = problem(400, "bad_request").body.replace(b"said so", json.dumps(HOSTILE)[1:-1].encode())
     refused = Reply(400, body, {"Content-Type": "application/problem+json"})
-    for answer, words in (
+    for response, words in (
         (listed, ("kv", "list")),
         (listed, ("kv", "list", "-o", "json")),
         (listed, ("kv", "get", "--prefix", "")),
@@ -129,11 +129,11 @@ def test_terminal_escapes_in_keys_and_values_are_neutralized() -> None:
         (value, ("kv", "diff", "k", HOSTILE + "\n" + HOSTILE)),
         (refused, ("kv", "get", "k")),
     ):
-        with node(answer) as fake:
-            shown = on(fake, *words).output
-        assert "owned" in shown, words
-        plain = re.sub(r"\x1b\[[0-9]*m", "", shown)  # our own colors
-        assert not set(plain) & set(HOSTILE) - set("]0;owned2J"), (words, shown)
+        with node(response) as fake:
+            result = on(fake, *words).output
+        assert "owned" in result, words
+        plain = re.sub(r"\x1b\[[0-9]*m", "", result)  # our own colors
+        assert not set(plain) & set(HOSTILE) - set("]0;owned2J"), (words, result)
 
 
 def test_text_without_terminal_escapes_is_unchanged() -> None:

@@ -94,10 +94,10 @@ def test_tampered_register_reads_as_empty_and_can_be_replaced() -> None:
     bucket = encrypted(memory)
     bucket.swap("r", b"1", None)
     memory.objects["r"] = memory.objects["r"][:-1]
-    found = bucket.load("r")
-    assert found is not None
-    assert found.data == b""
-    assert bucket.swap("r", b"2", found.version) is not None
+    loaded = bucket.load("r")
+    assert loaded is not None
+    assert loaded.data == b""
+    assert bucket.swap("r", b"2", loaded.version) is not None
 
 
 # --- keys ------------------------------------------------------------------------------------------------
@@ -155,8 +155,8 @@ def test_keys_rotate(tmp_path: Path) -> None:
     changed = {name for name in rotated.names("") if rotated.rekey(name)}
     assert "store" in changed
     assert not any(map(rotated.rekey, [*rotated.names(""), "gone"]))
-    found = recover(BackupStore(encrypted(memory, NEW_KEY)), Target())
-    assert same(found.machine, source.machine(20))
+    recovered = recover(BackupStore(encrypted(memory, NEW_KEY)), Target())
+    assert same(recovered.machine, source.machine(20))
 
 
 # --- a hostile store -------------------------------------------------------------------------------------
@@ -203,11 +203,11 @@ def written(tmp_path_factory: pytest.TempPathFactory) -> tuple[Source, _Versions
 
 
 ATTACKS = ("flip", "cut", "delete", "replace", "exchange", "replay", "go back")
-place = st.integers(0, 1 << 20)
+position = st.integers(0, 1 << 20)
 
 
 @settings(max_examples=200)
-@given(attacks=st.lists(st.tuples(st.sampled_from(ATTACKS), place, place), min_size=1, max_size=6))
+@given(attacks=st.lists(st.tuples(st.sampled_from(ATTACKS), position, position), min_size=1, max_size=6))
 def test_hostile_store_yields_the_correct_state_or_none(
     written: tuple[Source, _Versions], attacks: list[tuple[str, int, int]]
 ) -> None:
@@ -240,11 +240,11 @@ def test_hostile_store_yields_the_correct_state_or_none(
             case "go back":
                 memory.objects = objects = dict(versions.past[other % len(versions.past)])
     store = BackupStore(encrypted(memory), source.store._clock)
-    asked = 6 + attacks[0][1] % (LAST - 5)  # entry 5 has no time of its own
+    requested = 6 + attacks[0][1] % (LAST - 5)  # entry 5 has no time of its own
     for target, expected in (
         (Target(), None),
-        (Target(to_index=asked), asked),
-        (Target(to_time_ms=TIME_MS + log_time_ms(asked)), asked),
+        (Target(to_index=requested), requested),
+        (Target(to_time_ms=TIME_MS + log_time_ms(requested)), requested),
         (Target(to_time_ms=TIME_MS + log_time_ms(LAST)), LAST),
     ):
         try:
@@ -257,7 +257,7 @@ def test_hostile_store_yields_the_correct_state_or_none(
 
 def test_nothing_can_be_read_without_a_key(written: tuple[Source, _Versions]) -> None:
     _, versions = written
-    stored = b"".join(data for each in versions.of.values() for data in each)
+    stored = b"".join(data for contents in versions.of.values() for data in contents)
     assert len(stored) > 10_000
     for word in (b"key/", b"last", b"cluster", b"\x28\xb5\x2f\xfd"):  # the last is zstd's magic number
         assert word not in stored

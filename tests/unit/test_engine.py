@@ -285,8 +285,10 @@ def test_atomic_batch_shares_an_entry_with_other_commands(trio: Trio) -> None:
     after = leader.put(b"after")
     trio.settle()
     (results,) = several
-    assert [each.result for each in results] == [Written(2 + number, created=True) for number in range(3)]
-    assert {each.index for each in results} == {applied(before).index} == {applied(after).index}
+    assert [outcome.result for outcome in results] == [
+        Written(2 + number, created=True) for number in range(3)
+    ]
+    assert {outcome.index for outcome in results} == {applied(before).index} == {applied(after).index}
     assert applied(after).result == Written(5, created=True)
     assert leader.engine.proposals.batch_commands.sum == 5
 
@@ -312,7 +314,7 @@ def test_batched_commands_count_individually_toward_limits(
 
 def test_log_time_continues_across_leaders(trio: Trio) -> None:
     """Log time keeps idempotency keys alive and does not depend on any machine's uptime."""
-    began = trio.clock.now
+    started = trio.clock.now
     for _ in range(3):
         leader = trio.elect()
         applied_before = leader.engine.machine.log_time_ms
@@ -321,7 +323,7 @@ def test_log_time_continues_across_leaders(trio: Trio) -> None:
         trio.settle()
         assert applied(outcome)
         log_time_ms = leader.engine.machine.log_time_ms
-        assert applied_before + 1000 <= log_time_ms <= (trio.clock.now - began) * 1000
+        assert applied_before + 1000 <= log_time_ms <= (trio.clock.now - started) * 1000
         assert leader.engine.transfer_leadership()
         trio.wait(0.1)
 
@@ -726,7 +728,7 @@ def test_draining_leader_takes_nothing_new_and_hands_over(trio: Trio) -> None:
 # --- snapshots ----------------------------------------------------------------------------------------------
 
 
-def grown_past_a_follower(shared: SharedStore | None = None) -> tuple[Trio, Node, Node]:
+def leader_with_lagging_follower(shared: SharedStore | None = None) -> tuple[Trio, Node, Node]:
     """Sets up a leader whose log is compacted past a partitioned follower's position."""
     trio = Trio(CompactionLimits(log_entries_max=10), shared)
     leader = trio.elect()
@@ -741,7 +743,7 @@ def grown_past_a_follower(shared: SharedStore | None = None) -> tuple[Trio, Node
 
 
 def test_log_stays_bounded_behind_snapshots() -> None:
-    _, leader, _ = grown_past_a_follower()
+    _, leader, _ = leader_with_lagging_follower()
     assert len(leader.engine.wal) <= 12
     assert leader.engine.compaction.manifest is not None
 
@@ -774,11 +776,11 @@ def test_unarchived_entries_stay_in_the_log_up_to_a_bound() -> None:
             trio.wait(0.02)
 
     write(30)
-    made = compaction.made
-    assert made > 1
+    count_before = compaction.made
+    assert count_before > 1
     assert wal[0][1] == 5
     write(3)
-    assert compaction.made <= made + 1  # unarchived entries trigger no further snapshot
+    assert compaction.made <= count_before + 1  # unarchived entries trigger no further snapshot
     archived = 20
     trio.wait(2)
     assert wal[0][1] == 20
@@ -788,7 +790,7 @@ def test_unarchived_entries_stay_in_the_log_up_to_a_bound() -> None:
 
 
 def test_far_behind_follower_takes_the_snapshot() -> None:
-    trio, leader, behind = grown_past_a_follower()
+    trio, leader, behind = leader_with_lagging_follower()
     trio.reconnect()
     trio.wait(1)
     assert behind.engine.machine.keys == 40
@@ -801,7 +803,7 @@ def test_far_behind_follower_takes_the_snapshot() -> None:
 
 def test_corrupt_part_is_rejected_and_fetched_again() -> None:
     """Row 5: data that does not match its manifest is neither installed nor acknowledged."""
-    trio, _, behind = grown_past_a_follower()
+    trio, _, behind = leader_with_lagging_follower()
     genuine = behind.engine.receive
     damaged = 0
 
@@ -826,14 +828,14 @@ def test_slow_follower_catches_up_under_continuous_writes() -> None:
     """The leader takes several snapshots while the follower fetches one. The follower needs all of the first,
     and then the log after it.
     """
-    trio, leader, behind = grown_past_a_follower()
+    trio, leader, behind = leader_with_lagging_follower()
     leader.held_lanes = {"snapshot-read"}
     trio.reconnect()
-    made = leader.engine.compaction.made
+    count_before = leader.engine.compaction.made
     for number in range(60):
         leader.put(b"more %d" % number)
         trio.wait(0.02)
-    assert leader.engine.compaction.made > made + 3
+    assert leader.engine.compaction.made > count_before + 3
     leader.held_lanes = set()
     trio.wait(2)
     assert behind.engine.machine.keys == 100
@@ -848,7 +850,7 @@ def test_corrupt_snapshot_on_the_leaders_disk_is_replaced() -> None:
     """The leader reads it only at its next start. Until then the corruption would go unnoticed, and the
     follower would request the same bytes forever.
     """
-    trio, leader, behind = grown_past_a_follower()
+    trio, leader, behind = leader_with_lagging_follower()
     rotten = leader.engine.compaction.manifest
     assert rotten is not None
     leader.disk.rot(rotten.chunks[0].name)
@@ -862,7 +864,7 @@ def test_corrupt_snapshot_on_the_leaders_disk_is_replaced() -> None:
 
 def test_snapshot_at_or_below_commit_is_not_installed() -> None:
     """Row 4: stock installs it, and its state moves backwards."""
-    trio, leader, behind = grown_past_a_follower()
+    trio, leader, behind = leader_with_lagging_follower()
     old = leader.engine.compaction.manifest_bytes
     assert old is not None
     trio.reconnect()
@@ -907,7 +909,7 @@ def parts_for(trio: Trio, node: Node) -> list[SnapshotPart]:
 
 def test_snapshot_is_fetched_from_the_shared_store_if_available() -> None:
     shared = SharedStore()
-    trio, leader, behind = grown_past_a_follower(shared)
+    trio, leader, behind = leader_with_lagging_follower(shared)
     shared.publish(leader)
     trio.reconnect()
     trio.wait(1)
@@ -919,7 +921,7 @@ def test_snapshot_is_fetched_from_the_shared_store_if_available() -> None:
 def test_hung_shared_store_does_not_block_catch_up() -> None:
     """The job never ends, as on a hard mount whose server is gone."""
     shared = SharedStore()
-    trio, leader, behind = grown_past_a_follower(shared)
+    trio, leader, behind = leader_with_lagging_follower(shared)
     shared.publish(leader)
     behind.held_lanes = {STORE_WORKER}
     trio.reconnect()
@@ -935,7 +937,7 @@ def test_hung_shared_store_does_not_block_catch_up() -> None:
 def test_snapshot_offers_are_less_frequent_than_heartbeats() -> None:
     """Otherwise long manifests alone would saturate a slow link."""
     shared = SharedStore()
-    trio, leader, behind = grown_past_a_follower(shared)
+    trio, leader, behind = leader_with_lagging_follower(shared)
     shared.publish(leader)
     behind.held_lanes = {STORE_WORKER}
     trio.reconnect()
@@ -953,7 +955,7 @@ def applied_key(trio: Trio, leader: Node, behind: Node) -> bool:
 @pytest.mark.parametrize("spoil", ["away", "damaged"])
 def test_leader_sends_what_the_shared_store_lacks(spoil: str) -> None:
     shared = SharedStore()
-    trio, leader, behind = grown_past_a_follower(shared)
+    trio, leader, behind = leader_with_lagging_follower(shared)
     if spoil == "damaged":
         shared.publish(leader)
         shared.chunks = {name: bytes(len(data)) for name, data in shared.chunks.items()}
@@ -992,12 +994,12 @@ def test_large_values_are_applied_over_several_iterations(
     for n in range(5):
         leader.put(b"%d" % n)
         trio.settle()
-    told: list[int] = []
-    follower.engine.on_applied = lambda: told.append(follower.engine.machine.applied_index)
+    notified: list[int] = []
+    follower.engine.on_applied = lambda: notified.append(follower.engine.machine.applied_index)
     trio.cut.clear()
     trio.wait(1.0)
-    assert told[-1] - told[0] >= 4
-    assert told == list(range(told[0], told[-1] + 1))
+    assert notified[-1] - notified[0] >= 4
+    assert notified == list(range(notified[0], notified[-1] + 1))
 
 
 def test_followers_know_which_members_the_leader_cannot_reach(trio: Trio) -> None:
@@ -1030,14 +1032,14 @@ def test_lost_majority_is_reported_with_its_duration(trio: Trio, caplog: pytest.
     with pytest.raises(NoLeader, match="an election takes about a second"):
         left.read()
     trio.wait(56)
-    said = f"NO QUORUM: {gone[0]}, {gone[1]} silent for 58 s; 2 of 3 needed"
+    expected = f"NO QUORUM: {gone[0]}, {gone[1]} silent for 58 s; 2 of 3 needed"
     for refused in (left.read, lambda: left.put(b"k")):
         with pytest.raises(NoLeader) as refusal:
             refused()
-        assert str(refusal.value) == said
+        assert str(refusal.value) == expected
     trio.cut.clear()
     trio.elect()
     trio.wait(1)
     events = [(record.args[0], record.msg.split()[0]) for record in caplog.records if record.args]
-    told = [event for name, event in events if name == left.name and event.startswith("quorum")]
-    assert told == ["quorum_lost", "quorum_regained"]
+    reported = [event for name, event in events if name == left.name and event.startswith("quorum")]
+    assert reported == ["quorum_lost", "quorum_regained"]

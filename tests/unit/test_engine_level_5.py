@@ -95,13 +95,13 @@ def test_lease_expires_despite_frequent_leader_changes(trio: Trio, term_s: float
     if renewed:
         trio.wait(4)
         assert write(trio, leader, RenewLeases((7, 8))) == LeasesRenewed((10_000, 0))
-    began = changed = trio.clock.now
+    started = changed = trio.clock.now
     while leader.engine.machine.leases.get(7) is not None:
-        assert trio.clock.now - began < (10 + GRACE_S) / (1 - max(CHECKPOINT_S_MIN / term_s, 1 / 4))
+        assert trio.clock.now - started < (10 + GRACE_S) / (1 - max(CHECKPOINT_S_MIN / term_s, 1 / 4))
         trio.wait(0.1)
         if trio.clock.now - changed >= term_s:
             leader, changed = hand_over(trio, leader), trio.clock.now
-    assert trio.clock.now - began >= 10
+    assert trio.clock.now - started >= 10
 
 
 def test_time_without_a_leader_does_not_count(trio: Trio) -> None:

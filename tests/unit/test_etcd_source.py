@@ -33,10 +33,10 @@ async def test_copy_restarts_if_etcd_compacts_during_the_read() -> None:
     header = {"cluster_id": "1", "revision": "9"}
     compacted = {"error": "etcdserver: mvcc: required revision has been compacted", "code": 11}
     page = {"header": header, "kvs": [{"key": "YQ==", "value": "MQ=="}]}
-    answers = iter([(200, {"header": header}), (400, compacted), (200, {"header": header}), (200, page)])
+    responses = iter([(200, {"header": header}), (400, compacted), (200, {"header": header}), (200, page)])
 
-    async def answer(_: web.Request) -> web.Response:
-        status, document = next(answers)
+    async def respond(_: web.Request) -> web.Response:
+        status, document = next(responses)
         return web.json_response(document, status=status)
 
     class Raftkv:
@@ -49,24 +49,24 @@ async def test_copy_restarts_if_etcd_compacts_during_the_read() -> None:
         async def batch(self, operations: list[dict[str, Any]], _: object) -> None:
             self.written.extend(operations)
 
-    app, said = web.Application(), list[str]()
-    app.router.add_post("/v3/kv/range", answer)
+    app, messages = web.Application(), list[str]()
+    app.router.add_post("/v3/kv/range", respond)
     async with TestServer(app) as server:
         etcd = Etcd([str(server.make_url("")).rstrip("/")], tls=None, user=None, timeout_s=5)
         try:
-            copied = await Copy(etcd, cast(Client, Raftkv()), b"", None, said.append).align()
+            copied = await Copy(etcd, cast(Client, Raftkv()), b"", None, messages.append).align()
         finally:
             await etcd.close()
     assert copied == Aligned(9, 1, 1)
     assert Raftkv.written == [{"op": "put", "key": "a", "value": b"1"}]
-    assert len(said) == 1
+    assert len(messages) == 1
 
 
 def _etcd(headers: Iterator[tuple[str, int]]) -> web.Application:
-    async def answer(_: web.Request) -> web.Response:
+    async def respond(_: web.Request) -> web.Response:
         cluster, revision = next(headers)
         return web.json_response({"header": {"cluster_id": cluster, "revision": str(revision)}})
 
     app = web.Application()
-    app.router.add_post("/v3/kv/range", answer)
+    app.router.add_post("/v3/kv/range", respond)
     return app

@@ -16,7 +16,7 @@ POINTS = """\
 
 
 def test_acknowledged_writes_are_read_in_time_order() -> None:
-    assert [each.key for each in acknowledged_of(POINTS.splitlines())] == ["a", "b", "c"]
+    assert [write.key for write in acknowledged_of(POINTS.splitlines())] == ["a", "b", "c"]
 
 
 def test_the_gap_is_the_longest_between_two_writes() -> None:

@@ -19,9 +19,9 @@ from tests.unit.test_backup import Member
 
 @pytest.fixture
 def member(tmp_path: Path) -> Member:
-    made = Member(tmp_path, tmp_path / "local")
-    made.level_1 = True
-    return made
+    created = Member(tmp_path, tmp_path / "local")
+    created.level_1 = True
+    return created
 
 
 def test_nothing_newer_is_written_until_the_level_rises(member: Member) -> None:

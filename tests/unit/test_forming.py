@@ -124,12 +124,12 @@ class World:
         if source in dialer.dialed or target in dialer.dialed:
             return
         mine, theirs = dialer.admission_state(self.members), acceptor.admission_state(self.members)
-        hello, answer = mine.hello(target=target, release="0"), theirs.hello(target=source, release="0")
+        hello, response = mine.hello(target=target, release="0"), theirs.hello(target=source, release="0")
         refusal = admit(hello, theirs.identity, theirs.membership, self.members)
         if refusal is not None:
             self.refusals.add((source, refusal.code, hello.instance))
             return
-        connection = Connection(dialer, acceptor, hello, answer)
+        connection = Connection(dialer, acceptor, hello, response)
         acceptor.accepted[source] = connection  # replaces the older one and its queue
         dialer.dialed[target] = connection
 
@@ -187,9 +187,9 @@ class World:
                     assert process.formed is None
                     assert self.disks[process.name].founding == action.membership
                     process.formed = action.membership
-                    self.judge_again(process)
+                    self.recheck_admission(process)
 
-    def judge_again(self, process: Process) -> None:
+    def recheck_admission(self, process: Process) -> None:
         """A formed node drops peers that it would no longer admit, as `Transport.set_members` does."""
         mine = process.admission_state(self.members)
         for name, connection in list(process.accepted.items()):
@@ -200,8 +200,8 @@ class World:
 
     def connections(self) -> list[Connection]:
         alive = self.processes.values()
-        found = {id(c): c for p in alive for c in (*p.dialed.values(), *p.accepted.values())}
-        return list(found.values())
+        connections = {id(c): c for p in alive for c in (*p.dialed.values(), *p.accepted.values())}
+        return list(connections.values())
 
     def step(self, *, faults: bool) -> None:
         choice = self.random.random()

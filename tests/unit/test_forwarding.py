@@ -102,7 +102,7 @@ def test_writes_share_a_message_and_get_their_own_results(cluster: Cluster) -> N
         cluster.write(Put(b"%d" % (number % 5), b"v"), owner=f"t{number // 4}") for number in range(8)
     ]
     cluster.settle()
-    assert [applied(each).result for each in outcomes] == [
+    assert [applied(outcome).result for outcome in outcomes] == [
         Written(before + number + 1, created=number < 5) for number in range(8)
     ]
     assert len([message for *_, message in cluster.seen if isinstance(message, Forward)]) == 1
@@ -134,7 +134,7 @@ def test_a_write_survives_the_loss_of_its_leader_exactly_once(cluster: Cluster, 
     cluster.wait(3)
     cluster.reconnect()
     cluster.wait(1)
-    assert not any(applied(each).replayed for each in outcomes)
+    assert not any(applied(outcome).replayed for outcome in outcomes)
     assert cluster.log == b"abc"
 
 

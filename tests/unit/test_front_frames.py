@@ -15,12 +15,12 @@ SENT = st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=20)))
 
 @given(SENT, st.lists(st.integers(1, 9), min_size=1))
 def test_frames_are_reassembled_from_any_split(sent: list[tuple[int, bytes]], cuts: list[int]) -> None:
-    data, frames, found, at = b"".join(frame(*each) for each in sent), Frames(), [], 0
+    data, frames, received, at = b"".join(frame(*message) for message in sent), Frames(), [], 0
     while at < len(data):
-        size = cuts[len(found) % len(cuts)]
-        found += frames.take(data[at : at + size])
+        size = cuts[len(received) % len(cuts)]
+        received += frames.take(data[at : at + size])
         at += size
-    assert found == sent
+    assert received == sent
 
 
 def test_long_responses_are_sent_in_chunks() -> None:
@@ -39,6 +39,6 @@ def test_results_and_errors_keep_their_fields() -> None:
     ]
     errors[0].settled = True
     for error in errors:
-        told = Failure.of(error).error()
-        assert (type(told), str(told), vars(told)) == (type(error), str(error), vars(error))
-    assert isinstance(told, LimitExceeded)
+        restored = Failure.of(error).error()
+        assert (type(restored), str(restored), vars(restored)) == (type(error), str(error), vars(error))
+    assert isinstance(restored, LimitExceeded)

@@ -49,7 +49,7 @@ def source(tmp_path):
 def test_prune_frees_a_completely_full_store(source):
     source.bucket.capacity = source.bucket.used()
     assert len(source.snapshots.prune(Newest(1)).snapshots) == 2
-    assert [each.index for each in manifests(source.snapshots)] == [20]
+    assert [snapshot.index for snapshot in manifests(source.snapshots)] == [20]
     assert source.bucket.used() < source.bucket.capacity
     assert same(source.recover().machine, source.machine(25))
 
@@ -59,7 +59,7 @@ def test_full_store_keeps_the_predecessor_of_a_damaged_snapshot(source):
     source.bucket.objects[chunk] = b"damaged"
     source.bucket.capacity = source.bucket.used()
     source.snapshots.prune(Newest(1))
-    assert [each.index for each in source.snapshots.catalogue().snapshots] == [14, 20]
+    assert [snapshot.index for snapshot in source.snapshots.catalogue().snapshots] == [14, 20]
     assert same(source.recover().machine, source.machine(25))
 
 

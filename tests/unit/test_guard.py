@@ -97,10 +97,10 @@ def test_transaction_needs_the_permissions_of_its_parts(
 
 @given(Commands, Grants)
 def test_more_grants_never_permit_less(command: Command, grants: list[tuple[str, bytes]]) -> None:
-    whole = permitted(caller(*grants), command)
+    allowed = permitted(caller(*grants), command)
     for at in range(len(grants)):
         if permitted(caller(*grants[:at], *grants[at + 1 :]), command):
-            assert whole
+            assert allowed
 
 
 @given(Commands)
@@ -179,15 +179,15 @@ class World:
 
 @pytest.fixture
 async def world(monkeypatch: pytest.MonkeyPatch) -> World:
-    made = World()
+    new_world = World()
     real = guards.is_secret_of
 
     def counted(secret: bytes, token: Token) -> bool:
-        made.verified += 1
+        new_world.verified += 1
         return real(secret, token)
 
     monkeypatch.setattr(guards, "is_secret_of", counted)
-    return made
+    return new_world
 
 
 def bearer(made: Made) -> str:
@@ -198,10 +198,10 @@ async def test_concurrent_requests_share_one_token_verification(world: World) ->
     made = world.has(("read", b""))
     with pytest.raises(Unverified):
         world.guard.caller(bearer(made))
-    found = await asyncio.gather(*(world.guard.identify(bearer(made), timeout_s=60) for _ in range(20)))
-    assert {each.id for each in found} == {made.record.id}
-    assert world.guard.caller(bearer(made)) is found[0]
-    assert world.guard.caller(bearer(made).replace("Bearer", "bearer")) is found[0]
+    callers = await asyncio.gather(*(world.guard.identify(bearer(made), timeout_s=60) for _ in range(20)))
+    assert {each.id for each in callers} == {made.record.id}
+    assert world.guard.caller(bearer(made)) is callers[0]
+    assert world.guard.caller(bearer(made).replace("Bearer", "bearer")) is callers[0]
     assert (world.verified, world.refreshed) == (1, 0)
 
 
@@ -275,26 +275,28 @@ async def test_cached_state_is_dropped_with_the_token(world: World) -> None:
         await world.guard.identify(bearer(made), timeout_s=60)
 
 
-def made_by(maker: Made, *grants: tuple[str, bytes], **more: int) -> Made:
+def create_as(creator: Made, *grants: tuple[str, bytes], **more: int) -> Made:
     """Creates a token as a limited administrator does."""
     made = make(*grants, **more)
-    return Made(made.text, replace(made.record, created_by=maker.record.id + ENDS_WITH_MAKER))
+    return Made(made.text, replace(made.record, created_by=creator.record.id + ENDS_WITH_MAKER))
 
 
 async def test_token_ends_with_its_creator_and_shares_its_rate(world: World) -> None:
     world.has(("admin", b""))
-    maker = world.has(("admin", b"a/"), rate=3, expires_ms=1_002_000)
-    child = made_by(maker, ("admin", b"a/"))
-    grandchild = made_by(child, ("read", b"a/"), rate=100)
+    creator = world.has(("admin", b"a/"), rate=3, expires_ms=1_002_000)
+    child = create_as(creator, ("admin", b"a/"))
+    grandchild = create_as(child, ("read", b"a/"), rate=100)
     for each in (grandchild, child):  # in any order
         world.run(CreateToken(each.record))
-    callers = [await world.guard.identify(bearer(each), timeout_s=60) for each in (maker, child, grandchild)]
+    callers = [
+        await world.guard.identify(bearer(each), timeout_s=60) for each in (creator, child, grandchild)
+    ]
     for caller in callers:
         caller.bucket.take(5.0)  # type: ignore[union-attr]
     for caller in callers:
         with pytest.raises(RateLimited):
             caller.bucket.take(5.0)  # type: ignore[union-attr]
-    assert [each.id for each in world.machine.tokens.made_from(maker.record.id)] == [
+    assert [each.id for each in world.machine.tokens.made_from(creator.record.id)] == [
         child.record.id,
         grandchild.record.id,
     ]
@@ -302,8 +304,8 @@ async def test_token_ends_with_its_creator_and_shares_its_rate(world: World) -> 
     with pytest.raises(Unauthenticated, match="expired"):
         world.guard.recheck_token(callers[2])
     world.now = 1000.0
-    world.run(RevokeToken(maker.record.id))
-    for each in (maker, child, grandchild):
+    world.run(RevokeToken(creator.record.id))
+    for each in (creator, child, grandchild):
         with pytest.raises(Unauthenticated):
             await world.guard.identify(bearer(each), timeout_s=60)
 
@@ -312,9 +314,9 @@ async def test_token_permits_no_more_than_its_creator_can_currently_grant(world:
     """One of its creator's roles may have changed."""
     world.has(("admin", b""))
     world.run(SetRole(Role("deputy", (Grant("admin", b""),))))
-    maker = world.has(("deputy", b""))
-    child = made_by(maker, ("admin", b""), ("deputy", b""), ("operator", b""), ("read", b"app/x"))
-    grandchild = made_by(child, ("write", b"other/"), ("write", b"app/x/"))
+    creator = world.has(("deputy", b""))
+    child = create_as(creator, ("admin", b""), ("deputy", b""), ("operator", b""), ("read", b"app/x"))
+    grandchild = create_as(child, ("write", b"other/"), ("write", b"app/x/"))
     for each in (child, grandchild):
         world.run(CreateToken(each.record))
         await world.guard.identify(bearer(each), timeout_s=60)
@@ -439,9 +441,9 @@ async def test_waiters_and_caches_are_bounded(world: World, monkeypatch: pytest.
 async def test_guessed_secrets_do_not_lock_out_other_tokens(world: World) -> None:
     """The token with the fewest queued attempts goes next, and gets a slot even if the queue is full."""
     attacked, good = world.has(("read", b"")), world.has(("read", b""))
-    made_up = [f"Bearer rkv_{attacked.record.id}_{n:040d}" for n in range(200)]
+    guesses = [f"Bearer rkv_{attacked.record.id}_{n:040d}" for n in range(200)]
     checks = [
-        asyncio.create_task(world.guard.identify(each, timeout_s=60, address="10.0.0.9")) for each in made_up
+        asyncio.create_task(world.guard.identify(each, timeout_s=60, address="10.0.0.9")) for each in guesses
     ]
     await asyncio.sleep(0)
     for made, address in ((good, "10.0.0.9"), (attacked, "10.0.0.1")):
@@ -460,18 +462,18 @@ async def test_guessed_secrets_cost_a_node_a_tenth_of_a_core(
 
     def slow(secret: bytes, token: Token) -> bool:
         nonlocal took
-        began = time.thread_time()
-        while time.thread_time() < began + 0.01:
+        started = time.thread_time()
+        while time.thread_time() < started + 0.01:
             pass
-        took += time.thread_time() - began
+        took += time.thread_time() - started
         return is_secret_of(secret, token)
 
     monkeypatch.setattr(guards, "is_secret_of", slow)
-    began = time.monotonic()
+    started = time.monotonic()
     for n in range(4):
         with pytest.raises(Unauthenticated):
             await world.guard.identify(f"Bearer rkv_{attacked.record.id}_{n:040d}", timeout_s=60)
-    assert time.monotonic() - began > 10 * took * 3 / 4  # the pause after the last one doesn't count
+    assert time.monotonic() - started > 10 * took * 3 / 4  # the pause after the last one doesn't count
     waiting = asyncio.create_task(
         world.guard.identify(f"Bearer rkv_{attacked.record.id}_{4:040d}", timeout_s=60)
     )

@@ -134,9 +134,9 @@ def test_members_with_the_longest_addresses_still_greet_and_refuse_each_other() 
         AdmissionState(Identity(name, "1" * 32, ""), None, members[skip:])
         for skip, name in enumerate(names[:2])
     ]
-    told, _ = converse(dialer(ends[0], target=names[1]), acceptor(ends[1]))
-    assert isinstance(told, Refused)
-    assert told.refusal.code == "unknown_name"
+    events, _ = converse(dialer(ends[0], target=names[1]), acceptor(ends[1]))
+    assert isinstance(events, Refused)
+    assert events.refusal.code == "unknown_name"
 
 
 def test_the_secret_never_crosses_the_wire_and_keys_differ_by_connection() -> None:
@@ -199,12 +199,12 @@ def test_replayed_handshake_fails_with_a_fresh_nonce() -> None:
 def test_replayed_response_fails_with_a_fresh_nonce() -> None:
     calling, called = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     greeting = sent(called.feed(calling.greeting))
-    answer = sent(called.feed(sent(calling.feed(greeting))))
+    response = sent(called.feed(sent(calling.feed(greeting))))
 
     again = dialer(admission_state("n1"), nonce=b"e" * 32)
     again.feed(greeting)
     with pytest.raises(HandshakeFailed, match="secret"):
-        again.feed(answer)
+        again.feed(response)
 
 
 def test_reflected_greeting_is_rejected_by_role() -> None:
@@ -231,12 +231,12 @@ def test_response_to_another_statement_is_rejected() -> None:
     """Even with the same nonces, because the response's MAC covers the statement."""
     called = acceptor(admission_state("n2"))
     other = dialer(admission_state("n3"))
-    answer = sent(called.feed(sent(other.feed(sent(called.feed(other.greeting))))))
-    assert answer
+    response = sent(called.feed(sent(other.feed(sent(called.feed(other.greeting))))))
+    assert response
     calling = dialer(admission_state("n1"))
     calling.feed(ACCEPTOR_GREETING)
     with pytest.raises(HandshakeFailed, match="secret"):
-        calling.feed(answer)
+        calling.feed(response)
 
 
 def test_reflected_statement_is_rejected() -> None:
@@ -285,7 +285,7 @@ def _transcript() -> tuple[bytes, bytes, bytes, bytes]:
     return calling.greeting, greeting, statement, sent(called.feed(statement))
 
 
-DIALER_GREETING, ACCEPTOR_GREETING, STATEMENT, ANSWER = _transcript()
+DIALER_GREETING, ACCEPTOR_GREETING, STATEMENT, RESPONSE = _transcript()
 
 
 def _flips(length: int) -> Iterable[int]:
@@ -293,9 +293,9 @@ def _flips(length: int) -> Iterable[int]:
 
 
 def test_no_bit_of_the_dialers_half_can_be_changed() -> None:
-    whole = DIALER_GREETING + STATEMENT
-    for bit in _flips(len(whole)):
-        changed = bytearray(whole)
+    transcript = DIALER_GREETING + STATEMENT
+    for bit in _flips(len(transcript)):
+        changed = bytearray(transcript)
         changed[bit // 8] ^= 1 << bit % 8
         called = acceptor(admission_state("n2"))
         try:
@@ -307,9 +307,9 @@ def test_no_bit_of_the_dialers_half_can_be_changed() -> None:
 
 
 def test_no_bit_of_the_acceptors_half_can_be_changed() -> None:
-    whole = ACCEPTOR_GREETING + ANSWER
-    for bit in _flips(len(whole)):
-        changed = bytearray(whole)
+    transcript = ACCEPTOR_GREETING + RESPONSE
+    for bit in _flips(len(transcript)):
+        changed = bytearray(transcript)
         changed[bit // 8] ^= 1 << bit % 8
         calling = dialer(admission_state("n1"))
         try:
@@ -351,7 +351,7 @@ def test_out_of_order_bytes_are_rejected() -> None:
     with pytest.raises(HandshakeFailed, match="turn"):
         called.feed(statement + b"x")
     with pytest.raises(HandshakeFailed, match="turn"):
-        calling.feed(ANSWER + b"x")
+        calling.feed(RESPONSE + b"x")
 
 
 def test_newer_version_is_reported_to_both_ends() -> None:

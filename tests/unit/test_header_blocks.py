@@ -35,10 +35,11 @@ def test_any_client_encoding_is_decoded(
         if size is not None:
             encoder.header_table_size = size
         block = encoder.encode(
-            [NeverIndexedHeaderTuple(*each[:2]) if each[2] else each[:2] for each in sent], huffman=huffman
+            [NeverIndexedHeaderTuple(*header[:2]) if header[2] else header[:2] for header in sent],
+            huffman=huffman,
         )
-        found, total = table.decode(block)
-        assert [each[:2] for each in found] == [each[:2] for each in sent]
+        decoded, total = table.decode(block)
+        assert [header[:2] for header in decoded] == [header[:2] for header in sent]
         assert total == sum(len(name) + len(value) + 32 for name, value, _ in sent)
 
 
@@ -54,7 +55,7 @@ def test_arbitrary_bytes_decode_like_hpack_or_are_rejected(blocks: list[bytes]) 
                 table.decode(block)
             assert caught.value.code == COMPRESSION_ERROR
             return
-        assert [each[:2] for each in table.decode(block)[0]] == expected
+        assert [header[:2] for header in table.decode(block)[0]] == expected
 
 
 def test_header_compression_bomb_is_rejected() -> None:
@@ -94,7 +95,7 @@ def test_a_timeout_is_kept_apart_from_the_headers_that_repeat() -> None:
 
 
 def test_same_response_always_encodes_to_the_same_bytes() -> None:
-    answer = ((":status", "200"), ("grpc-status", "0"), ("etag", '"7"'))
-    block = encoded(answer)
-    assert [tuple(each) for each in Decoder().decode(block)] == list(answer)
-    assert encoded(answer) == block
+    response = ((":status", "200"), ("grpc-status", "0"), ("etag", '"7"'))
+    block = encoded(response)
+    assert [tuple(header) for header in Decoder().decode(block)] == list(response)
+    assert encoded(response) == block

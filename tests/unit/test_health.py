@@ -61,9 +61,9 @@ def gone(number: int) -> Node:
 
 
 def test_complete_cluster_is_healthy() -> None:
-    found = judge([node(1, leads=True), node(2), node(3)])
-    assert (found.state, found.problems, found.failures_tolerated) == ("healthy", (), 1)
-    assert "3 of 3 voters respond, n1 leads in term 3" in found.summary
+    verdict = judge([node(1, leads=True), node(2), node(3)])
+    assert (verdict.state, verdict.problems, verdict.failures_tolerated) == ("healthy", (), 1)
+    assert "3 of 3 voters respond, n1 leads in term 3" in verdict.summary
 
 
 @pytest.mark.parametrize(
@@ -88,22 +88,22 @@ def test_complete_cluster_is_healthy() -> None:
     ],
 )
 def test_anything_missing_degrades_the_cluster(nodes: list[Node], problem: str) -> None:
-    found = judge(nodes)
-    assert found.state == "degraded"
-    assert any(problem in each for each in found.problems), found.problems
+    verdict = judge(nodes)
+    assert verdict.state == "degraded"
+    assert any(problem in each for each in verdict.problems), verdict.problems
 
 
 def test_links_to_a_down_node_are_not_reported_separately() -> None:
     seen = peers(True, True, False)
-    found = judge([node(1, leads=True, peers=seen, quorum=quorum(2)), node(2, peers=seen), gone(3)])
-    assert len(found.problems) == 1
-    assert found.failures_tolerated == 0
+    verdict = judge([node(1, leads=True, peers=seen, quorum=quorum(2)), node(2, peers=seen), gone(3)])
+    assert len(verdict.problems) == 1
+    assert verdict.failures_tolerated == 0
 
 
 def test_cluster_that_serves_no_read_is_down() -> None:
-    said = "NO QUORUM: n2, n3 silent for 58 s; 2 of 3 needed"
-    found = judge([node(1, ready=False, leader=None, ready_reason=said), gone(2), gone(3)])
-    assert (found.state, EXIT_CODES[found.state], found.summary) == ("down", 2, said)
+    message = "NO QUORUM: n2, n3 silent for 58 s; 2 of 3 needed"
+    verdict = judge([node(1, ready=False, leader=None, ready_reason=message), gone(2), gone(3)])
+    assert (verdict.state, EXIT_CODES[verdict.state], verdict.summary) == ("down", 2, message)
     assert judge([gone(1)]).state == "down"
 
 
@@ -114,13 +114,13 @@ def test_nodes_that_require_a_token_reveal_no_cluster_state() -> None:
 
 def test_the_document_has_every_node() -> None:
     nodes = [node(1, leads=True), gone(2), node(3, ready=False)]
-    told = document(judge(nodes), nodes)
-    assert [(each["name"], each["answers"], each["ready"]) for each in told["nodes"]] == [
+    report = document(judge(nodes), nodes)
+    assert [(entry["name"], entry["answers"], entry["ready"]) for entry in report["nodes"]] == [
         ("n1", True, True),
         ("n2", False, False),
         ("n3", True, False),
     ]
-    assert told["ready"] == 1
+    assert report["ready"] == 1
 
 
 def test_a_member_that_has_not_started_is_not_queried() -> None:

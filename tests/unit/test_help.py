@@ -18,9 +18,9 @@ def commands(command: click.Command = cli, *path: str) -> Iterator[tuple[str, cl
     if isinstance(command, click.Group):
         ctx = click.Context(command)
         for name in command.list_commands(ctx):
-            found = command.get_command(ctx, name)
-            assert found is not None
-            yield from commands(found, *path, name)
+            subcommand = command.get_command(ctx, name)
+            assert subcommand is not None
+            yield from commands(subcommand, *path, name)
 
 
 ALL = dict(commands())
@@ -46,10 +46,10 @@ def test_every_option_has_help() -> None:
 def examples(command: click.Command) -> list[str]:
     """Returns the raftkv commands in the epilog, without the rest of their pipelines."""
     text = (command.epilog or "").replace("\b", "").replace("\\\n", " ")
-    found = re.findall(
+    matches = re.findall(
         r"^(?:Example: | +)(?:.*\| )?(raftkv [^|&<>\n]+)|\| (raftkv [^|&<>\n]+)", text, re.MULTILINE
     )
-    return [(one or other).strip() for one, other in found]
+    return [(one or other).strip() for one, other in matches]
 
 
 def test_every_command_has_an_example() -> None:
@@ -113,6 +113,6 @@ def test_a_planted_wrong_example_is_found(words: list[str]) -> None:
 
 def test_help_flag_prints_usage() -> None:
     for name in ALL:
-        shown = CliRunner().invoke(cli, [*name.split()[1:], "--help"], prog_name="raftkv")
-        assert shown.exit_code == 0, name
-        assert shown.output.startswith(f"Usage: {name} ")
+        result = CliRunner().invoke(cli, [*name.split()[1:], "--help"], prog_name="raftkv")
+        assert result.exit_code == 0, name
+        assert result.output.startswith(f"Usage: {name} ")

@@ -231,7 +231,7 @@ def test_no_revision_or_token_is_reused_after_a_restore() -> None:
     """
     backup = Machine()
     run(backup, KEEP, Adopt("old", KEEP.time_ms), Put(b"a", b"1"), Put(b"a", b"2"))
-    given = set(range(1, 100))  # the old cluster kept writing
+    issued = set(range(1, 100))  # the old cluster kept writing
     for day in (1, 2):
         machine = reloaded(backup)
         word = Adopt(f"new {day}", KEEP.time_ms + day)
@@ -239,8 +239,8 @@ def test_no_revision_or_token_is_reused_after_a_restore() -> None:
         machine = reloaded(machine)
         for _ in range(100):
             run(machine, Put(b"a", b"3"), word)
-            assert machine.revision not in given
-            given.add(machine.revision)
+            assert machine.revision not in issued
+            issued.add(machine.revision)
         check_after(machine, 3, linearizable=True)
         for taken_back in (4, 99, (KEEP.time_ms + day) * 1_000 - 1):
             with pytest.raises(Compacted):
@@ -253,13 +253,13 @@ def test_no_revision_is_reused_after_restores_with_wrong_clocks() -> None:
     """New hardware may believe that it is 1970."""
     backup = Machine()
     run(backup, KEEP, Adopt("older", KEEP.time_ms), Adopt("old", KEEP.time_ms), Put(b"a", b"1"))
-    given = backup.revision + 10**9  # the old cluster kept writing
+    issued = backup.revision + 10**9  # the old cluster kept writing
     for clock_ms in (0, 3_600_000, KEEP.time_ms + 30 * 86_400_000):
         machine = reloaded(backup)
         adoption_ms = machine.history.adoption_ms(machine.revision, clock_ms)
         run(machine, KEEP, Adopt("new", adoption_ms), Put(b"a", b"2"))
-        assert machine.revision > given
-        given = machine.revision + 10**9
+        assert machine.revision > issued
+        issued = machine.revision + 10**9
 
 
 def test_history_cannot_start_at_a_revision_skipped_by_a_restore() -> None:
@@ -274,8 +274,8 @@ def test_history_cannot_start_at_a_revision_skipped_by_a_restore() -> None:
 async def test_latest_changes_response_is_limited_to_the_page_size() -> None:
     machine = Machine()
     run(machine, KEEP, *(Put(b"k%d" % n, b"v" * 100) for n in range(5)))
-    found = await latest_changes(machine, b"", None, 4, bytes_max=150)
-    assert [each.change.key for each in found] == [b"k4", b"k3"]
+    page = await latest_changes(machine, b"", None, 4, bytes_max=150)
+    assert [change.change.key for change in page] == [b"k4", b"k3"]
 
 
 def test_loading_shares_the_records_of_the_items() -> None:

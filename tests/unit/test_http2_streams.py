@@ -42,18 +42,18 @@ class Client:
 
 def test_single_byte_sends_copy_only_that_byte() -> None:
     """Each send used to copy the whole remainder, so one slow client could keep a node busy."""
-    answer = bytes(range(256)) * 4096
+    body = bytes(range(256)) * 4096
     client = Client()
-    client.stream.send(answer, last=True)
+    client.stream.send(body, last=True)
     tracemalloc.start()
     try:
         for _ in range(100):
             client.takes(1)
-        assert tracemalloc.get_traced_memory()[1] < len(answer) / 10
+        assert tracemalloc.get_traced_memory()[1] < len(body) / 10
     finally:
         tracemalloc.stop()
-    assert client.memory.taken == len(answer)
-    client.takes(len(answer))
-    assert client.received == answer
+    assert client.memory.taken == len(body)
+    client.takes(len(body))
+    assert client.received == body
     assert client.stream.ended
     assert not client.memory.taken

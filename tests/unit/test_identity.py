@@ -67,9 +67,9 @@ def test_a_disk_of_another_name_is_a_configuration_error(tmp_path: Path) -> None
 def test_no_byte_of_the_file_can_change_unnoticed(tmp_path: Path) -> None:
     settled = record_founding(tmp_path, created(tmp_path), FOUNDING)
     path = tmp_path / identity.FILE
-    whole = path.read_bytes()
-    for position in range(len(whole)):
-        changed = bytearray(whole)
+    original = path.read_bytes()
+    for position in range(len(original)):
+        changed = bytearray(original)
         changed[position] ^= 1 << position % 8
         path.write_bytes(changed)
         try:
@@ -88,9 +88,9 @@ def test_invalid_identity_is_rejected_with_its_path(tmp_path: Path, content: byt
 def test_every_torn_file_is_refused(tmp_path: Path) -> None:
     created(tmp_path)
     path = tmp_path / identity.FILE
-    whole = path.read_bytes().rstrip()
-    for length in range(len(whole)):
-        path.write_bytes(whole[:length])
+    original = path.read_bytes().rstrip()
+    for length in range(len(original)):
+        path.write_bytes(original[:length])
         with pytest.raises(Fatal):
             created(tmp_path)
 
@@ -183,9 +183,9 @@ def test_a_formed_node_without_data_has_lost_its_journal(tmp_path: Path) -> None
 
 def test_a_journal_of_another_node_or_cluster_is_refused(tmp_path: Path) -> None:
     stored = created(tmp_path)
-    stranger = Membership("c" * 32, FOUNDING.members, (("n1", "b" * 32),))
+    foreign = Membership("c" * 32, FOUNDING.members, (("n1", "b" * 32),))
     with pytest.raises(Fatal, match="different nodes"):
-        reconcile(tmp_path, stored, stranger)
+        reconcile(tmp_path, stored, foreign)
     settled = record_founding(tmp_path, stored, FOUNDING)
     with pytest.raises(Fatal, match="different nodes"):
         reconcile(tmp_path, settled, Membership("d" * 32, FOUNDING.members, FOUNDING.instances))

@@ -48,18 +48,18 @@ def test_every_build_pins_packages_to_one_date() -> None:
 
 
 def test_scripts_image_reads_the_configuration_that_docker_build_reads() -> None:
-    found = configuration(DOCKERFILE, {"VERSION": "1.2.3", "REVISION": "abc", "CREATED": "today"})
-    assert found["Labels"]["org.opencontainers.image.version"] == "1.2.3"
-    assert found["Labels"]["org.opencontainers.image.revision"] == "abc"
-    assert found["Labels"]["org.opencontainers.image.description"].endswith("spoken to with curl")
-    assert "RAFTKV_API=0.0.0.0:8400" in found["Env"]
-    assert found["User"] == "10001:10001"
-    assert found["WorkingDir"] == "/var/lib/raftkv"
-    assert found["Volumes"] == {"/var/lib/raftkv": {}}
-    assert found["ExposedPorts"] == {"8400/tcp": {}, "8401/tcp": {}, "8402/tcp": {}}
-    assert found["Entrypoint"] == ["tini", "--", "raftkv"]
-    assert found["Cmd"] == ["serve"]
-    check = found["Healthcheck"]
+    config = configuration(DOCKERFILE, {"VERSION": "1.2.3", "REVISION": "abc", "CREATED": "today"})
+    assert config["Labels"]["org.opencontainers.image.version"] == "1.2.3"
+    assert config["Labels"]["org.opencontainers.image.revision"] == "abc"
+    assert config["Labels"]["org.opencontainers.image.description"].endswith("spoken to with curl")
+    assert "RAFTKV_API=0.0.0.0:8400" in config["Env"]
+    assert config["User"] == "10001:10001"
+    assert config["WorkingDir"] == "/var/lib/raftkv"
+    assert config["Volumes"] == {"/var/lib/raftkv": {}}
+    assert config["ExposedPorts"] == {"8400/tcp": {}, "8401/tcp": {}, "8402/tcp": {}}
+    assert config["Entrypoint"] == ["tini", "--", "raftkv"]
+    assert config["Cmd"] == ["serve"]
+    check = config["Healthcheck"]
     assert check["Test"] == ["CMD", "raftkv", "probe", "livez"]
     assert (check["Interval"], check["StartPeriod"], check["Retries"]) == (10 * 10**9, 30 * 10**9, 3)
 
@@ -107,8 +107,8 @@ def test_archive_has_every_platform_and_is_reproducible(tmp_path: Path, compress
             manifest = json.loads(blob(described))
             content = blob(manifest["layers"][0])
             plain = gzip.decompress(content) if compressed else content
-            told = json.loads(blob(manifest["config"]))
-            assert told["rootfs"]["diff_ids"] == [f"sha256:{hashlib.sha256(plain).hexdigest()}"]
+            image_config = json.loads(blob(manifest["config"]))
+            assert image_config["rootfs"]["diff_ids"] == [f"sha256:{hashlib.sha256(plain).hexdigest()}"]
             with tarfile.open(fileobj=io.BytesIO(plain)) as layer_files:
                 assert layer_files.getmember("data").uid == 7
                 assert layer_files.getmember("hello").uid == 0
@@ -218,7 +218,7 @@ def test_the_bill_of_materials_has_the_installed_debian_packages() -> None:
 # --- known vulnerabilities ----------------------------------------------------------------------------------
 
 # As returned by PyPI's JSON API in October 2024.
-TOLD = {
+PYPI_RESPONSE = {
     "info": {"name": "aiohttp", "version": "3.9.1"},
     "vulnerabilities": [
         {
@@ -240,8 +240,8 @@ BILL = {
 
 
 async def test_known_pypi_vulnerability_is_reported_with_advice() -> None:
-    async with FakeNode(Reply(200, json.dumps(TOLD).encode())) as index:
-        addresses = [each["purl"] for each in BILL["components"]]
+    async with FakeNode(Reply(200, json.dumps(PYPI_RESPONSE).encode())) as index:
+        addresses = [component["purl"] for component in BILL["components"]]
         (line,) = await asyncio.to_thread(vulnerable_in_python, addresses, index.url)
         assert index.requests[0].target == "/pypi/aiohttp/3.9.1/json"
     assert line == (

@@ -50,7 +50,7 @@ def read(data, name="-", format=None, warn=lambda _: None):
     if not isinstance(data, Path):
         data = io.BytesIO(data.encode() if isinstance(data, str) else data)
     batches = source.read(data, name, format, warn)
-    return {each.key: bytes_of(each.operation["value"]) for batch in batches for each in batch}
+    return {entry.key: bytes_of(entry.operation["value"]) for batch in batches for entry in batch}
 
 
 @pytest.mark.parametrize("name", SAMPLES)

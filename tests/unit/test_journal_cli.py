@@ -66,17 +66,17 @@ def test_inspect_prints_segments_frames_records_and_the_state(directory: Path) -
 
 
 def test_inspect_prints_json(directory: Path) -> None:
-    shown = json.loads(run("inspect", directory, "-o", "json").output)
-    assert (shown["verdict"], shown["term"], shown["voted_for"], shown["last_index"]) == (
+    report = json.loads(run("inspect", directory, "-o", "json").output)
+    assert (report["verdict"], report["term"], report["voted_for"], report["last_index"]) == (
         "whole",
         2,
         "n1",
         26,
     )
-    frames = [frame for segment in shown["segments"] for frame in segment["frames"]]
+    frames = [frame for segment in report["segments"] for frame in segment["frames"]]
     assert [frame["sequence"] for frame in frames] == list(range(1, len(frames) + 1))
     assert {"kind": "entry", "index": 1, "term": 1, "bytes": 270} in frames[1]["records"]
-    assert SECRET.decode() not in json.dumps(shown)
+    assert SECRET.decode() not in json.dumps(report)
 
 
 def test_verify_exits_0_for_an_intact_journal(directory: Path) -> None:

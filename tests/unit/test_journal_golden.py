@@ -87,8 +87,8 @@ def test_encrypted_segments() -> None:
     files = {path.name: path.read_bytes() for path in GOLDEN_ENCRYPTED.glob("*.journal")}
     assert encrypted() == files
     assert len(files) == 2
-    found = recover(list(files), lambda name, size: files[name][: size if size >= 0 else None], keys=KEYS)
-    assert found.entries == [(b"\x00first", 1, 1), (ZEROS, 2, 1)]
+    recovered = recover(list(files), lambda name, size: files[name][: size if size >= 0 else None], keys=KEYS)
+    assert recovered.entries == [(b"\x00first", 1, 1), (ZEROS, 2, 1)]
 
 
 def test_frames_of_version_2() -> None:

@@ -56,7 +56,7 @@ def test_log_matches_the_model(operations: list[tuple[str, int]]) -> None:
     disk.sync_later = sync_at_once
     wal = open_wal(disk)
     model = Model()
-    on_its_way: Batch | None = None
+    in_flight: Batch | None = None
     for operation, number in operations:
         match operation:
             case "add":
@@ -85,15 +85,15 @@ def test_log_matches_the_model(operations: list[tuple[str, int]]) -> None:
             case "vote":
                 wal.setCurrentTerm(wal.getCurrentTerm() + 1, "n1")
                 model.position += 1
-            case "cut" if on_its_way is None:
-                on_its_way = wal.cut()
-            case "write" if on_its_way is not None:
-                if number % 2 or not write_without_thread(wal, on_its_way):
-                    wal.write(on_its_way)
-                wal.synced(on_its_way)
-                model.durable = on_its_way.position
-                on_its_way = None
-            case "reopen" if on_its_way is None and not wal.dirty:
+            case "cut" if in_flight is None:
+                in_flight = wal.cut()
+            case "write" if in_flight is not None:
+                if number % 2 or not write_without_thread(wal, in_flight):
+                    wal.write(in_flight)
+                wal.synced(in_flight)
+                model.durable = in_flight.position
+                in_flight = None
+            case "reopen" if in_flight is None and not wal.dirty:
                 before = state_of(wal)
                 wal.close()
                 disk.power_cut()

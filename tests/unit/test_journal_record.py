@@ -121,10 +121,10 @@ def test_headers_round_trip(header: SegmentHeader) -> None:
 @given(st.binary(max_size=200), st.integers(0, 5))
 def test_any_body_is_read_or_unreadable(body: bytes, count: int) -> None:
     try:
-        found = list(decode_body(memoryview(body), count))
+        decoded = list(decode_body(memoryview(body), count))
     except Unreadable:
         return
-    assert b"".join(encode(r) for r in found) == body, "what is read means one thing only"
+    assert b"".join(encode(r) for r in decoded) == body, "what is read means one thing only"
 
 
 @pytest.mark.parametrize("kind", range(1, 8))

@@ -1,7 +1,7 @@
-"""Recovery over every class of damage: small journals, every byte, every sector, every segment.
+"""Recovery from every class of corruption in small journals: every byte, sector and segment.
 
-The property throughout: a start either refuses, or finds exactly the state at the end, or (for the tail
-alone) the state before the last frame. Never anything else.
+Startup must either fail, or recover exactly the final state, or (only for a damaged tail) the state before
+the last frame.
 """
 
 from __future__ import annotations
@@ -48,12 +48,12 @@ JOURNAL_ID = b"journal-identity"
 
 
 ENCRYPTED = DiskKeys((b"k" * 32,), encrypts=True)
-disk_keys = NOT_ENCRYPTED  # of every journal here
+disk_keys = NOT_ENCRYPTED  # for every journal here
 
 
 @pytest.fixture(params=[NOT_ENCRYPTED, ENCRYPTED], ids=["plain", "encrypted"])
 def each_kind(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The test runs with journals that are not encrypted, and again with some that are."""
+    """Runs the test with unencrypted journals and again with encrypted ones."""
     monkeypatch.setitem(globals(), "disk_keys", request.param)
 
 
@@ -65,14 +65,14 @@ def recovered(files: Files, on_frame: Callable[[FrameFound], None] | None = None
 
 
 def state(files: Files) -> tuple[object, ...]:
-    found = recovered(files)
-    return found.entries, found.term, found.voted_for, found.commit_index
+    recovery = recovered(files)
+    return recovery.entries, recovery.term, recovery.voted_for, recovery.commit_index
 
 
 def journal(
     commits: list[list[bytes]], *, preallocates: bool = True, segment_bytes_max: int = 1024
 ) -> list[Files]:
-    """The files after each group commit of these payloads."""
+    """Returns the files after each group commit of these payloads."""
     disk = MemoryDisk(random.Random(0), preallocates=preallocates)
     wal = Wal.open(
         disk, segment_bytes_max, clock=lambda: 0.0, draw_id=lambda size: JOURNAL_ID, keys=disk_keys
@@ -102,9 +102,9 @@ TERMS = [1, 1, 3, 4, 5, 5, 7, 8]
 
 
 def frames_of(files: Files) -> list[FrameFound]:
-    found: list[FrameFound] = []
-    recovered(files, found.append)
-    return found
+    frames: list[FrameFound] = []
+    recovered(files, frames.append)
+    return frames
 
 
 def end_of(frame: FrameFound) -> int:
@@ -117,7 +117,7 @@ def with_change(files: Files, name: str, at: int, data: bytes) -> Files:
 
 
 def outcome(files: Files) -> tuple[object, ...] | None:
-    """The state that a start finds; None where it refuses."""
+    """Returns the recovered state, or None if recovery fails."""
     try:
         return state(files)
     except JournalDamaged as refusal:
@@ -159,18 +159,18 @@ def test_sample_journals_have_the_expected_shape() -> None:
 def test_a_flip_anywhere_is_refused(mask: int, keys: DiskKeys, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(globals(), "disk_keys", keys)
     files = journal(COMMITS)[-1]
-    whole = state(files)
+    intact = state(files)
     last = max(files)
     tail_start = frames_of(files)[-1].offset
     tail_end = end_of(frames_of(files)[-1])
     for name, content in files.items():
         for at in range(len(content)):
-            found = outcome(with_change(files, name, at, bytes([content[at] ^ mask])))
+            result = outcome(with_change(files, name, at, bytes([content[at] ^ mask])))
             if name == last and at >= tail_end:
-                assert found == whole, f"{name} byte {at}: only zeros were changed"
+                assert result == intact, f"{name} byte {at}: only zeros were changed"
             else:
                 where = "tail" if name == last and at >= tail_start else "body"
-                assert found is None, f"{name} byte {at} ({where}): {found}"
+                assert result is None, f"{name} byte {at} ({where}): {result}"
 
 
 def test_a_flip_in_a_tail_of_zeros_is_refused() -> None:
@@ -179,8 +179,8 @@ def test_a_flip_in_a_tail_of_zeros_is_refused() -> None:
     files, name = history[1], max(history[1])
     for at in range(end_of(frames_of(history[0])[-1]), end_of(frames_of(files)[-1])):
         for mask in (0x01, 0xFF):
-            found = outcome(with_change(files, name, at, bytes([files[name][at] ^ mask])))
-            assert found is None, f"byte {at}"
+            result = outcome(with_change(files, name, at, bytes([files[name][at] ^ mask])))
+            assert result is None, f"byte {at}"
 
 
 def test_a_flip_in_a_head_whose_last_byte_is_a_zero_in_the_next_sector_is_refused() -> None:
@@ -246,11 +246,11 @@ def test_shorter_last_segment_is_a_torn_tail_without_preallocation() -> None:
     settled = min(ends)
     for name, content in files.items():
         for size in range(len(content)):
-            found = outcome({**files, name: content[:size]})
+            result = outcome({**files, name: content[:size]})
             if name != last or size < settled:
-                assert found is None, f"{name} cut to {size}"
+                assert result is None, f"{name} cut to {size}"
             else:
-                assert found == states[len(states) - 1 - sum(end > size for end in ends)], f"cut to {size}"
+                assert result == states[len(states) - 1 - sum(end > size for end in ends)], f"cut to {size}"
 
 
 @pytest.mark.usefixtures("each_kind")
@@ -274,7 +274,7 @@ def test_a_tail_written_up_to_any_byte_is_cut(preallocates: bool) -> None:
 @pytest.mark.parametrize("filler", [b"x", b"\0", b"RKVF"])
 @pytest.mark.parametrize("lead", range(0, 560, 40))
 def test_tail_with_any_sectors_missing_is_cut(filler: bytes, lead: int) -> None:
-    """Every subset of its sectors, with the frame's start at many places within one."""
+    """Covers every subset of its sectors, with the frame starting at many offsets within a sector."""
     history = journal([[b"a" * lead], [filler * (1400 // len(filler))]], segment_bytes_max=4096)
     files, name = history[1], max(history[1])
     start, end = end_of(frames_of(history[0])[-1]), end_of(frames_of(files)[-1])
@@ -291,7 +291,7 @@ def test_tail_with_any_sectors_missing_is_cut(filler: bytes, lead: int) -> None:
 
 @pytest.mark.usefixtures("each_kind")
 def test_intact_frame_after_a_torn_one_is_corruption() -> None:
-    """One frame is on its way at a time: an acknowledged one lies behind."""
+    """Only one frame is in flight at a time, so the torn frame must have been acknowledged."""
     files = journal([[b"a"], [b"b" * 1200], [b"c" * 10]], segment_bytes_max=4096)[-1]
     name = max(files)
     damaged, behind = frames_of(files)[-2:]
@@ -364,7 +364,7 @@ def test_unfinished_segments_and_foreign_files_are_not_read() -> None:
     assert result.next_number == 8
 
 
-# --- what a frame may say ----------------------------------------------------------------------------------
+# --- frame contents ----------------------------------------------------------------------------------------
 
 
 def made(
@@ -485,7 +485,7 @@ def test_corruption_in_settled_frames_is_never_mistaken_for_a_torn_tail() -> Non
 
 
 def restamped(data: bytes, at: int, value: bytes, size: int) -> bytes:
-    """A header with other bytes at `at`, and its checksum right again."""
+    """Returns a header with different bytes at `at` and a corrected checksum."""
     fixed = data[:at] + value + data[at + len(value) : size - 4]
     return fixed + zlib.crc32(fixed).to_bytes(4, "little") + data[size:]
 
@@ -508,7 +508,7 @@ def test_an_unknown_kind_of_record_is_refused_as_newer() -> None:
 
 
 def with_right_checksums(data: bytes, header: SegmentHeader) -> bytes:
-    """Of the segment's first frame, as someone who changed it would make them."""
+    """Recomputes the checksums of the segment's first frame, as an attacker would."""
     start = header.bytes
     (body_bytes,) = struct.unpack_from("<I", data, start + 16)
     body = data[start + FRAME_HEAD_BYTES :][:body_bytes]
@@ -545,15 +545,17 @@ def test_encrypted_journal_hides_values_and_detects_tampering(
 def test_a_missing_key_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(globals(), "disk_keys", ENCRYPTED)
     files = journal([[b"a"]])[-1]
-    for keys, told in (((), "none"), ((b"x" * 32,), key_id(b"x" * 32).hex())):
+    for keys, expected in (((), "none"), ((b"x" * 32,), key_id(b"x" * 32).hex())):
         monkeypatch.setitem(globals(), "disk_keys", DiskKeys(keys))
-        wanted = f"with the key {key_id(b'k' * 32).hex()}, and the keys given are: {told}.*--backup-key-file"
+        wanted = (
+            f"with the key {key_id(b'k' * 32).hex()}, and the keys given are: {expected}.*--backup-key-file"
+        )
         with pytest.raises(ConfigError, match=wanted):
             recovered(files)
 
 
 def test_no_two_frames_share_a_key_and_a_number(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Not even when two copies of one directory go on, each in its own way."""
+    """Not even when two copies of one directory diverge."""
     used: set[tuple[bytes, bytes, int]] = set()
 
     class Recording(record.Cipher):
@@ -583,7 +585,7 @@ def test_no_two_frames_share_a_key_and_a_number(monkeypatch: pytest.MonkeyPatch)
     assert len(used) > 36
 
 
-# --- anything at all -------------------------------------------------------------------------------------
+# --- arbitrary corruption --------------------------------------------------------------------------------
 
 
 def damaged_copies(files: Files, rng: random.Random) -> Iterator[Files]:
@@ -601,7 +603,7 @@ def damaged_copies(files: Files, rng: random.Random) -> Iterator[Files]:
 
 
 def test_any_corruption_yields_an_earlier_state_or_an_error() -> None:
-    """Zeros over the whole tail, several frames of it, look like a journal that never had them."""
+    """A tail of several zeroed frames looks like a journal that never had them."""
     history = journal(COMMITS)
     states = [state(files) for files in history]
     for copy in damaged_copies(history[-1], random.Random(1)):
