@@ -38,8 +38,8 @@ def test_a_value_is_saved_after_its_diff_is_shown(
     assert client.get("app/limits").value == LIMITS.encode()
     dialog.get_by_role("button", name="Save", exact=True).click()
     expect(page.get_by_text("Saved as revision")).to_be_visible()
-    found = client.get("app/limits")
-    assert (found.value, found.content_type) == (LIMITS.replace("50", "80").encode(), "application/json")
+    item = client.get("app/limits")
+    assert (item.value, item.content_type) == (LIMITS.replace("50", "80").encode(), "application/json")
 
 
 def test_invalid_json_is_not_saved_as_json(nodes: LocalCluster, client: SyncClient, open_page: Open) -> None:
@@ -102,13 +102,13 @@ def test_a_late_response_does_not_hide_a_newer_value(
     page = open_page(nodes.api_url("n1"), key="app/late-answer")
     value = page.get_by_role("textbox", name="Value")
     expect(value).to_have_value("first")
-    answers: list[tuple[Route, APIResponse]] = []
+    responses: list[tuple[Route, APIResponse]] = []
 
     def hold(route: Route) -> None:
         if route.request.method == "GET":
             route.continue_()
         else:
-            answers.append((route, route.fetch()))
+            responses.append((route, route.fetch()))
 
     page.route("**/v1/kv?*", hold)
     if act == "save":
@@ -119,7 +119,7 @@ def test_a_late_response_does_not_hide_a_newer_value(
     expect(page.get_by_text("Changed at")).to_be_visible()  # reported by a watch
     client.put("app/late-answer", "theirs")
     expect(value).to_have_value("theirs")
-    ((route, answer),) = answers
+    ((route, answer),) = responses
     route.fulfill(response=answer)
     expect(page.get_by_text("Saved as revision" if act == "save" else "Deleted.")).to_be_visible()
     expect(value).to_have_value("theirs")
@@ -161,8 +161,8 @@ def test_an_edit_preserves_all_other_bytes(nodes: LocalCluster, client: SyncClie
         kind.fill("x/after")
         save(page)
         expect(page.get_by_text("Saved as revision")).to_be_visible()
-        found = client.get("app/bytes")
-        assert (found.value, found.content_type) == (before, "x/after"), name
+        item = client.get("app/bytes")
+        assert (item.value, item.content_type) == (before, "x/after"), name
 
         value = page.get_by_role("textbox", name="Value")
         shown_as = page.get_by_role("combobox", name="Show as").input_value()

@@ -54,9 +54,9 @@ def test_a_token_signs_a_user_in_until_sign_out(
 def test_a_restricted_token_sees_only_what_it_may_access(
     nodes: LocalCluster, admin: SyncClient, open_page: Open
 ) -> None:
-    made = admin.create_token("reader", [("read", "app/")])
+    created = admin.create_token("reader", [("read", "app/")])
     page = open_page(nodes.api_url("n2"))
-    sign_in(page, made["token"])
+    sign_in(page, created["token"])
     expect(page.get_by_role("treeitem", name="limits")).to_be_visible()
     expect(page.get_by_role("treeitem")).to_have_count(2)
     expect(page.get_by_role("button", name="New key")).to_be_hidden()
@@ -80,11 +80,11 @@ def test_a_restricted_token_sees_only_what_it_may_access(
 
 
 def test_a_revoked_token_returns_to_sign_in(nodes: LocalCluster, admin: SyncClient, open_page: Open) -> None:
-    made = admin.create_token("brief", [("read", "app/")])
+    created = admin.create_token("brief", [("read", "app/")])
     page = open_page(nodes.api_url("n1"))
-    sign_in(page, made["token"])
+    sign_in(page, created["token"])
     expect(page.get_by_role("treeitem", name="limits")).to_be_visible()
-    admin.revoke_token(made["id"])
+    admin.revoke_token(created["id"])
     expect(page.get_by_role("textbox", name="Token")).to_be_visible()
 
 

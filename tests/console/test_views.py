@@ -33,10 +33,10 @@ def test_one_lease_or_name_does_not_hide_the_others(
     """A lease may end between the list and its lookup, and no URL can name a lock called `..`."""
 
     def add_ended(route: Route) -> None:
-        answer = route.fetch()
-        document = answer.json()
+        response = route.fetch()
+        document = response.json()
         ended = {"id": "dead", "ttl_ms": 1000, "expires_in_ms": 0, "keys_total": 1}
-        route.fulfill(response=answer, json={**document, "leases": [ended, *document["leases"]]})
+        route.fulfill(response=response, json={**document, "leases": [ended, *document["leases"]]})
 
     with client.lock("..", ttl_s=60), client.lock("hourly", ttl_s=60):
         page = open_page(nodes.api_url("n1"))
@@ -150,8 +150,8 @@ def test_axe_finds_no_violations(nodes: LocalCluster, client: SyncClient, open_p
 def faults(page: Page, *rules: str) -> list[str]:
     """Returns axe's violations of the given rules, or of all rules."""
     only = {"runOnly": {"type": "rule", "values": rules}} if rules else {}
-    found = Axe().run(page, options=only).response["violations"]
-    return [f"{each['id']}: {node['html']}" for each in found for node in each["nodes"]]
+    violations = Axe().run(page, options=only).response["violations"]
+    return [f"{each['id']}: {node['html']}" for each in violations for node in each["nodes"]]
 
 
 @pytest.mark.parametrize(

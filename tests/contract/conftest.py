@@ -107,9 +107,9 @@ def fronted() -> bool:
 async def node(limits: Limits, fronted: bool) -> AsyncIterator[Node]:
     if EXTERNAL:
         pytest.skip("sets up what a cluster does to a node")
-    made = await start_node(limits, fronted=fronted)
-    yield made
-    await made.close()
+    node = await start_node(limits, fronted=fronted)
+    yield node
+    await node.close()
 
 
 @pytest.fixture
@@ -119,10 +119,10 @@ async def http(limits: Limits, fronted: bool) -> AsyncIterator[Http]:
         assert url.hostname is not None
         yield Http(url.hostname, url.port or 80)
         return
-    made = await start_node(limits, fronted=fronted)
-    made.consensus.keep_history()
-    yield made.http
-    await made.close()
+    node = await start_node(limits, fronted=fronted)
+    node.consensus.keep_history()
+    yield node.http
+    await node.close()
 
 
 @pytest.fixture

@@ -11,7 +11,7 @@ from raftkv.workers.port import open_worker_port
 from raftkv.workers.processes import listening_sockets
 from raftkv.workers.server import WorkerServer, start_worker
 
-OF_THE_NODE = ("audit", "issuers", "metrics", "ops", "other")  # `worker.py` has none of these
+NODE_ONLY_OPTIONS = ("audit", "issuers", "metrics", "ops", "other")  # `worker.py` has none of these
 
 
 class Fronted:
@@ -21,7 +21,7 @@ class Fronted:
 
     def __init__(self, name: str, **options: Any) -> None:
         self._name = name
-        self._options = {key: value for key, value in options.items() if key not in OF_THE_NODE}
+        self._options = {key: value for key, value in options.items() if key not in NODE_ONLY_OPTIONS}
 
     async def listen(self, server: ApiServer, host: str, port: int) -> int:
         address = await open_worker_port(server, Links(), lambda pid: pid == os.getpid())

@@ -27,7 +27,7 @@ from h2.exceptions import ProtocolError
 from raftkv.wire.request_head import HEADER
 from tests.contract.plain import DEADLINE_S, Http, Reply
 
-OF_ANSWERS = (
+RESPONSE_EVENTS = (
     InformationalResponseReceived,
     ResponseReceived,
     DataReceived,
@@ -108,21 +108,21 @@ class Client:
 
     async def answer(self, stream: int) -> Response:
         """Returns the complete response. Raises ConnectionResetError if the stream is reset."""
-        answer = Response()
+        response = Response()
         while True:
-            event = await self.event(OF_ANSWERS, stream)
+            event = await self.event(RESPONSE_EVENTS, stream)
             if isinstance(event, InformationalResponseReceived):
-                answer.continued = True
+                response.continued = True
             elif isinstance(event, ResponseReceived):
-                answer.headers = dict(cast(Headers, event.headers))
+                response.headers = dict(cast(Headers, event.headers))
             elif isinstance(event, DataReceived):
-                answer.body += event.data
+                response.body += event.data
             elif isinstance(event, TrailersReceived):
-                answer.trailers = dict(cast(Headers, event.headers))
+                response.trailers = dict(cast(Headers, event.headers))
             elif isinstance(event, StreamReset):
                 raise ConnectionResetError(f"the stream was reset: {event.error_code}")
             else:
-                return answer
+                return response
 
     async def ask(self, headers: Headers, body: bytes = b"") -> Response:
         """Returns the complete response, which may arrive before the whole body is sent."""
@@ -175,9 +175,9 @@ class Http2(Http):
         if request is None or half_close:
             pytest.skip("only HTTP/1.1 can say this")
         async with Client(self.host, self.port, self.tls) as client:
-            answer = await client.ask(*request)
-        plain = {name: value for name, value in answer.headers.items() if name != ":status"}
-        return Reply(answer.status, plain, answer.body, answer.continued)
+            response = await client.ask(*request)
+        plain = {name: value for name, value in response.headers.items() if name != ":status"}
+        return Reply(response.status, plain, response.body, response.continued)
 
 
 def translated(data: bytes) -> tuple[Headers, bytes] | None:

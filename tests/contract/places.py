@@ -77,17 +77,17 @@ class S3(Place):
 
 @pytest.fixture(params=["directory", "encrypted directory", "rados", "s3"])
 def place(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Place]:
-    made: Place
+    place: Place
     match request.param:
         case "directory":
-            made = Directory(tmp_path / "shared")
+            place = Directory(tmp_path / "shared")
         case "encrypted directory":
-            made = EncryptedDirectory(tmp_path / "shared")
+            place = EncryptedDirectory(tmp_path / "shared")
         case "rados":
             ceph = request.getfixturevalue("ceph")
-            made = Rados(ceph, ceph.new_location())
+            place = Rados(ceph, ceph.new_location())
         case _:
-            made = S3(request.getfixturevalue("s3").new_url())
-    made.bucket().prepare()
-    yield made
-    made.bucket().close()
+            place = S3(request.getfixturevalue("s3").new_url())
+    place.bucket().prepare()
+    yield place
+    place.bucket().close()

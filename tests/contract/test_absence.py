@@ -60,9 +60,9 @@ def test_the_clock_advances_during_system_suspend(monkeypatch: pytest.MonkeyPatc
 
 @pytest.fixture(params=[False, True], ids=["at once", "in tasks"])
 async def node(request: pytest.FixtureRequest) -> AsyncIterator[Node]:
-    made = await start_node(Limits(), tasks_only=request.param)
-    yield made
-    await made.api.close()
+    node = await start_node(Limits(), tasks_only=request.param)
+    yield node
+    await node.api.close()
 
 
 def leave(node: Node, seconds: float = 30.0) -> None:
@@ -235,8 +235,10 @@ def test_a_paused_process_drops_requests_buffered_in_its_sockets(process: tuple[
         with pytest.raises(ConnectionError):
             client.getresponse()
         client.close()
-    answers: list[int | None] = []
-    while answers[-1:] in ([], [None]) and len(answers) < 100:  # a slow machine may delay it as long again
+    responses: list[int | None] = []
+    while (
+        responses[-1:] in ([], [None]) and len(responses) < 100
+    ):  # a slow machine may delay it as long again
         with closing(connect()) as client:
-            answers.append(status(client))
-    assert answers[-1] == 404
+            responses.append(status(client))
+    assert responses[-1] == 404

@@ -434,8 +434,8 @@ async def test_each_batch_line_is_authorized_separately(guarded: Node, name: str
         expected.append(all(permits(grants, (role, key.encode())) for role in roles))
     reply = await guarded.http("POST", "/v1/batch", "\n".join(lines).encode(), token.headers)
     assert reply.status == 200
-    assert [answer["status"] != 403 for answer in reply.lines] == expected
-    assert all(answer["code"] == "forbidden" for answer in reply.lines if answer["status"] == 403)
+    assert [result["status"] != 403 for result in reply.lines] == expected
+    assert all(result["code"] == "forbidden" for result in reply.lines if result["status"] == 403)
     written = {item.key.decode() for item in guarded.consensus.machine.scan(b"", None, 100)}
     allowed = {json.loads(line)["key"] for line, good in zip(lines, expected, strict=True) if good}
     assert written <= allowed
@@ -454,7 +454,7 @@ async def test_revoking_a_token_ends_its_batch(guarded: Node) -> None:
                 await asyncio.sleep(0.001)
         revoke(token, guarded)
         connection.send(b"%x\r\n%b\r\n0\r\n\r\n" % (len(line), line))
-        statuses = [answer["status"] for answer in (await connection.reply("POST")).lines]
+        statuses = [result["status"] for result in (await connection.reply("POST")).lines]
     assert statuses == [201, 401]
 
 
@@ -523,10 +523,10 @@ async def test_a_forwarded_request_is_authorized_again() -> None:
     assert (await careless.http("PUT", "/v1/kv/app/k", b"v", token.headers)).status == 201
     assert (await careless.http("POST", "/v1/batch", line)).headers["www-authenticate"]
     batch = await careless.http("POST", "/v1/batch", line, token.headers)
-    assert [answer["status"] for answer in batch.lines] == [403, 200]
-    made = await careless.http("POST", "/v1/tokens", CREATE.replace(b"PREFIX", b"app/x"), token.headers)
-    assert made.status == 201
-    assert made.json["token"].startswith(f"rkv_{made.json['id']}_")
+    assert [result["status"] for result in batch.lines] == [403, 200]
+    created = await careless.http("POST", "/v1/tokens", CREATE.replace(b"PREFIX", b"app/x"), token.headers)
+    assert created.status == 201
+    assert created.json["token"].startswith(f"rkv_{created.json['id']}_")
     await careless.api.close()
     await leader.api.close()
 
@@ -629,11 +629,11 @@ async def test_a_token_is_rate_limited(guarded: Node) -> None:
     assert all(reply.json["retryable"] for reply in limited)
     lines = b'{"key": "a", "value": "1"}\n' * 50
     batch = await guarded.http("POST", "/v1/batch", lines, other.headers)
-    assert {answer["status"] for answer in batch.lines} == {200, 201}
+    assert {result["status"] for result in batch.lines} == {200, 201}
     third = admit(make(("admin", b""), rate=5), guarded)
     batch = await guarded.http("POST", "/v1/batch", lines, third.headers)
-    assert [answer["status"] for answer in batch.lines][:4] == [200] * 4
-    assert sum(answer["status"] == 429 for answer in batch.lines) >= 30
+    assert [result["status"] for result in batch.lines][:4] == [200] * 4
+    assert sum(result["status"] == 429 for result in batch.lines) >= 30
 
 
 # --- tokens over HTTP ------------------------------------------------------------------------------------
@@ -646,21 +646,21 @@ async def create(node: Node, by: Made, grants: list[dict[str, str]], **more: Any
 
 async def test_a_token_is_created_used_listed_and_revoked(guarded: Node) -> None:
     admin = admit(make(("admin", b"")), guarded)
-    made = (await create(guarded, admin, [{"role": "write", "prefix": "app/"}], rate=1000)).json
-    headers = {"Authorization": "Bearer " + made["token"]}
+    created = (await create(guarded, admin, [{"role": "write", "prefix": "app/"}], rate=1000)).json
+    headers = {"Authorization": "Bearer " + created["token"]}
     assert (await guarded.http("PUT", "/v1/kv/app/x", b"v", headers)).status == 201
     assert (await guarded.http("GET", "/v1/kv/app/x", headers=headers)).status == 403
     listed = (await guarded.http("GET", "/v1/tokens", headers=admin.headers)).json["tokens"]
-    (mine,) = [each for each in listed if each["id"] == made["id"]]
-    assert mine == {key: value for key, value in made.items() if key not in ("token", "revision")}
+    (mine,) = [each for each in listed if each["id"] == created["id"]]
+    assert mine == {key: value for key, value in created.items() if key not in ("token", "revision")}
     assert mine["created_by"] == admin.record.id
-    secret = made["token"].rpartition("_")[2]
+    secret = created["token"].rpartition("_")[2]
     assert secret not in json.dumps(listed)
-    gone = await guarded.http("DELETE", f"/v1/tokens/{made['id']}", headers=admin.headers)
-    assert (gone.status, gone.json["revoked"]) == (200, made["id"])
-    assert gone.json["revision"] > made["revision"]
+    gone = await guarded.http("DELETE", f"/v1/tokens/{created['id']}", headers=admin.headers)
+    assert (gone.status, gone.json["revoked"]) == (200, created["id"])
+    assert gone.json["revision"] > created["revision"]
     assert (await guarded.http("PUT", "/v1/kv/app/x", b"v", headers)).status == 401
-    again = await guarded.http("DELETE", f"/v1/tokens/{made['id']}", headers=admin.headers)
+    again = await guarded.http("DELETE", f"/v1/tokens/{created['id']}", headers=admin.headers)
     assert (again.status, code_of(again)) == (404, "token_not_found")
 
 
@@ -680,13 +680,13 @@ async def test_a_prefix_administrator_is_confined_to_its_prefix(guarded: Node) -
         [{"role": "admin", "prefix": "app/"}, {"role": "read", "prefix": "other/"}],
     ):
         assert (await create(guarded, part, grants)).status == 403
-    made = (await create(guarded, part, [{"role": "admin", "prefix": "app/x/"}])).json
+    created = (await create(guarded, part, [{"role": "admin", "prefix": "app/x/"}])).json
     listed = (await guarded.http("GET", "/v1/tokens", headers=part.headers)).json["tokens"]
-    assert [each["id"] for each in listed] == [made["id"]]
+    assert [each["id"] for each in listed] == [created["id"]]
     for token in (other, everything, part):
         reply = await guarded.http("DELETE", f"/v1/tokens/{token.record.id}", headers=part.headers)
         assert reply.status == 403
-    reply = await guarded.http("DELETE", f"/v1/tokens/{made['id']}", headers=part.headers)
+    reply = await guarded.http("DELETE", f"/v1/tokens/{created['id']}", headers=part.headers)
     assert reply.status == 200
 
 
@@ -705,11 +705,11 @@ async def test_a_token_can_revoke_its_parent(guarded: Node) -> None:
     """The parent may belong to an attacker."""
     admit(make(("admin", b"")), guarded)
     maker = admit(make(("admin", b"app/")), guarded)
-    made = (await create(guarded, maker, [{"role": "admin", "prefix": "app/"}])).json
-    headers = {"Authorization": "Bearer " + made["token"]}
+    created = (await create(guarded, maker, [{"role": "admin", "prefix": "app/"}])).json
+    headers = {"Authorization": "Bearer " + created["token"]}
     reply = await guarded.http("DELETE", f"/v1/tokens/{maker.record.id}", headers=headers)
     assert reply.status == 200
-    assert {maker.record.id, made["id"]}.isdisjoint(each.id for each in guarded.consensus.machine.tokens)
+    assert {maker.record.id, created["id"]}.isdisjoint(each.id for each in guarded.consensus.machine.tokens)
 
 
 async def test_a_dependent_token_does_not_count_as_the_last_administrator(
@@ -718,11 +718,11 @@ async def test_a_dependent_token_does_not_count_as_the_last_administrator(
     """Callers whose rights come from a role, a certificate or an issuer create such tokens."""
     boss = admit(make(("admin", b"")), guarded)
     deputy = admit(make(("admin", b""), expires_ms=int(time.time() * 1000) + 3_600_000), guarded)
-    made = (await create(guarded, deputy, [{"role": "admin", "prefix": ""}])).json
-    headers = {"Authorization": "Bearer " + made["token"]}
+    created = (await create(guarded, deputy, [{"role": "admin", "prefix": ""}])).json
+    headers = {"Authorization": "Bearer " + created["token"]}
     reply = await guarded.http("DELETE", f"/v1/tokens/{boss.record.id}", headers=headers)
     assert (reply.status, reply.json["code"]) == (409, "last_admin")
-    reply = await guarded.http("DELETE", f"/v1/tokens/{made['id']}", headers=headers)
+    reply = await guarded.http("DELETE", f"/v1/tokens/{created['id']}", headers=headers)
     assert reply.status == 200
 
 
@@ -738,9 +738,9 @@ async def test_a_role_is_defined_assigned_changed_and_deleted(guarded: Node) -> 
     reads = {"role": "read", "prefix": "app/"}
     assert (await create(guarded, admin, [{"role": "on-call"}])).status == 400  # there is none yet
     assert (await define({"role": "operator"}, reads)).status == 200
-    made = (await create(guarded, admin, [{"role": "on-call"}])).json
-    assert made["grants"] == [{"role": "on-call"}]
-    headers = {"Authorization": "Bearer " + made["token"]}
+    created = (await create(guarded, admin, [{"role": "on-call"}])).json
+    assert created["grants"] == [{"role": "on-call"}]
+    headers = {"Authorization": "Bearer " + created["token"]}
     own = (await http("GET", "/v1/tokens/self", headers=headers)).json["grants"]
     assert own == [{"role": "operator"}, reads]
     assert (await http("GET", "/v1/kv?prefix=app/", headers=headers)).status == 200
@@ -809,16 +809,16 @@ async def test_token_creation_takes_no_idempotency_key(guarded: Node) -> None:
 
 async def test_a_new_token_reports_its_expiry(guarded: Node) -> None:
     admin = admit(make(("admin", b"")), guarded)
-    made = (await create(guarded, admin, [{"role": "read", "prefix": ""}], expires_in_seconds=3600)).json
-    assert made["expires"] > made["created"]
-    assert not made["expired"]
+    created = (await create(guarded, admin, [{"role": "read", "prefix": ""}], expires_in_seconds=3600)).json
+    assert created["expires"] > created["created"]
+    assert not created["expired"]
 
 
 async def test_tokens_can_be_created_before_auth_is_required(node: Node) -> None:
-    made = (await node.http("POST", "/v1/tokens", CREATE.replace(b"PREFIX", b"app/"))).json
-    assert made["created_by"] is None
+    created = (await node.http("POST", "/v1/tokens", CREATE.replace(b"PREFIX", b"app/"))).json
+    assert created["created_by"] is None
     (listed,) = (await node.http("GET", "/v1/tokens")).json["tokens"]
-    assert listed["id"] == made["id"]
+    assert listed["id"] == created["id"]
     headers = {"Authorization": "Bearer nonsense"}
     assert (await node.http("PUT", "/v1/kv/a", b"v", headers)).status == 201
 
@@ -840,10 +840,10 @@ async def test_denials_and_administrators_are_audited_by_route_alone(
     await guarded.http("POST", "/v1/batch", line, reader.headers)
     await guarded.http("DELETE", "/v1/cluster/members/n9", headers=reader.headers)
     await guarded.http("DELETE", "/v1/cluster/members/n9", headers=admin.headers)
-    made = (await create(guarded, admin, [{"role": "read", "prefix": "planted-prefix"}])).json
+    created = (await create(guarded, admin, [{"role": "read", "prefix": "planted-prefix"}])).json
     await guarded.http("GET", "/v1/kv/planted-key", headers=admin.headers)  # not an admin request
-    said = [record.getMessage() for record in caplog.records if record.name == "raftkv.audit"]
-    denials = [each.split(" request_id=")[0] for each in said if each.startswith("denied")]
+    messages = [record.getMessage() for record in caplog.records if record.name == "raftkv.audit"]
+    denials = [each.split(" request_id=")[0] for each in messages if each.startswith("denied")]
     assert denials == [
         f'denied who={who} what="GET /v1/kv/{{key}}" code=forbidden',
         f'denied who={who} what="PUT /v1/kv/{{key}}" code=forbidden',
@@ -851,14 +851,14 @@ async def test_denials_and_administrators_are_audited_by_route_alone(
         f'denied who={who} what="POST /v1/batch" code=forbidden',
         f'denied who={who} what="DELETE /v1/cluster/members/{{id}}" code=forbidden',
     ]
-    actions = [each for each in said if each.startswith("admin_action")]
+    actions = [each for each in messages if each.startswith("admin_action")]
     assert len(actions) == 2
     assert actions[0].startswith(f'admin_action who={boss} what="DELETE /v1/cluster/members/{{id}}" status=')
     assert actions[0].endswith(" target=n9")
-    revision = made["revision"]
+    revision = created["revision"]
     assert f'who={boss} what="POST /v1/tokens" status=201 revision={revision} ' in actions[1]
-    assert actions[1].endswith(f" target={made['id']}")
-    assert "planted" not in "".join(said)
+    assert actions[1].endswith(f" target={created['id']}")
+    assert "planted" not in "".join(messages)
     counted = (await guarded.http("GET", "/metrics", headers=admin.headers)).body
     assert b'raftkv_auth_denials_total{code="forbidden"} 4.0' in counted
 

@@ -51,9 +51,9 @@ async def lines_of(node: Node) -> list[Line]:
     text = file.path.read_text()
     assert text.isascii()  # so it has no terminal control characters
     lines = text.splitlines()
-    found = [FORM.fullmatch(line) for line in lines if "data_access" in line]
-    assert all(each is not None and each[1].endswith(":t") for each in found)
-    return [(m[2], json.loads(m[3]), json.loads(m[4]), int(m[5])) for m in found if m is not None]
+    matches = [FORM.fullmatch(line) for line in lines if "data_access" in line]
+    assert all(each is not None and each[1].endswith(":t") for each in matches)
+    return [(m[2], json.loads(m[3]), json.loads(m[4]), int(m[5])) for m in matches if m is not None]
 
 
 @pytest.fixture
@@ -135,16 +135,16 @@ async def test_etcds_api_is_recorded_too(node: Node) -> None:
     assert (await caller.ask(lock, etcd.LockRequest(name=b"l"), etcd.LockResponse)).key
     await caller.first(OBSERVE, etcd.LeaderRequest(name=b"l"), etcd.LeaderResponse)
     await caller.close()
-    found = await lines_of(node)
-    assert found[:5] == [
+    lines = await lines_of(node)
+    assert lines[:5] == [
         (f"POST {PUT}", ["a"], [], 200),
         (f"POST {RANGE}", [], ["a"], 200),
         ("POST /v3/kv/put", ["a"], ["a"], 200),
         (f"POST {WATCH}", [], ["w/"], 200),
         ("POST /v3/watch", [], ["w/"], 200),
     ]
-    assert found[-1] == (f"POST {OBSERVE}", [], ["l/"], 200)
-    steps = [writes[0] for _, writes, _, _ in found[5:-1] if writes]  # a lock is made of other requests
+    assert lines[-1] == (f"POST {OBSERVE}", [], ["l/"], 200)
+    steps = [writes[0] for _, writes, _, _ in lines[5:-1] if writes]  # a lock is made of other requests
     assert steps
     assert all(each.startswith("l/") for each in steps)
 

@@ -20,9 +20,9 @@ FOREIGN = {**PAGE, "Origin": "http://example.com"}
 
 @pytest.fixture
 async def node(limits: Limits) -> AsyncIterator[Node]:
-    made = await start_node(limits, hosts=("kv.example.com",), origins=("https://app.example",))
-    yield made
-    await made.api.close()
+    node = await start_node(limits, hosts=("kv.example.com",), origins=("https://app.example",))
+    yield node
+    await node.api.close()
 
 
 @pytest.mark.parametrize(

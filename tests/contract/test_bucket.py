@@ -48,19 +48,19 @@ def test_a_register_update_is_a_compare_and_swap(place: Place) -> None:
     second = bucket.swap("r", b"2", first)
     assert second is not None
     assert bucket.swap("r", b"3", first) is None
-    found = bucket.load("r")
-    assert found is not None
-    assert (found.version, found.data) == (second, b"2")
+    register = bucket.load("r")
+    assert register is not None
+    assert (register.version, register.data) == (second, b"2")
 
 
 def test_a_register_that_was_damaged_can_be_replaced(place: Place) -> None:
     bucket = place.bucket()
     bucket.swap("r", b"sound", None)
     place.overwrite("r", b"rot")
-    found = bucket.load("r")
-    assert found is not None
-    assert found.data == b"rot"
-    assert bucket.swap("r", b"sound again", found.version) is not None
+    register = bucket.load("r")
+    assert register is not None
+    assert register.data == b"rot"
+    assert bucket.swap("r", b"sound again", register.version) is not None
     again = bucket.load("r")
     assert again is not None
     assert again.data == b"sound again"
@@ -76,9 +76,9 @@ def test_files_written_by_root_belong_to_the_node_user(tmp_path: Path) -> None:
     bucket.write([("a", b"written")])
     bucket.create("b", b"created")
     bucket.swap("r", b"register", None)
-    made = list(tmp_path.rglob("*"))
-    assert len(made) == 7
-    assert {(each.stat().st_uid, each.stat().st_gid) for each in made} == {(nodes, nodes)}
+    paths = list(tmp_path.rglob("*"))
+    assert len(paths) == 7
+    assert {(each.stat().st_uid, each.stat().st_gid) for each in paths} == {(nodes, nodes)}
 
 
 def test_everything_can_be_encrypted_again_with_another_key(place: Place) -> None:
@@ -97,9 +97,9 @@ def test_everything_can_be_encrypted_again_with_another_key(place: Place) -> Non
         b"created",
         b"register",
     )
-    found = encrypted.load("r")
-    assert found is not None
-    assert encrypted.swap("r", b"next", found.version) is not None
+    register = encrypted.load("r")
+    assert register is not None
+    assert encrypted.swap("r", b"next", register.version) is not None
 
 
 def test_concurrent_changes_all_take_effect(place: Place) -> None:

@@ -48,9 +48,9 @@ class World:
         identity = {"issuer": "certificate", "subject": name}
         grants = [{"role": "read", "prefix": "app/"}, {"role": "write", "prefix": "app/"}]
         body = json.dumps({"name": "x", "grants": grants, "identity": identity}).encode()
-        made = await self.client(self.leader, "admin")("POST", "/v1/tokens", body, self.admin.headers)
-        assert made.status == 201, made.body
-        token = self.leader.consensus.machine.tokens.get(made.json["id"])
+        created = await self.client(self.leader, "admin")("POST", "/v1/tokens", body, self.admin.headers)
+        assert created.status == 201, created.body
+        token = self.leader.consensus.machine.tokens.get(created.json["id"])
         assert token is not None
         self.follower.consensus.machine.tokens.set(token)
         return token.id
@@ -132,8 +132,8 @@ async def test_only_members_vouch_for_a_certificate(world: World) -> None:
         (head, 401),
         (Notes([OLD]).write(replace(alice, expires_s=1.0)), 401),
     ):
-        shown = {"Authorization": f"Bearer {note}"}
-        assert (await bob("GET", "/v1/kv/app/x", headers=shown)).status == status, note
+        headers = {"Authorization": f"Bearer {note}"}
+        assert (await bob("GET", "/v1/kv/app/x", headers=headers)).status == status, note
     caller = world.leader.api.admission.guard.caller(f"Bearer {good}")  # type: ignore[union-attr]  # tokens are on
     world.notes.set_secrets([NEW, OLD])
     world.leader.api.admission.recheck_token(caller)  # as for a watch, which survives a rotation
@@ -158,9 +158,9 @@ async def test_an_expired_certificate_resumes_no_session(
         with client.wrap_socket(plain, server_hostname="127.0.0.1", session=session) as secured:
             session, resumed = secured.session, secured.session_reused
             secured.sendall(b"GET /livez HTTP/1.1\r\nHost: n1\r\n\r\n")
-            answer = secured.recv(1 << 16)[:12]
+            response = secured.recv(1 << 16)[:12]
             secured.unwrap()  # or the server forgets the session
-            return resumed, answer
+            return resumed, response
 
     assert await asyncio.to_thread(ask) == (False, b"HTTP/1.1 200")
     assert await asyncio.to_thread(ask) == (True, b"HTTP/1.1 200")

@@ -326,9 +326,9 @@ async def test_fast_and_slow_paths_replay_an_idempotent_write(both: tuple[Node, 
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    made = await start_node(Limits())
-    yield made
-    await made.api.close()
+    node = await start_node(Limits())
+    yield node
+    await node.api.close()
 
 
 async def test_pipelined_responses_keep_request_order(node: Node) -> None:

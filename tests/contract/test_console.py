@@ -66,8 +66,8 @@ def test_the_page_preloads_every_module_of_its_first_view() -> None:
 
 def test_scripts_never_insert_text_as_markup() -> None:
     """Keys and values are untrusted, so no file may use an API that parses them."""
-    ways = re.compile(
+    unsafe_apis = re.compile(
         r"innerHTML|outerHTML|insertAdjacentHTML|document\.write|DOMParser|createContextualFragment|eval\("
         r"|setHTML|new Function|srcdoc"
     )
-    assert [name for name in FILES if ways.search((FOLDER / name).read_text())] == []
+    assert [name for name in FILES if unsafe_apis.search((FOLDER / name).read_text())] == []

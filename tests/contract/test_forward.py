@@ -223,10 +223,10 @@ async def test_a_request_queued_before_a_pause_is_not_sent(follower: Node) -> No
     async with FakeNode(written()) as leader:
         await warm_up(follower, leader)
         (connection,) = follower.api.pipeline.forwarder._connections._shared
-        answer = connection.send(request("PUT", "/v1/kv/a", [], b"v"), deadline=float("inf"))
+        response = connection.send(request("PUT", "/v1/kv/a", [], b"v"), deadline=float("inf"))
         connection._unsent_since -= 30
         with pytest.raises(NoResponse):
-            await answer
+            await response
         assert leader.requests == []
 
 
@@ -422,10 +422,14 @@ async def test_a_batch_without_100_continue_from_the_leader_is_not_applied(
 async def test_head_requests_are_forwarded_too(follower: Node) -> None:
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
-    told = [await follower.http(method, "/v1/leases") for method in ("GET", "HEAD")]
-    assert [each.status for each in told] == [200, 200]
-    assert told[0].headers["content-length"] == told[1].headers["content-length"] == str(len(told[0].body))
-    assert [each.headers["raftkv-consistency"] for each in told] == ["linearizable"] * 2
+    replies = [await follower.http(method, "/v1/leases") for method in ("GET", "HEAD")]
+    assert [each.status for each in replies] == [200, 200]
+    assert (
+        replies[0].headers["content-length"]
+        == replies[1].headers["content-length"]
+        == str(len(replies[0].body))
+    )
+    assert [each.headers["raftkv-consistency"] for each in replies] == ["linearizable"] * 2
     stale = await follower.http("GET", "/v1/leases?consistency=stale")
     assert stale.headers["raftkv-applied-revision"] == "0"
     await leader.api.close()
@@ -435,15 +439,15 @@ async def test_a_write_response_is_not_older_than_the_write(follower: Node) -> N
     """Clients use min_revision to read their writes elsewhere, and this node may lag behind the write."""
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
-    ask = {
+    requests = {
         "one key": ("PUT", "/v1/kv/a", b"1"),
         "a task": ("POST", "/v1/kv/a?op=append", b"1"),
         "a stream": ("POST", "/v1/batch", b'{"key": "a", "value": "1"}'),
     }
-    for what, (method, target, body) in ask.items():
+    for what, (method, target, body) in requests.items():
         before = leader.service.machine.revision
-        told = int((await follower.http(method, target, body)).headers["raftkv-revision"])
-        assert told == (before if what == "a stream" else before + 1), what
+        revision = int((await follower.http(method, target, body)).headers["raftkv-revision"])
+        assert revision == (before if what == "a stream" else before + 1), what
     assert (await follower.http("GET", "/v1/kv?consistency=stale")).headers["raftkv-revision"] == "0"
     await leader.api.close()
 

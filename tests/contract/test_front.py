@@ -68,10 +68,10 @@ def written(monkeypatch: pytest.MonkeyPatch) -> list[bytes]:
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    made = await start_node(Limits(), fronted=True, security=Security(auth="tokens"))
-    made.consensus.keep_history()
-    yield made
-    await made.close()
+    node = await start_node(Limits(), fronted=True, security=Security(auth="tokens"))
+    node.consensus.keep_history()
+    yield node
+    await node.close()
 
 
 async def test_a_connection_may_mix_all_kinds_of_requests(node: Node) -> None:
@@ -131,8 +131,8 @@ async def test_a_queued_read_is_as_fresh_as_its_headers_claim(node: Node) -> Non
         for _ in range(3):
             assert (await node.http("PUT", "/v1/kv/a", b"v", dict(headers))).status == 200
         slow.resume_writing()
-        found = [await reader.reply() for _ in range(PIPELINED)]
-        assert found[-1].headers["etag"] == f'"{found[-1].headers["raftkv-revision"]}"'
+        replies = [await reader.reply() for _ in range(PIPELINED)]
+        assert replies[-1].headers["etag"] == f'"{replies[-1].headers["raftkv-revision"]}"'
 
 
 async def test_values_of_any_size_can_be_read_in_a_row(node: Node) -> None:
@@ -284,8 +284,8 @@ async def test_a_revoked_token_ends_its_watches(written: list[bytes], node: Node
             change(node)
         assert (await progress(node, stream))["code"] == "unauthenticated"
         assert await stream.data() == b""
-        told = [decode(payload)[0] for _, payload in Frames().take(written[0])]
-        assert told == ["T", "N"], "the front has to know the tokens before it sends the change"
+        messages = [decode(payload)[0] for _, payload in Frames().take(written[0])]
+        assert messages == ["T", "N"], "the front has to know the tokens before it sends the change"
 
 
 async def test_a_watch_waits_for_a_client_that_was_behind_when_it_began(
@@ -393,11 +393,11 @@ async def test_the_worker_socket_is_private_to_the_node(node: Node) -> None:
 
 
 async def test_metrics_shared_by_node_and_worker_are_counted_once(node: Node) -> None:
-    asked = request("GET", "/v1/kv?prefix=a", [*admit(make(("read", b"")), node).headers.items()])
+    message = request("GET", "/v1/kv?prefix=a", [*admit(make(("read", b"")), node).headers.items()])
     async with node.http.connect() as connection:
-        connection.send(asked)
+        connection.send(message)
         assert (await connection.reply()).status == 200
-    assert (node.api.bytes_received, node.holder.bytes_received) == (0, len(asked))
+    assert (node.api.bytes_received, node.holder.bytes_received) == (0, len(message))
 
 
 async def test_a_dead_worker_does_not_block_metrics(node: Node) -> None:

@@ -251,10 +251,10 @@ async def test_a_keyed_write_with_a_list_of_etags_is_replayed(http: Http, name: 
 
 async def test_if_revision_is_equivalent_to_if_match(http: Http, name: str) -> None:
     assert (await http("PUT", path(name) + "?if_revision=5", b"1")).status == 412
-    made = await http("PUT", path(name) + "?if_revision=0", b"1")
-    assert made.status == 201
+    created = await http("PUT", path(name) + "?if_revision=0", b"1")
+    assert created.status == 201
     assert (await http("PUT", path(name) + "?if_revision=0", b"2")).status == 412
-    assert (await http("DELETE", path(name) + f"?if_revision={made.json['revision']}")).status == 200
+    assert (await http("DELETE", path(name) + f"?if_revision={created.json['revision']}")).status == 200
 
 
 async def test_304_on_if_none_match_weak_or_in_a_list(http: Http, name: str) -> None:
@@ -466,7 +466,7 @@ async def batch(http: Http, *lines: object, headers: dict[str, str] | None = Non
 
 
 async def test_batch_results_are_in_line_order(http: Http, name: str) -> None:
-    answers = await batch(
+    results = await batch(
         http,
         {"op": "put", "key": name, "value": "5"},
         {"op": "put", "key": name, "value": "6"},
@@ -481,7 +481,7 @@ async def test_batch_results_are_in_line_order(http: Http, name: str) -> None:
         {"op": "put", "key": name, "base64": "/w=="},
         {"op": "incr", "key": name},
     )
-    assert [answer["status"] for answer in answers] == [
+    assert [result["status"] for result in results] == [
         201,
         200,
         200,
@@ -495,17 +495,17 @@ async def test_batch_results_are_in_line_order(http: Http, name: str) -> None:
         201,
         409,
     ]
-    assert answers[2]["value"] == 7
-    assert answers[4]["value"] == "70"
-    for answer, code in [
+    assert results[2]["value"] == 7
+    assert results[4]["value"] == "70"
+    for result, code in [
         (5, "precondition_failed"),
         (6, "bad_request"),
         (8, "key_not_found"),
         (11, "not_a_number"),
     ]:
-        assert answers[answer]["code"] == code
-        assert answers[answer]["outcome"] == "not_applied"
-        assert answers[answer]["detail"]
+        assert results[result]["code"] == code
+        assert results[result]["outcome"] == "not_applied"
+        assert results[result]["detail"]
 
 
 async def test_a_batch_returns_a_result_before_the_next_line_is_sent(http: Http, name: str) -> None:
@@ -520,17 +520,17 @@ async def test_a_batch_returns_a_result_before_the_next_line_is_sent(http: Http,
                 status, answer_headers = await asyncio.wait_for(connection._head(), 20)
                 assert (status, answer_headers["transfer-encoding"]) == (200, "chunked")
             size = int(await asyncio.wait_for(connection.reader.readuntil(b"\r\n"), 20), 16)
-            answer = json.loads(await connection.reader.readexactly(size))
+            response = json.loads(await connection.reader.readexactly(size))
             await connection.reader.readexactly(2)
-            assert answer["value"] == number + 1
+            assert response["value"] == number + 1
         connection.send(b"0\r\n\r\n")
         assert await asyncio.wait_for(connection.reader.readuntil(b"\r\n"), 20) == b"0\r\n"
 
 
 async def test_a_large_batch_keeps_its_order(http: Http, name: str) -> None:
     lines = [{"op": "append", "key": name, "value": f"{number},"} for number in range(1500)]
-    answers = await batch(http, *lines)
-    assert {answer["status"] for answer in answers} == {200}
+    results = await batch(http, *lines)
+    assert {result["status"] for result in results} == {200}
     assert (await http("GET", path(name))).body == b"".join(b"%d," % number for number in range(1500))
 
 
@@ -546,8 +546,8 @@ async def test_a_batch_level_key_makes_the_batch_idempotent(http: Http, name: st
     lines = [{"op": "incr", "key": name}] * 5
     first = await batch(http, *lines, headers={"Idempotency-Key": name})
     again = await batch(http, *lines, headers={"Idempotency-Key": name})
-    assert [answer["value"] for answer in first] == [1, 2, 3, 4, 5]
-    assert again == [{**answer, "replayed": True} for answer in first]
+    assert [result["value"] for result in first] == [1, 2, 3, 4, 5]
+    assert again == [{**result, "replayed": True} for result in first]
 
 
 async def test_each_line_of_a_long_batch_has_a_key_of_its_own(http: Http, name: str) -> None:
@@ -555,19 +555,19 @@ async def test_each_line_of_a_long_batch_has_a_key_of_its_own(http: Http, name: 
     lines: list[object] = [{"op": "incr", "key": name}] * (2 * PART_LINES_MAX + 10)
     lines[PART_LINES_MAX - 5] = {"op": "get", "key": name}
     first = await batch(http, *lines, headers={"Idempotency-Key": name})
-    assert not any("replayed" in answer for answer in first)
+    assert not any("replayed" in result for result in first)
     assert first[-1]["value"] == len(lines) - 1
     again = await batch(http, *lines, headers={"Idempotency-Key": name})
-    assert [answer["value"] for answer in again[-20:]] == [answer["value"] for answer in first[-20:]]
+    assert [result["value"] for result in again[-20:]] == [result["value"] for result in first[-20:]]
 
 
 async def test_a_line_whose_key_is_in_flight_is_reported(http: Http, name: str) -> None:
     """Lines that cannot run concurrently are serialized and keep their order."""
     line = {"op": "incr", "key": name, "idempotency_key": name + "/1"}
     other = {"op": "incr", "key": name, "by": 2, "idempotency_key": name + "/1"}
-    answers = await batch(http, {"op": "incr", "key": name}, line, line, other, {"op": "incr", "key": name})
-    assert [answer.get("value") for answer in answers] == [1, 2, None, None, 3]
-    assert [(answer["status"], answer.get("code")) for answer in answers[2:4]] == [
+    results = await batch(http, {"op": "incr", "key": name}, line, line, other, {"op": "incr", "key": name})
+    assert [result.get("value") for result in results] == [1, 2, None, None, 3]
+    assert [(result["status"], result.get("code")) for result in results[2:4]] == [
         (409, "in_flight"),
         (422, "idempotency_mismatch"),
     ]
@@ -578,9 +578,9 @@ async def test_an_invalid_line_does_not_affect_others(http: Http, name: str) -> 
     lines[300] = {"op": "put", "key": name, "value": "x", "if_revision": 1}
     lines[301] = {"op": "put", "key": name}
     lines[600] = {"op": "get", "key": name}
-    answers = await batch(http, *lines)
-    assert [answer["status"] for answer in answers] == [201] + [200] * 299 + [412, 400] + [200] * 398
-    assert answers[600]["value"] == "599"
+    results = await batch(http, *lines)
+    assert [result["status"] for result in results] == [201] + [200] * 299 + [412, 400] + [200] * 398
+    assert results[600]["value"] == "599"
     assert (await http("GET", path(name))).body == b"699"
 
 
@@ -590,7 +590,7 @@ async def test_a_truncated_batch_applies_the_lines_received(node: Node, name: st
     raw = request("POST", "/v1/batch", [*http.headers, ("Content-Length", "1000")], None) + line
     reply = await http.raw(raw, half_close=True)
     assert not reply.ended
-    assert [answer["status"] for answer in reply.lines] == [200, 400]
+    assert [result["status"] for result in reply.lines] == [200, 400]
     assert (await http("GET", path(name))).body == b"1"
 
 

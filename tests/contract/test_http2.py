@@ -34,10 +34,10 @@ __all__ = ["both"]
 
 @pytest.fixture
 async def node(limits: Limits) -> AsyncIterator[Node]:
-    made = await start_node(limits)
-    made.consensus.keep_history()
-    yield made
-    await made.api.close()
+    node = await start_node(limits)
+    node.consensus.keep_history()
+    yield node
+    await node.api.close()
 
 
 @pytest.fixture
@@ -76,15 +76,15 @@ async def test_both_versions_return_the_same_response(both: tuple[Node, Node]) -
         expected = await one.http.raw(case.data, method=case.method)
         async with Client("127.0.0.1", other.api.port) as client:
             try:
-                answer = await client.ask(*request)
+                response = await client.ask(*request)
             except ConnectionResetError:  # HTTP/2 protocol errors get no response
                 if expected.status not in (400, 413):
                     different[case.what] = expected, None
                 continue
         compared += 1
         same = comparable(expected.status, expected.headers, expected.body)
-        if comparable(answer.status, answer.headers, answer.body) != same:
-            different[case.what] = expected, answer
+        if comparable(response.status, response.headers, response.body) != same:
+            different[case.what] = expected, response
     assert different == {}
     assert compared > 200
     assert one.service.machine.state_hash == other.service.machine.state_hash
@@ -100,8 +100,8 @@ async def test_a_watch_delivers_changes_alongside_other_streams(node: Node, clie
     assert len(node.api.followers) == 1
     for value in (b"1", b"2"):
         assert (await client.ask(request_headers("PUT", "/v1/kv/a"), value)).status in (200, 201)
-        told = json.loads((await client.event(DataReceived, watch)).data)
-        assert told["changes"][0]["value"] == value.decode()
+        message = json.loads((await client.event(DataReceived, watch)).data)
+        assert message["changes"][0]["value"] == value.decode()
     client.h2.reset_stream(watch)
     client.flush()
     await until(lambda: not node.api.followers)
@@ -387,8 +387,8 @@ async def test_requests_buffered_during_a_pause_are_dropped(node: Node, client: 
 
 
 async def test_an_unknown_grpc_method_is_unimplemented(client: Client) -> None:
-    answer = await client.grpc("/nobody/Asks", b"\0\0\0\0\0")
-    assert (answer.status, answer.trailers) == (200, {"grpc-status": "12"})
+    response = await client.grpc("/nobody/Asks", b"\0\0\0\0\0")
+    assert (response.status, response.trailers) == (200, {"grpc-status": "12"})
 
 
 async def test_a_unary_call_responds_immediately_or_later(node: Node, client: Client) -> None:
@@ -403,13 +403,13 @@ async def test_a_unary_call_responds_immediately_or_later(node: Node, client: Cl
     later = client.open(grpc_headers("/t/Later"), ends=True)
     large = b"ab" * 300_000  # more than the windows and a frame
     for body in (b"", b"abc", large):
-        answer = await client.grpc("/t/Now", body)
-        assert answer.body == body[::-1]
-        assert answer.headers == {":status": "200", "content-type": "application/grpc"}
-        assert answer.trailers == {"grpc-status": "0"}
+        response = await client.grpc("/t/Now", body)
+        assert response.body == body[::-1]
+        assert response.headers == {":status": "200", "content-type": "application/grpc"}
+        assert response.trailers == {"grpc-status": "0"}
     waiting[0].respond(b"x", (("grpc-status", "5"), ("grpc-message", "m" * 300)))
-    answer = await client.answer(later)
-    assert (answer.body, answer.trailers) == (b"x", {"grpc-status": "5", "grpc-message": "m" * 300})
+    response = await client.answer(later)
+    assert (response.body, response.trailers) == (b"x", {"grpc-status": "5", "grpc-message": "m" * 300})
     assert (await client.grpc("/t/Never", b"")).trailers["grpc-status"] == "13"
     assert node.api.requests_in_flight == 0
 
@@ -426,8 +426,8 @@ async def test_a_stream_is_full_duplex(node: Node, client: Client) -> None:
     stream = client.open(grpc_headers("/t/Echo"))
     large = b"xyz" * 200_000
     await client.send(stream, large, ends=True)
-    answer = await client.answer(stream)
-    assert (answer.headers["x"], answer.body, answer.trailers) == ("y", large, {"grpc-status": "0"})
+    response = await client.answer(stream)
+    assert (response.headers["x"], response.body, response.trailers) == ("y", large, {"grpc-status": "0"})
 
 
 async def test_a_handler_ends_when_its_client_resets_the_stream(node: Node, client: Client) -> None:

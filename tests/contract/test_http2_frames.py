@@ -84,9 +84,9 @@ def split(data: bytes) -> Iterator[tuple[int, int, int, bytes]]:
 
 @pytest.fixture(scope="module")
 def world() -> Iterator[World]:
-    made = World()
-    yield made
-    made.loop.close()
+    world = World()
+    yield world
+    world.loop.close()
 
 
 numbers = st.sampled_from([0, 1, 1, 1, 3, 3, 5, 7, 2, 99])

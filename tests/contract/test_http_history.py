@@ -55,22 +55,22 @@ async def test_a_range_reads_as_it_was_at_a_revision_by_pages(http: Http, name: 
 
 async def test_history_is_listed_newest_first(http: Http, name: str) -> None:
     first, second, third, gone, last = await write_some(http, name)
-    told = (await http("GET", f"/v1/history?prefix={name}/&previous=true&limit=4")).json
-    assert told["revision"] >= last
-    assert told["oldest_revision"] <= first
+    body = (await http("GET", f"/v1/history?prefix={name}/&previous=true&limit=4")).json
+    assert body["revision"] >= last
+    assert body["oldest_revision"] <= first
     assert [
         (each["revision"], each["type"], each["key"].removeprefix(name + "/"), each["previous"] is None)
-        for each in told["changes"]
+        for each in body["changes"]
     ] == [
         (last, "put", "c", True),
         (gone, "delete", "b", False),
         (third, "put", "a", False),
         (second, "put", "b", True),
     ]
-    assert told["changes"][1]["cause"] == "deleted"
-    assert told["changes"][1]["previous"]["value"] == "1"
-    of_one = (await http("GET", f"/v1/history?key={name}/a")).json["changes"]
-    assert [(each["revision"], each["value"]) for each in of_one] == [(third, "2"), (first, "1")]
+    assert body["changes"][1]["cause"] == "deleted"
+    assert body["changes"][1]["previous"]["value"] == "1"
+    key_history = (await http("GET", f"/v1/history?key={name}/a")).json["changes"]
+    assert [(each["revision"], each["value"]) for each in key_history] == [(third, "2"), (first, "1")]
 
 
 async def test_a_compacted_revision_returns_410_with_the_oldest_revision(http: Http, name: str) -> None:

@@ -52,9 +52,9 @@ async def test_a_key_expires_unless_it_is_rewritten(node: Node) -> None:
     http = node.http
     for key in ("a", "b"):
         assert (await http("PUT", f"/v1/kv/{key}?ttl=60s", b"1")).status == 201
-    shown = (await http("GET", "/v1/kv/a?format=json")).json
-    assert 0 < shown["expires_in_ms"] <= 60_000
-    assert int(shown["lease"], 16) > 0
+    item = (await http("GET", "/v1/kv/a?format=json")).json
+    assert 0 < item["expires_in_ms"] <= 60_000
+    assert int(item["lease"], 16) > 0
     await http("PUT", "/v1/kv/b", b"stays")
     node.consensus.pass_time(60.1)
     await gone(http, "a")
@@ -138,9 +138,9 @@ async def test_a_lock_is_granted_in_request_order(node: Node) -> None:
         async with asyncio.timeout(DEADLINE_S):
             while len((await http("GET", "/v1/locks/jobs")).json["waiting"]) < n:
                 pass
-    told = (await http("GET", "/v1/locks/jobs")).json
-    assert (told["token"], told["value"]) == (first.json["token"], "n0")
-    assert [each["value"] for each in told["waiting"]] == ["n1", "n2", "n3"]
+    body = (await http("GET", "/v1/locks/jobs")).json
+    assert (body["token"], body["value"]) == (first.json["token"], "n0")
+    assert [each["value"] for each in body["waiting"]] == ["n1", "n2", "n3"]
     refused = await post(http, "/v1/locks/jobs", {"value": "impatient"})
     assert (refused.status, refused.json["code"], refused.json["holder"]) == (409, "lock_held", "n0")
     assert refused.json["token"] == first.json["token"]
@@ -194,8 +194,8 @@ async def test_a_batch_can_require_holding_a_lock(node: Node) -> None:
     lines = b"".join(json.dumps(each).encode() + b"\n" for each in ({"key": "a", "value": "1"}, own))
     headers = {"Content-Type": "application/x-ndjson"}
     for asked, statuses in ((token, [201, 201]), (token + 1, [412, 200])):
-        answer = await node.http("POST", f"/v1/batch?lock=jobs&token={asked}", lines, headers)
-        assert [json.loads(line)["status"] for line in answer.body.splitlines()] == statuses
+        response = await node.http("POST", f"/v1/batch?lock=jobs&token={asked}", lines, headers)
+        assert [json.loads(line)["status"] for line in response.body.splitlines()] == statuses
     assert (await node.http("POST", "/v1/batch?lock=jobs", lines, headers)).status == 400
 
 
@@ -213,8 +213,8 @@ async def test_a_lock_on_an_existing_lease_lasts_as_long_as_the_lease(node: Node
     http = node.http
     lease = (await post(http, "/v1/leases", {"ttl": "2s"})).json["id"]
     held = (await post(http, "/v1/locks/jobs", {"ttl": "60s"})).json["token"]
-    asked = {"lease": lease, "ttl": "60s", "wait": "50s"}
-    waiting = asyncio.create_task(post(http, "/v1/locks/jobs", asked))
+    body = {"lease": lease, "ttl": "60s", "wait": "50s"}
+    waiting = asyncio.create_task(post(http, "/v1/locks/jobs", body))
     async with asyncio.timeout(DEADLINE_S):
         for _ in range(3):
             left_ms = 0
@@ -503,8 +503,8 @@ async def test_a_key_is_touched_in_each_way_that_it_is_written(node: Node) -> No
     assert (await node.http("POST", "/v1/kv/session?op=touch&ttl=60s")).json == {"revision": 3}
     assert (await node.http("POST", "/v1/batch", line)).lines == [{"status": 200, "revision": 4}]
     assert (await node.http("POST", "/v1/txn", body)).json["responses"] == [{"revision": 5}]
-    found = await node.http("GET", "/v1/kv/session?format=json")
-    assert (found.json["value"], "lease" in found.json) == ("alice", False)
+    response = await node.http("GET", "/v1/kv/session?format=json")
+    assert (response.json["value"], "lease" in response.json) == ("alice", False)
     assert (await node.http("POST", "/v1/kv/none?op=touch&ttl=60s")).status == 412
 
 

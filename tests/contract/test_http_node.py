@@ -189,20 +189,20 @@ async def test_a_forward_does_not_wait_for_dns_of_a_former_leader(
 ) -> None:
     follower, leader = pair
     there = threading.Event()
-    asked: list[str] = []
+    requests: list[str] = []
     known = socket.getaddrinfo
 
     def lookup(host: str, *rest: Any, **more: Any) -> Any:
         if host == "127.0.0.1":
             return known(host, *rest, **more)
-        asked.append(host)
+        requests.append(host)
         there.wait(60)
         raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
 
     monkeypatch.setattr(socket, "getaddrinfo", lookup)
     follower.consensus.follow("n3", "http://gone.test:1")
     waiting = asyncio.create_task(follower.http("PUT", "/v1/kv/a?timeout=30s", b"v"))
-    await until(lambda: asked == ["gone.test"])
+    await until(lambda: requests == ["gone.test"])
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     try:
         assert (await waiting).status == 201
@@ -670,9 +670,9 @@ async def test_probes_report_why_they_fail(node: Node) -> None:
 
 
 async def test_the_ops_listener_has_probes_and_metrics_only() -> None:
-    made = await start_node(DEFAULT, ops=("127.0.0.1", 0))
-    assert made.api.ops_port is not None
-    ops = replace(made.http, port=made.api.ops_port)
+    node = await start_node(DEFAULT, ops=("127.0.0.1", 0))
+    assert node.api.ops_port is not None
+    ops = replace(node.http, port=node.api.ops_port)
     statuses = {
         target: (await ops("GET", target)).status for target in ("/livez", "/readyz", "/startupz", "/metrics")
     }
@@ -681,8 +681,8 @@ async def test_the_ops_listener_has_probes_and_metrics_only() -> None:
         await ops("GET", target) for target in ("/v1/status", "/v1/kv/a", "/v1/kv", "/docs")
     ]
     assert {(reply.status, reply.json["code"]) for reply in refused} == {(404, "no_such_route")}
-    assert (await made.http("GET", "/livez")).status == 200
-    await made.api.close()
+    assert (await node.http("GET", "/livez")).status == 200
+    await node.api.close()
 
 
 async def test_a_failed_stream_is_aborted_without_a_terminator(
@@ -772,7 +772,7 @@ async def test_a_batch_closed_between_results_ends_silently(node: Node) -> None:
         may_forward=False,
         body=SimpleNamespace(pieces=one_line_and_no_end, keep=lambda size: None),
     )
-    answers = cast(AsyncGenerator[bytes, None], Batch(cast(Any, call)).responses())
-    assert b'"status":201' in await anext(answers)
-    await answers.aclose()
+    results = cast(AsyncGenerator[bytes, None], Batch(cast(Any, call)).responses())
+    assert b'"status":201' in await anext(results)
+    await results.aclose()
     assert len(node.consensus.proposed) == 1

@@ -46,10 +46,10 @@ async def node(
     limits: Limits, tasks_only: bool, credentials: tuple[Credentials, ssl.SSLContext]
 ) -> AsyncIterator[Node]:
     api, tls = credentials
-    made = await start_node(limits, tls=tls, security=Security(api), tasks_only=tasks_only)
-    made.consensus.keep_history()
-    yield made
-    await made.api.close()
+    node = await start_node(limits, tls=tls, security=Security(api), tasks_only=tasks_only)
+    node.consensus.keep_history()
+    yield node
+    await node.api.close()
 
 
 @pytest.fixture
@@ -167,9 +167,9 @@ async def test_status_and_metrics_report_certificates(node: Node) -> None:
 
 
 async def test_status_reports_that_tls_is_off() -> None:
-    made = await start_node(Limits())
+    node = await start_node(Limits())
     try:
-        security = (await made.http("GET", "/v1/status")).json["security"]
+        security = (await node.http("GET", "/v1/status")).json["security"]
         assert security == {
             "tls": False,
             "peer_tls": False,
@@ -178,7 +178,7 @@ async def test_status_reports_that_tls_is_off() -> None:
             "reload_problems": [],
         }
     finally:
-        await made.api.close()
+        await node.api.close()
 
 
 async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_path: Path) -> None:
@@ -186,7 +186,7 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
     certificates = Certificates(tmp_path)
     api = certificates.api()
     cert, key = api.files.cert, api.files.key
-    made = await start_node(Limits(), security=Security(api), tls=client_context(certificates.ca))
+    node = await start_node(Limits(), security=Security(api), tls=client_context(certificates.ca))
     watcher = Watcher([api], look_seconds=0.01)
     watcher.start()
     statuses: list[int] = []
@@ -195,7 +195,7 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
 
     async def load(worker: int) -> None:
         while not ended:
-            async with made.http.connect() as connection:
+            async with node.http.connect() as connection:
                 tls = connection.writer.get_extra_info("ssl_object")
                 seen.add(tls.getpeercert(binary_form=True))
                 connection.send(request("PUT", f"/v1/kv/{worker}", [], b"v"))
@@ -203,7 +203,7 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
 
     async def kept() -> None:
         """Uses one connection throughout, which no renewal may close."""
-        async with made.http.connect() as connection:
+        async with node.http.connect() as connection:
             while not ended:
                 connection.send(request("GET", "/v1/kv/0?consistency=stale"))
                 assert (await connection.reply()).status in (200, 404)
@@ -221,7 +221,7 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
             await until(lambda before=before: len(statuses) > before + 8)  # type: ignore[misc]
         ended = True
     watcher.stop()
-    await made.api.close()
+    await node.api.close()
     assert set(statuses) <= {200, 201}
     assert len(seen) >= 10
 
@@ -263,18 +263,18 @@ async def test_probes_have_a_plain_http_port_and_can_check_the_api(
     credentials: tuple[Credentials, ssl.SSLContext], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     api, tls = credentials
-    made = await start_node(Limits(), tls=tls, security=Security(api), ops=("127.0.0.1", 0))
+    node = await start_node(Limits(), tls=tls, security=Security(api), ops=("127.0.0.1", 0))
     try:
-        assert made.api.ops_port is not None
-        plain = Http("127.0.0.1", made.api.ops_port)
+        assert node.api.ops_port is not None
+        plain = Http("127.0.0.1", node.api.ops_port)
         assert (await plain("GET", "/readyz")).status == 200
         assert b"raftkv_tls_certificate_expiry_seconds" in (await plain("GET", "/metrics")).body
         assert (await plain("GET", "/v1/kv/a")).status == 404  # and for nothing else
         assert isinstance(api.files, ApiFiles)
-        monkeypatch.setenv("RAFTKV_API", f"127.0.0.1:{made.api.port}")
+        monkeypatch.setenv("RAFTKV_API", f"127.0.0.1:{node.api.port}")
         monkeypatch.setenv("RAFTKV_TLS_CERT", str(api.files.cert))
         monkeypatch.setenv("RAFTKV_TLS_KEY", str(api.files.key))
-        asked = await asyncio.to_thread(CliRunner().invoke, cli, ["probe", "livez"])
-        assert asked.exit_code == 0, asked.output
+        result = await asyncio.to_thread(CliRunner().invoke, cli, ["probe", "livez"])
+        assert result.exit_code == 0, result.output
     finally:
-        await made.api.close()
+        await node.api.close()

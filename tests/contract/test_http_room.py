@@ -90,9 +90,9 @@ async def test_each_batch_line_is_checked_separately(full: Node) -> None:
     body = "\n".join(map(json.dumps, lines)).encode()
     first = (await full.http("POST", "/v1/batch", body)).lines
     # In-flight writes count, but the space that they will free does not yet.
-    assert [answer["status"] for answer in first] == [507, 200, 507, 507, 507]
+    assert [result["status"] for result in first] == [507, 200, 507, 507, 507]
     again = (await full.http("POST", "/v1/batch", body)).lines
-    assert [answer["status"] for answer in again] == [201, 200, 201, 507, 201]
+    assert [result["status"] for result in again] == [201, 200, 201, 507, 201]
 
 
 async def test_the_error_names_the_floor_that_was_reached(full: Node) -> None:

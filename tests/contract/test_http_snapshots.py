@@ -42,8 +42,8 @@ async def test_getting_a_snapshot_returns_its_manifest(node: Node) -> None:
 
 async def test_a_missing_snapshot_returns_404_immediately(node: Node) -> None:
     for method, path in (("GET", "s9"), ("DELETE", "s9"), ("POST", "s9/verify"), ("GET", "%2e%2e")):
-        answer = await node.http(method, f"/v1/snapshots/{path}")
-        assert (answer.status, answer.json["code"]) == (404, "snapshot_missing")
+        response = await node.http(method, f"/v1/snapshots/{path}")
+        assert (response.status, response.json["code"]) == (404, "snapshot_missing")
 
 
 async def test_a_deleted_snapshot_is_gone(node: Node) -> None:
@@ -72,8 +72,8 @@ async def test_verification_is_an_operation(node: Node) -> None:
 async def test_with_a_shared_store_a_follower_forwards_snapshot_requests(node: Node) -> None:
     node.consensus.snapshots.publishes = True
     node.consensus.follow("n2", "http://127.0.0.1:8410")
-    answer = await node.http("POST", "/v1/snapshots", None, {"Raftkv-Route": "redirect"})
-    assert (answer.status, answer.headers["location"]) == (307, "http://127.0.0.1:8410/v1/snapshots")
+    response = await node.http("POST", "/v1/snapshots", None, {"Raftkv-Route": "redirect"})
+    assert (response.status, response.headers["location"]) == (307, "http://127.0.0.1:8410/v1/snapshots")
     node.consensus.follow(None, None)
     assert (await node.http("POST", "/v1/snapshots")).json["code"] == "no_leader"
 
@@ -89,10 +89,10 @@ async def test_an_unavailable_store_returns_503_with_the_cause(node: Node) -> No
         raise StoreUnavailable("pool raftkv is full: make room", reason="full")
 
     node.consensus.snapshots.listed = away  # type: ignore[method-assign, assignment]
-    answer = await node.http("GET", "/v1/snapshots")
-    assert (answer.status, answer.json["code"]) == (503, "store_unavailable")
-    assert answer.json["detail"] == "pool raftkv is full: make room"
-    assert answer.json["retryable"]
+    response = await node.http("GET", "/v1/snapshots")
+    assert (response.status, response.json["code"]) == (503, "store_unavailable")
+    assert response.json["detail"] == "pool raftkv is full: make room"
+    assert response.json["retryable"]
 
 
 # --- its bytes -------------------------------------------------------------------------------------------
@@ -108,16 +108,16 @@ def stored(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Manif
 
 
 async def test_a_download_matches_the_stored_snapshot(node: Node, stored: Manifest, tmp_path: Path) -> None:
-    answer = await node.http("GET", f"/v1/snapshots/{stored.id}/manifest")
-    assert answer.body == (tmp_path / f"{stored.id}.manifest").read_bytes()
-    assert answer.headers["etag"] == f'"{hashlib.sha256(answer.body).hexdigest()}"'
-    assert decode_manifest(answer.body) == stored
+    response = await node.http("GET", f"/v1/snapshots/{stored.id}/manifest")
+    assert response.body == (tmp_path / f"{stored.id}.manifest").read_bytes()
+    assert response.headers["etag"] == f'"{hashlib.sha256(response.body).hexdigest()}"'
+    assert decode_manifest(response.body) == stored
     assert len(stored.chunks) > 2
     for number, chunk in enumerate(stored.chunks):
-        answer = await node.http("GET", f"/v1/snapshots/{stored.id}/chunks/{number}")
-        assert (answer.status, answer.headers["content-type"]) == (200, "application/octet-stream")
-        assert answer.body == (tmp_path / chunk.name).read_bytes()
-        assert answer.headers["etag"] == f'"{chunk.sha256}"'
+        response = await node.http("GET", f"/v1/snapshots/{stored.id}/chunks/{number}")
+        assert (response.status, response.headers["content-type"]) == (200, "application/octet-stream")
+        assert response.body == (tmp_path / chunk.name).read_bytes()
+        assert response.headers["etag"] == f'"{chunk.sha256}"'
 
 
 @pytest.mark.parametrize("part", ["manifest", "chunks/0"])
@@ -131,29 +131,29 @@ async def test_head_on_a_download_returns_its_etag(node: Node, stored: Manifest,
 async def test_a_missing_download_returns_404(node: Node, stored: Manifest) -> None:
     other = stored.id.replace("r41", "r42")
     for path in (f"{other}/manifest", f"{other}/chunks/0", f"{stored.id}/chunks/{len(stored.chunks)}"):
-        answer = await node.http("GET", f"/v1/snapshots/{path}")
-        assert (answer.status, answer.json["code"]) == (404, "snapshot_missing"), path
+        response = await node.http("GET", f"/v1/snapshots/{path}")
+        assert (response.status, response.json["code"]) == (404, "snapshot_missing"), path
     for path in (f"{stored.id}/chunks", f"{stored.id}/chunks/", f"{stored.id}/chunks/0/1", "/chunks/0"):
-        answer = await node.http("GET", f"/v1/snapshots/{path}")
-        assert (answer.status, answer.json["code"]) == (404, "no_such_route"), path
+        response = await node.http("GET", f"/v1/snapshots/{path}")
+        assert (response.status, response.json["code"]) == (404, "no_such_route"), path
 
 
 async def test_downloads_are_read_only(node: Node, stored: Manifest) -> None:
     for path in ("manifest", "chunks/0"):
-        answer = await node.http("DELETE", f"/v1/snapshots/{stored.id}/{path}")
-        assert (answer.status, answer.headers["allow"]) == (405, "GET, HEAD")
+        response = await node.http("DELETE", f"/v1/snapshots/{stored.id}/{path}")
+        assert (response.status, response.headers["allow"]) == (405, "GET, HEAD")
 
 
 async def test_a_corrupt_chunk_is_not_served(node: Node, stored: Manifest, tmp_path: Path) -> None:
     rotten = tmp_path / stored.chunks[1].name
     rotten.write_bytes(rotten.read_bytes()[:-1] + b"?")
-    answer = await node.http("GET", f"/v1/snapshots/{stored.id}/chunks/1")
-    assert (answer.status, answer.json["code"]) == (500, "snapshot_damaged")
-    assert rotten.name in answer.json["detail"]
+    response = await node.http("GET", f"/v1/snapshots/{stored.id}/chunks/1")
+    assert (response.status, response.json["code"]) == (500, "snapshot_damaged")
+    assert rotten.name in response.json["detail"]
     rotten.unlink()
-    answer = await node.http("GET", f"/v1/snapshots/{stored.id}/chunks/1")
-    assert (answer.status, answer.json["code"]) == (500, "snapshot_damaged")
-    assert "chunk 1 is gone" in answer.json["detail"]
+    response = await node.http("GET", f"/v1/snapshots/{stored.id}/chunks/1")
+    assert (response.status, response.json["code"]) == (500, "snapshot_damaged")
+    assert "chunk 1 is gone" in response.json["detail"]
 
 
 async def test_unread_chunks_are_bounded_and_freed_on_disconnect(node: Node) -> None:

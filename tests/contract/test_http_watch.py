@@ -71,12 +71,12 @@ def followers(node: Node) -> list[watch.WatchStream]:
 
 async def progress(node: Node, stream: Stream) -> Any:
     """Returns the progress that an idle client gets within `PROGRESS_S`."""
-    told = asyncio.create_task(stream.lines(1))
+    watch_task = asyncio.create_task(stream.lines(1))
     async with asyncio.timeout(20):
-        while not told.done():
+        while not watch_task.done():
             node.service.watches.check_freshness()
             await asyncio.sleep(0)
-    return told.result()[0]
+    return watch_task.result()[0]
 
 
 async def put(http: Http, key: str, value: str) -> int:
@@ -206,8 +206,8 @@ async def test_a_slow_reader_blocks_nobody_and_misses_nothing(node: Node) -> Non
 
 async def test_stalled_readers_share_the_response_memory_limit() -> None:
     """Each has a range of its own, and so messages of its own."""
-    most = 16 << 20
-    limits = Limits(value_bytes_max=4 << 20, buffered_body_bytes_max=most)
+    limit = 16 << 20
+    limits = Limits(value_bytes_max=4 << 20, buffered_body_bytes_max=limit)
     node = await start_node(limits, away_s=math.inf)
     node.consensus.keep_history(1 << 30)
     followers, memory = node.api.followers, node.api.memory
@@ -219,8 +219,8 @@ async def test_stalled_readers_share_the_response_memory_limit() -> None:
             deaf.sendall(request("GET", f"/v1/watch?start=a&end=b{number}"))
         await until(lambda: len(followers) == 8)
         await node.http("PUT", "/v1/kv/a", b"x" * (4 << 20))
-        await until(lambda: len(followers) <= most // (4 << 20))
-        assert 0 < memory.taken <= most
+        await until(lambda: len(followers) <= limit // (4 << 20))
+        assert 0 < memory.taken <= limit
     await until(lambda: not memory.taken)
     await node.api.close()
 
@@ -325,9 +325,9 @@ async def test_a_long_poll_returns_on_the_first_change(http: Http, name: str, ta
     waiting = asyncio.create_task(http("GET", f"{at}after={revision}&timeout=20s"))
     await put(http, name + "0" if "prefix" in target else "other" + name, "1")
     await put(http, name, "2")
-    answer = await waiting
-    assert answer.status == 200
-    assert b"2" in answer.body or b'"1"' in answer.body
+    response = await waiting
+    assert response.status == 200
+    assert b"2" in response.body or b'"1"' in response.body
 
 
 async def test_a_long_poll_without_a_change_is_304_and_of_a_deleted_key_404(http: Http, name: str) -> None:

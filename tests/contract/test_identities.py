@@ -70,12 +70,12 @@ class World:
 
 @pytest.fixture
 async def world(issuer: Issuer) -> AsyncIterator[World]:
-    issuers = Issuers({issuer.url: ""}, audience=AUDIENCE, ca_file=issuer.ca, monotonic=lambda: made.now)
+    issuers = Issuers({issuer.url: ""}, audience=AUDIENCE, ca_file=issuer.ca, monotonic=lambda: world.now)
     node = await start_node(Limits(), security=TOKENS_ON, issuers=issuers)
     node.consensus.keep_history()
     node.consensus.leadership = replace(node.consensus.leadership, level=PROTOCOL)
-    made = World(node, issuer, admit(make(("admin", b"")), node))
-    yield made
+    world = World(node, issuer, admit(make(("admin", b"")), node))
+    yield world
     await node.api.close()
 
 
@@ -95,23 +95,23 @@ async def test_a_worker_resolves_an_identity_to_its_token(issuer: Issuer) -> Non
 
 
 async def test_an_identity_has_what_its_token_permits_until_that_is_revoked(world: World) -> None:
-    shown = world.issuer.sign()
-    refused = await world.ask(shown)
+    signed = world.issuer.sign()
+    refused = await world.ask(signed)
     assert (refused.status, SUBJECT in refused.json["detail"]) == (401, True)  # it is bound to no token
-    made = await world.create()
-    assert (made.status, "token" in made.json) == (201, False)
-    assert made.json["identity"] == {"issuer": world.issuer.url, "subject": SUBJECT}
-    for each in (shown, world.issuer.sign("curve", "ES256"), world.issuer.sign(aud=AUDIENCE)):
+    created = await world.create()
+    assert (created.status, "token" in created.json) == (201, False)
+    assert created.json["identity"] == {"issuer": world.issuer.url, "subject": SUBJECT}
+    for each in (signed, world.issuer.sign("curve", "ES256"), world.issuer.sign(aud=AUDIENCE)):
         assert (await world.ask(each)).status == 200
         assert (await world.ask(each, "/v1/kv?prefix=other/")).status == 403
     assert (await world.ask(world.issuer.sign(sub="system:serviceaccount:shop:other"))).status == 401
-    own = (await world.ask(shown, "/v1/tokens/self")).json
-    assert own["id"] == made.json["id"]
-    assert (await world.ask(f"rkv_{made.json['id']}_{'x' * 64}")).status == 401  # it has no secret
+    own = (await world.ask(signed, "/v1/tokens/self")).json
+    assert own["id"] == created.json["id"]
+    assert (await world.ask(f"rkv_{created.json['id']}_{'x' * 64}")).status == 401  # it has no secret
     assert (await world.create()).json["code"] == "token_exists"
-    gone = await world.node.http("DELETE", f"/v1/tokens/{made.json['id']}", headers=world.admin.headers)
+    gone = await world.node.http("DELETE", f"/v1/tokens/{created.json['id']}", headers=world.admin.headers)
     assert gone.status == 200
-    assert (await world.ask(shown)).status == 401
+    assert (await world.ask(signed)).status == 401
 
 
 def forged(issuer: Issuer) -> dict[str, str]:
@@ -221,27 +221,27 @@ async def test_a_key_set_decides_which_signatures_count(
 
 async def test_a_cached_token_expires_on_time(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     await world.create()
-    shown = world.issuer.sign()
-    assert (await world.ask(shown)).status == 200
+    signed = world.issuer.sign()
+    assert (await world.ask(signed)).status == 200
     guard = world.node.api.admission.guard
     assert guard is not None
     for after_s, status in ((600 + LEEWAY_S - 5, 200), (600 + LEEWAY_S + 1, 401)):
         monkeypatch.setattr(guard, "_clock", lambda after_s=after_s: time.time() + after_s)
-        assert (await world.ask(shown)).status == status
+        assert (await world.ask(signed)).status == status
 
 
 async def test_new_keys_are_fetched_and_unknown_key_ids_do_not_flood_the_issuer(world: World) -> None:
     await world.create()
     issuer = world.issuer
     assert (await world.ask(issuer.sign())).status == 200
-    asked = len(issuer.asked)
+    requests_before = len(issuer.asked)
     for number in range(20):
         assert (await world.ask(issuer.sign(header={"kid": f"made-up-{number}"}))).status == 401
-    assert len(issuer.asked) == asked
+    assert len(issuer.asked) == requests_before
     issuer.add("second", rsa.generate_private_key(public_exponent=65537, key_size=2048))
     world.now += PAUSE_S + 1
     assert (await world.ask(issuer.sign("second"))).status == 200
-    assert len(issuer.asked) == asked + 2
+    assert len(issuer.asked) == requests_before + 2
 
 
 async def test_an_unavailable_issuer_blocks_no_request(
@@ -290,8 +290,8 @@ async def test_an_issuer_cannot_point_to_local_files(issuer: Issuer, tmp_path: P
     file.write_text(json.dumps(issuer.document("/keys")))
 
     def read(place: str) -> Any:
-        says = {"issuer": issuer.url, "jwks_uri": str(file)}
-        return says if place.startswith("https://") else json.loads(Path(place).read_text())
+        discovery = {"issuer": issuer.url, "jwks_uri": str(file)}
+        return discovery if place.startswith("https://") else json.loads(Path(place).read_text())
 
     keys = Keys(issuer.url, "", read, lambda: 1000.0)
     with pytest.raises(NotReady):

@@ -86,13 +86,13 @@ async def test_a_large_value_round_trips(bucket, tmp_path, protocol, fronted):
 
 
 async def test_only_a_value_above_the_limit_goes_to_the_store(http, bucket):
-    most = Limits().value_bytes_max
-    assert (await http("PUT", "/v1/kv/a", LARGE[:most])).json == {"revision": 2}
-    assert (await http.raw(chunked_put("/v1/kv/a", LARGE[:most]))).json == {"revision": 3}
+    limit = Limits().value_bytes_max
+    assert (await http("PUT", "/v1/kv/a", LARGE[:limit])).json == {"revision": 2}
+    assert (await http.raw(chunked_put("/v1/kv/a", LARGE[:limit]))).json == {"revision": 3}
     assert not bucket.parts()
-    assert (await http.raw(chunked_put("/v1/kv/a", LARGE[: most + 1]))).json["size"] == most + 1
-    assert (await http("GET", "/v1/kv?key=a")).body == LARGE[: most + 1]
-    assert (await http("GET", "/v1/kv/a?revision=3")).body == LARGE[:most]
+    assert (await http.raw(chunked_put("/v1/kv/a", LARGE[: limit + 1]))).json["size"] == limit + 1
+    assert (await http("GET", "/v1/kv?key=a")).body == LARGE[: limit + 1]
+    assert (await http("GET", "/v1/kv/a?revision=3")).body == LARGE[:limit]
 
 
 async def test_ranges_cross_blocks_and_parts(http):

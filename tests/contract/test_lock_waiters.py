@@ -34,10 +34,10 @@ from tests.waiting import until
 async def node(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Node]:
     monkeypatch.setattr(locks, "RECHECK_S", 0.01)
     monkeypatch.setattr(locks, "RETRY_S", 0.001)
-    made = await start_node(Limits(), other=etcd_api())
-    await write(made, BeginTerm(1_000, 1 << 20, 10**9, 0), *(GrantLease(60_000, n) for n in (1, 2, 3)))
-    yield made
-    await made.close()
+    node = await start_node(Limits(), other=etcd_api())
+    await write(node, BeginTerm(1_000, 1 << 20, 10**9, 0), *(GrantLease(60_000, n) for n in (1, 2, 3)))
+    yield node
+    await node.close()
 
 
 async def write(node: Node, *commands: Any) -> None:

@@ -89,14 +89,14 @@ async def node(monkeypatch):
     monkeypatch.setattr(mover, "REST_S_MIN", 0.002)
     monkeypatch.setattr(mover, "PACK_BYTES", 20_000)
     monkeypatch.setattr(cold_writes, "DELAY_S", 30)
-    made = Node()
+    node = Node()
     task = asyncio.create_task(
-        made.service.stored_values.run(
-            restorable=lambda: made.restorable, log_time_ms=lambda: made.consensus.log_time_ms
+        node.service.stored_values.run(
+            restorable=lambda: node.restorable, log_time_ms=lambda: node.consensus.log_time_ms
         )
     )
-    await until(lambda: made.machine.objects.mode == "on")
-    yield made
+    await until(lambda: node.machine.objects.mode == "on")
+    yield node
     task.cancel()
     await asyncio.gather(task, return_exceptions=True)
 

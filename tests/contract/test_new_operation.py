@@ -41,7 +41,7 @@ def add_multiply(package: Path) -> None:
 
 def test_a_new_operation_is_found_everywhere(tmp_path: Path) -> None:
     add_multiply(tmp_path / "raftkv")
-    told = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-m", "tests.contract.test_new_operation"],
         cwd=tmp_path,
         env=os.environ | {"PYTHONPATH": f"{tmp_path}:{ROOT}"},
@@ -49,8 +49,8 @@ def test_a_new_operation_is_found_everywhere(tmp_path: Path) -> None:
         text=True,
         timeout=120,
     )
-    assert told.returncode == 0, told.stderr
-    found = json.loads(told.stdout)
+    assert result.returncode == 0, result.stderr
+    found = json.loads(result.stdout)
     assert found["by itself"] == {"revision": 4, "product": 14}
     assert found["in a transaction"]["responses"] == [{"revision": 5, "product": 42}]
     assert found["in a batch"] == {"status": 200, "revision": 6, "product": 210}

@@ -72,8 +72,8 @@ def test_every_error_of_the_table_is_described_and_nothing_else() -> None:
     described = {
         code
         for _, _, operation in OPERATIONS
-        for answer in operation["responses"].values()
-        for code in answer.get("x-codes", ())
+        for response in operation["responses"].values()
+        for code in response.get("x-codes", ())
     }
     # Operations report this code in their result.
     beside = {"store_fenced"}

@@ -81,11 +81,11 @@ def test_every_example_of_a_problem_is_of_its_shape() -> None:
 
 
 def test_every_way_to_be_let_in_is_described() -> None:
-    asked = [*DOCUMENT["security"]]
+    schemes = [*DOCUMENT["security"]]
     for methods in DOCUMENT["paths"].values():
         for described in methods.values():
-            asked += described.get("security", [])
-    assert {name for each in asked for name in each} == DOCUMENT["components"]["securitySchemes"].keys()
+            schemes += described.get("security", [])
+    assert {name for each in schemes for name in each} == DOCUMENT["components"]["securitySchemes"].keys()
 
 
 def operations() -> Iterator[Any]:

@@ -115,9 +115,9 @@ def test_list_is_oldest_first_and_retain_keeps_the_newest(store: Store) -> None:
 def test_delete_removes_the_entire_snapshot(store: Store, tmp_path: Path) -> None:
     kept, gone = publish(store, a_machine(1, 5)), publish(store, a_machine(1, 9))
     store.delete(gone.id)
-    for ask in (store.manifest, store.delete, lambda name: store.read_chunk(name, 0)):
+    for method in (store.manifest, store.delete, lambda name: store.read_chunk(name, 0)):
         with pytest.raises(SnapshotMissing, match=gone.id):
-            ask(gone.id)
+            method(gone.id)
     assert store.list() == [kept]
     assert not [each for each in (tmp_path / "snapshots").iterdir() if each.name.startswith(gone.id)]
 
@@ -125,9 +125,9 @@ def test_delete_removes_the_entire_snapshot(store: Store, tmp_path: Path) -> Non
 @pytest.mark.parametrize("name", ["", "..", "../secret", "x", "0000000000000001-00000001-r1"])
 def test_an_untrusted_id_never_becomes_a_path(store: Store, tmp_path: Path, name: str) -> None:
     (tmp_path / "secret.manifest").write_bytes(b"mine")
-    for ask in (store.manifest, store.delete, lambda name: store.read_chunk(name, 0)):
+    for method in (store.manifest, store.delete, lambda name: store.read_chunk(name, 0)):
         with pytest.raises(SnapshotMissing):
-            ask(name)
+            method(name)
     assert (tmp_path / "secret.manifest").read_bytes() == b"mine"
 
 

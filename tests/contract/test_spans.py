@@ -48,12 +48,12 @@ class Collector:
 
                     body = gzip.decompress(body)
                 collector.take(self.path, ExportTraceServiceRequest.FromString(body))
-                answer = ExportTraceServiceResponse().SerializeToString()
+                response = ExportTraceServiceResponse().SerializeToString()
                 self.send_response(200)
                 self.send_header("Content-Type", "application/x-protobuf")
-                self.send_header("Content-Length", str(len(answer)))
+                self.send_header("Content-Length", str(len(response)))
                 self.end_headers()
-                self.wfile.write(answer)
+                self.wfile.write(response)
 
             def log_message(self, *_: object) -> None:
                 pass
@@ -65,10 +65,10 @@ class Collector:
 
     def take(self, path: str, request: ExportTraceServiceRequest) -> None:
         self.paths.add(path)
-        for of_resource in request.resource_spans:
-            resource = attributes(of_resource.resource)
+        for resource_spans in request.resource_spans:
+            resource = attributes(resource_spans.resource)
             assert resource["service.name"] == "raftkv"
-            for scope in of_resource.scope_spans:
+            for scope in resource_spans.scope_spans:
                 self.spans += [(resource["service.instance.id"], span) for span in scope.spans]
 
     def close(self) -> None:
@@ -86,9 +86,9 @@ def attributes(of: Any) -> dict[str, Any]:
 
 @pytest.fixture
 def collector() -> Iterator[Collector]:
-    made = Collector()
-    yield made
-    made.close()
+    collector = Collector()
+    yield collector
+    collector.close()
 
 
 def spans_of(node: str, collector: Collector) -> OtlpSpans:
@@ -124,10 +124,14 @@ async def test_requests_with_and_without_a_task_are_spans(
         assert (span.trace_id.hex(), span.parent_span_id.hex()) == (TRACE_ID, CALLER)
         assert span.kind == span.SPAN_KIND_SERVER
         assert began <= span.start_time_unix_nano <= span.end_time_unix_nano <= time.time_ns()
-        told = attributes(span)
-        assert told["http.route"] == "/v1/kv/{key}"
-        assert told["raftkv.request_id"] == "mine"
-        assert (told["raftkv.node"], told["raftkv.role"], told["raftkv.applied_index"]) == ("n1", "leader", 7)
+        span_attributes = attributes(span)
+        assert span_attributes["http.route"] == "/v1/kv/{key}"
+        assert span_attributes["raftkv.request_id"] == "mine"
+        assert (
+            span_attributes["raftkv.node"],
+            span_attributes["raftkv.role"],
+            span_attributes["raftkv.applied_index"],
+        ) == ("n1", "leader", 7)
     assert attributes(by_name["PUT /v1/kv/{key}"])["http.response.status_code"] == 201
     assert by_name["GET /v1/kv/{key}"].parent_span_id == b""
     assert not any(b"hot" in span.SerializeToString() for _, span in collector.spans), "a key is in a span"
@@ -185,8 +189,10 @@ async def test_without_a_collector_the_context_is_propagated_unchanged(
     finally:
         await follower.api.close()
         await leader.api.close()
-    told = [message for message in caplog.messages if message.startswith("request_slow")]
-    assert [f"trace_id={each} " in message for each, message in zip((TRACE_ID, "-"), told, strict=True)] == [
+    messages = [message for message in caplog.messages if message.startswith("request_slow")]
+    assert [
+        f"trace_id={each} " in message for each, message in zip((TRACE_ID, "-"), messages, strict=True)
+    ] == [
         True,
         True,
     ]

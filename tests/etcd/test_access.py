@@ -149,20 +149,20 @@ async def test_every_method_by_every_caller(name: str) -> None:
     stranger = Caller(node.api.port)
     wrong = []
     for method, asked, needs in CASES:
-        found = BY_NAME[method]
+        spec = BY_NAME[method]
         allowed = all(permits(grants, need) for need in needs)
-        answer = getattr(etcd, found.request.__name__.replace("Request", "Response"))
-        made = await caller.ask(found.path, asked, answer)
+        response_type = getattr(etcd, spec.request.__name__.replace("Request", "Response"))
+        made = await caller.ask(spec.path, asked, response_type)
         if (isinstance(made, tuple) and made[0] == Code.PERMISSION_DENIED) is allowed:
             wrong.append((method, asked, allowed, made))
         if not (allowed and method in HOLDS):
-            for path in found.json:
-                told = await caller.ask_json(f"/v3{path}", asked)
-                denied = told.get("code") == Code.PERMISSION_DENIED
+            for path in spec.json:
+                json_response = await caller.ask_json(f"/v3{path}", asked)
+                denied = json_response.get("code") == Code.PERMISSION_DENIED
                 if denied is allowed:
-                    wrong.append((method, asked, allowed, told))
+                    wrong.append((method, asked, allowed, json_response))
         if needs != OPEN:
-            made = await stranger.ask(found.path, asked, answer)
+            made = await stranger.ask(spec.path, asked, response_type)
             assert made == (Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
     for key in (b"app/e/1", b"other/e/1"):  # the elected candidates
         node.consensus.machine.apply(
@@ -170,9 +170,9 @@ async def test_every_method_by_every_caller(name: str) -> None:
         )
     for path, json_path, asked, needs in STREAMS:
         allowed = all(permits(grants, need) for need in needs)
-        answer = etcd.WatchResponse if path == WATCH else etcd.LeaderResponse
+        response_type = etcd.WatchResponse if path == WATCH else etcd.LeaderResponse
         for made in (
-            await caller.first(path, asked, answer),
+            await caller.first(path, asked, response_type),
             await caller.first_json(f"/v3{json_path}", asked),
         ):
             if ("permission denied" in str(made)) is allowed:
@@ -192,8 +192,8 @@ async def test_a_method_without_an_access_rule_is_denied(monkeypatch: pytest.Mon
         monkeypatch.setattr(each, "methods", lambda: (*methods(), new))
     node = await start_node(Limits(), security=Security(auth="tokens"), other=etcd_api())
     caller = Caller(node.api.port, token=admit(make(("admin", b"")), node).text)
-    made = await caller.ask(new.path, etcd.RangeRequest(), etcd.RangeResponse)
-    assert made == (Code.PERMISSION_DENIED, "etcdserver: permission denied")
+    response = await caller.ask(new.path, etcd.RangeRequest(), etcd.RangeResponse)
+    assert response == (Code.PERMISSION_DENIED, "etcdserver: permission denied")
     assert (await caller.ask_json("/v3/kv/new", etcd.RangeRequest()))["code"] == Code.PERMISSION_DENIED
     await caller.close()
     await node.api.close()
@@ -205,10 +205,10 @@ async def test_a_user_is_a_token() -> None:
     caller = Caller(node.api.port)
     secret = token.text.rpartition("_")[2]
     path = "/etcdserverpb.Auth/Authenticate"
-    asked = etcd.AuthenticateRequest(name=token.record.id, password=secret)
-    assert (await caller.ask(path, asked, etcd.AuthenticateResponse)).token == token.text
-    asked.password = secret[:-1] + ("0" if secret[-1] != "0" else "1")
-    refused = await caller.ask(path, asked, etcd.AuthenticateResponse)
+    request = etcd.AuthenticateRequest(name=token.record.id, password=secret)
+    assert (await caller.ask(path, request, etcd.AuthenticateResponse)).token == token.text
+    request.password = secret[:-1] + ("0" if secret[-1] != "0" else "1")
+    refused = await caller.ask(path, request, etcd.AuthenticateResponse)
     assert refused == (3, "etcdserver: authentication failed, invalid user ID or password")
     assert node.api.admission.audit.denials == {"unauthenticated": 1}
     await caller.close()
@@ -258,13 +258,13 @@ async def test_unread_responses_are_bounded() -> None:
         await asyncio.wait_for(watching.wait_for_room(), 20)
         watching.handle(watched(b"a"))
     waits = asyncio.create_task(watching.wait_for_room())
-    answers = watching.responses()
+    responses = watching.responses()
     for number in range(QUEUED_RESPONSES_MAX):
         assert not waits.done()
-        assert etcd.WatchResponse.FromString(await anext(answers)).watch_id == number
+        assert etcd.WatchResponse.FromString(await anext(responses)).watch_id == number
     watching.end()
     async with asyncio.timeout(20):
-        assert [each async for each in answers] == []
+        assert [each async for each in responses] == []
         await waits
     await node.api.close()
 
@@ -299,6 +299,6 @@ async def test_a_malformed_request_gets_an_error(path: str, header: tuple[str, s
     node = await start_node(Limits(), other=etcd_api())
     body = b"\0" + len(message).to_bytes(4, "big") + message
     async with Client("127.0.0.1", node.api.port) as client:
-        answer = await client.ask([*grpc_headers(path), header], body)
-    assert answer.trailers["grpc-status"] == str(int(Code.INVALID_ARGUMENT))
+        response = await client.ask([*grpc_headers(path), header], body)
+    assert response.trailers["grpc-status"] == str(int(Code.INVALID_ARGUMENT))
     await node.api.close()

@@ -203,12 +203,12 @@ async def test_watches_see_the_same_events(both: tuple[Caller, Caller]) -> None:
         for _ in range(REQUESTS):
             path, request, answer = requests.draw()
             for each in both:
-                made = await each.ask(path, request, answer)
-            if isinstance(made, Message):
-                requests.learn(request, made)
+                response = await each.ask(path, request, answer)
+            if isinstance(response, Message):
+                requests.learn(request, response)
         for each in both:
-            asked_last = etcd.PutRequest(key=b"last")
-            start = (await each.ask("/etcdserverpb.KV/Put", asked_last, etcd.PutResponse)).header.revision
+            last_request = etcd.PutRequest(key=b"last")
+            start = (await each.ask("/etcdserverpb.KV/Put", last_request, etcd.PutResponse)).header.revision
         for stream, events in zip(streams, seen, strict=True):
             await caught_up(stream, events, start)
             stream.cancel()
@@ -217,12 +217,12 @@ async def test_watches_see_the_same_events(both: tuple[Caller, Caller]) -> None:
             assert ours == theirs, f"seed {seed}: {line(request)}"
 
 
-async def begun(stream: Any, asked: list[Any]) -> dict[int, list[str]]:
+async def begun(stream: Any, message: list[Any]) -> dict[int, list[str]]:
     """Creates the watches, and returns what each has seen by the time that all exist."""
     seen: dict[int, list[str]] = {}
-    for request in asked:
+    for request in message:
         await stream.write(request)
-    while len(seen) < len(asked):
+    while len(seen) < len(message):
         response = await stream.read()
         assert not response.canceled, response
         if response.created:
@@ -263,11 +263,11 @@ async def test_watch_streams_respond_as_in_etcd(both: tuple[Caller, Caller]) -> 
             stream = each.stream(WATCH, etcd.WatchRequest, etcd.WatchResponse)
             for request in asked:
                 await stream.write(request)
-            answers = [await stream.read()]
-            while answers[-1].watch_id != 99:
-                answers.append(await stream.read())
+            responses = [await stream.read()]
+            while responses[-1].watch_id != 99:
+                responses.append(await stream.read())
             stream.cancel()
-            told.append(list(map(shown, answers)))
+            told.append(list(map(shown, responses)))
         ours, theirs = told
         assert ours == theirs, f"seed {seed}: {list(map(line, asked))}"
 
@@ -299,17 +299,17 @@ class Requests:
         self._leader = etcd.LeaderKey()
         self._readable: list[int] = []  # revisions since the last compaction
 
-    def learn(self, asked: Message, answer: Any) -> None:
+    def learn(self, request: Message, answer: Any) -> None:
         """Uses etcd's response to choose later requests."""
         self.revision = max(self.revision, answer.header.revision)
         self._readable.append(self.revision)
-        if isinstance(asked, etcd.LeaseGrantRequest):
-            self._leases.add(asked.ID)
-        elif isinstance(asked, etcd.LeaseRevokeRequest):
-            self._leases.discard(asked.ID)
-        elif isinstance(asked, etcd.CompactionRequest):
+        if isinstance(request, etcd.LeaseGrantRequest):
+            self._leases.add(request.ID)
+        elif isinstance(request, etcd.LeaseRevokeRequest):
+            self._leases.discard(request.ID)
+        elif isinstance(request, etcd.CompactionRequest):
             self._readable = []
-        elif isinstance(asked, etcd.CampaignRequest):
+        elif isinstance(request, etcd.CampaignRequest):
             self._leader = answer.leader
 
     def draw(self) -> tuple[str, Message, type[Message]]:
@@ -321,9 +321,9 @@ class Requests:
             ),
             (6, 8, 3, 6, 0.3, 1, 0.5, 0.5, 0.5, *((0.3, 1, 1) if self._leases else ())),
         )[0]
-        asked = kind()
-        made = type(asked).__name__.replace("Request", "Response")
-        return PATHS[type(asked)][0], asked, getattr(etcd, made)
+        request = kind()
+        made = type(request).__name__.replace("Request", "Response")
+        return PATHS[type(request)][0], request, getattr(etcd, made)
 
     def rarely(self) -> bool:
         return self._random.random() < 0.15
@@ -336,37 +336,37 @@ class Requests:
 
     def range(self, *, now: bool = False) -> Any:
         random = self._random
-        asked = etcd.RangeRequest(key=self.key(), range_end=random.choice(ENDS))
+        request = etcd.RangeRequest(key=self.key(), range_end=random.choice(ENDS))
         if self.rarely():
-            asked.limit = random.choice((0, 1, 1, 2, 3, -1, HUGE))
+            request.limit = random.choice((0, 1, 1, 2, 3, -1, HUGE))
         if self.rarely() and not now:
-            asked.revision = self.past()
+            request.revision = self.past()
         elif self.rarely() and self._readable:
-            asked.revision = random.choice(self._readable)
+            request.revision = random.choice(self._readable)
         if self.rarely():
-            asked.sort_order = random.randrange(3)
-            asked.sort_target = random.randrange(5)
-        asked.keys_only = self.rarely()
-        asked.count_only = self.rarely()
+            request.sort_order = random.randrange(3)
+            request.sort_target = random.randrange(5)
+        request.keys_only = self.rarely()
+        request.count_only = self.rarely()
         for name in ("min_mod_revision", "max_mod_revision", "min_create_revision", "max_create_revision"):
             if self.rarely():
-                setattr(asked, name, self.past())
-        return asked
+                setattr(request, name, self.past())
+        return request
 
     def put(self, *, keeps: bool = True) -> Any:
         random = self._random
-        asked = etcd.PutRequest(key=self.key(), value=random.choice(VALUES), prev_kv=self.rarely())
+        request = etcd.PutRequest(key=self.key(), value=random.choice(VALUES), prev_kv=self.rarely())
         if self.rarely():
-            asked.lease = random.choice(LEASES)
+            request.lease = random.choice(LEASES)
         if keeps and self.rarely():
-            asked.ignore_lease = True
-            asked.lease = asked.lease if self.rarely() else 0
+            request.ignore_lease = True
+            request.lease = request.lease if self.rarely() else 0
         if keeps and self.rarely():
-            asked.ignore_value = True
-            asked.value = asked.value if self.rarely() else b""
-        if asked.ignore_value and asked.lease not in self._leases:
-            asked.lease = 0  # a missing key would cause two errors
-        return asked
+            request.ignore_value = True
+            request.value = request.value if self.rarely() else b""
+        if request.ignore_value and request.lease not in self._leases:
+            request.lease = 0  # a missing key would cause two errors
+        return request
 
     def delete(self) -> Any:
         return etcd.DeleteRangeRequest(
@@ -399,24 +399,24 @@ class Requests:
 
     def compare(self) -> Any:
         random = self._random
-        asked = etcd.Compare(result=random.randrange(4), target=random.randrange(5), key=self.key())
+        compare = etcd.Compare(result=random.randrange(4), target=random.randrange(5), key=self.key())
         if self.rarely():
-            asked.range_end = random.choice(ENDS)
-        match asked.target:
+            compare.range_end = random.choice(ENDS)
+        match compare.target:
             case etcd.Compare.VERSION:
-                asked.version = random.randrange(3)
+                compare.version = random.randrange(3)
             case etcd.Compare.CREATE:
-                asked.create_revision = self.past()
+                compare.create_revision = self.past()
             case etcd.Compare.MOD:
-                asked.mod_revision = self.past()
+                compare.mod_revision = self.past()
             case etcd.Compare.VALUE:
-                asked.value = random.choice(VALUES)
+                compare.value = random.choice(VALUES)
             case _:
-                asked.lease = random.choice((0, *LEASES))
-                asked.result = random.choice(
+                compare.lease = random.choice((0, *LEASES))
+                compare.result = random.choice(
                     (etcd.Compare.EQUAL, etcd.Compare.NOT_EQUAL)
                 )  # ids have no order
-        return asked
+        return compare
 
     def watch(self, since: int, number: int) -> Any:
         random = self._random
@@ -438,9 +438,9 @@ class Requests:
         random = self._random
         if random.random() < 0.4:
             return etcd.WatchRequest(cancel_request=etcd.WatchCancelRequest(watch_id=random.randrange(6)))
-        asked = etcd.WatchCreateRequest(key=random.choice(KEYS), range_end=random.choice(ENDS))
-        asked.watch_id = random.choice((0, 0, 0, 1, 2, 3))
-        return etcd.WatchRequest(create_request=asked)
+        request = etcd.WatchCreateRequest(key=random.choice(KEYS), range_end=random.choice(ENDS))
+        request.watch_id = random.choice((0, 0, 0, 1, 2, 3))
+        return etcd.WatchRequest(create_request=request)
 
     def compact(self) -> Any:
         return etcd.CompactionRequest(revision=max(self.past(), 1))

@@ -26,10 +26,10 @@ TXN: Final = "/etcdserverpb.KV/Txn"
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    made = await start_node(Limits(), other=etcd_api())
-    made.consensus.keep_history()
-    yield made
-    await made.api.close()
+    node = await start_node(Limits(), other=etcd_api())
+    node.consensus.keep_history()
+    yield node
+    await node.api.close()
 
 
 async def test_puts_with_ignore_value_are_each_applied_once(node: Node) -> None:
@@ -70,9 +70,9 @@ async def test_a_cancelled_lock_request_leaves_the_queue_without_an_error(node: 
         await caller.ask(
             f"{LEASE}/LeaseGrant", etcd.LeaseGrantRequest(ID=lease, TTL=60), etcd.LeaseGrantResponse
         )
-        asked = etcd.LockRequest(name=b"l", lease=lease)
-        made = await caller.ask("/v3lockpb.Lock/Lock", asked, etcd.LockResponse, timeout_s=timeout_s)
-        assert answer in str(made)
+        request = etcd.LockRequest(name=b"l", lease=lease)
+        response = await caller.ask("/v3lockpb.Lock/Lock", request, etcd.LockResponse, timeout_s=timeout_s)
+        assert answer in str(response)
     await until(lambda: [item.key for item in node.consensus.machine.scan(b"", None, 9)] == [b"l/1"])
     await caller.close()
     await node.api.close()  # all tasks end
@@ -94,11 +94,11 @@ async def test_range_gets_a_response_while_the_leader_holds_a_read_lease(node: N
 async def test_the_grpc_health_check_reports_serving(node: Node) -> None:
     """Kubernetes sends it to a container, for example."""
     caller = Caller(node.api.port)
-    made = [
-        await caller.ask("/grpc.health.v1.Health/Check", asked, etcd.HealthCheckResponse)
-        for asked in (etcd.HealthCheckRequest(), etcd.HealthCheckRequest(service="other"))
+    response = [
+        await caller.ask("/grpc.health.v1.Health/Check", request, etcd.HealthCheckResponse)
+        for request in (etcd.HealthCheckRequest(), etcd.HealthCheckRequest(service="other"))
     ]
-    assert made == [etcd.HealthCheckResponse(status="SERVING"), (Code.NOT_FOUND, "unknown service")]
+    assert response == [etcd.HealthCheckResponse(status="SERVING"), (Code.NOT_FOUND, "unknown service")]
     await caller.close()
 
 
@@ -129,9 +129,9 @@ async def test_member_list_needs_a_leader_only_if_linearizable(node: Node) -> No
     caller = Caller(node.api.port)
     node.consensus.follow(None, None)
     for newest in (False, True):
-        asked = etcd.MemberListRequest(linearizable=newest)
-        made = await caller.ask("/etcdserverpb.Cluster/MemberList", asked, etcd.MemberListResponse)
-        assert made == (Code.UNAVAILABLE, "etcdserver: no leader") if newest else made.members
+        request = etcd.MemberListRequest(linearizable=newest)
+        response = await caller.ask("/etcdserverpb.Cluster/MemberList", request, etcd.MemberListResponse)
+        assert response == (Code.UNAVAILABLE, "etcdserver: no leader") if newest else response.members
     await caller.close()
 
 
@@ -142,8 +142,8 @@ async def test_a_transaction_reads_a_bounded_number_of_bytes_from_the_past(node:
     caller = Caller(node.api.port)
     read = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", revision=2))
     for count in (1, 2):
-        made = await caller.ask(TXN, etcd.TxnRequest(success=[read] * count), etcd.TxnResponse)
-        assert made[0] == Code.INVALID_ARGUMENT if count == 2 else made.succeeded
+        response = await caller.ask(TXN, etcd.TxnRequest(success=[read] * count), etcd.TxnResponse)
+        assert response[0] == Code.INVALID_ARGUMENT if count == 2 else response.succeeded
     await caller.close()
 
 
@@ -159,20 +159,23 @@ async def test_a_transaction_reads_a_bounded_number_of_keys(
     read = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", range_end=b"b", keys_only=True))
     now = etcd.RequestOp(request_range=etcd.RangeRequest(key=b"a", range_end=b"b", revision=5))
     for asked, allowed in (((read, put), True), ((read, read, put), False), ((now, now), True)):
-        made = await caller.ask(TXN, etcd.TxnRequest(success=asked), etcd.TxnResponse)
-        assert made.succeeded if allowed else made[0] == Code.INVALID_ARGUMENT
+        response = await caller.ask(TXN, etcd.TxnRequest(success=asked), etcd.TxnResponse)
+        assert response.succeeded if allowed else response[0] == Code.INVALID_ARGUMENT
     assert node.service.machine.revision == 6  # that of the first put
     await caller.close()
 
 
 async def test_every_part_of_a_transaction_counts_toward_its_limits(node: Node) -> None:
     """A few bytes can encode millions of operations, and the node inspects each of them."""
-    most = 3 * Limits().transaction_operations_max
+    limit = 3 * Limits().transaction_operations_max
     caller = Caller(node.api.port)
     within = etcd.RequestOp(request_txn=etcd.TxnRequest(success=[etcd.RequestOp()] * 50))
-    for asked in (etcd.TxnRequest(success=[within] * 50), etcd.TxnRequest(success=[etcd.RequestOp()] * most)):
-        made = await caller.ask(TXN, asked, etcd.TxnResponse)
-        assert made == (Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
+    for request in (
+        etcd.TxnRequest(success=[within] * 50),
+        etcd.TxnRequest(success=[etcd.RequestOp()] * limit),
+    ):
+        response = await caller.ask(TXN, request, etcd.TxnResponse)
+        assert response == (Code.INVALID_ARGUMENT, "etcdserver: too many operations in txn request")
     await caller.close()
 
 
@@ -185,8 +188,8 @@ async def test_every_part_of_a_transaction_counts_toward_its_limits(node: Node) 
 )
 async def test_an_expensive_body_is_rejected_before_decoding(node: Node, path: str, body: bytes) -> None:
     """The JSON parser would block the loop for 10 s on 4 MiB."""
-    answer = await node.http("POST", path, body)
-    assert (answer.status, b"it is too long" in answer.body or b"too many parts" in answer.body) == (
+    response = await node.http("POST", path, body)
+    assert (response.status, b"it is too long" in response.body or b"too many parts" in response.body) == (
         400,
         True,
     )
@@ -195,11 +198,11 @@ async def test_an_expensive_body_is_rejected_before_decoding(node: Node, path: s
 async def test_meaningless_numbers_are_rejected(node: Node) -> None:
     """A client that is newer than the node may send them."""
     caller = Caller(node.api.port)
-    for asked in ({"sort_target": 9}, {"sort_order": 9}):
-        made = await caller.ask(RANGE, etcd.RangeRequest(key=b"a", **asked), etcd.RangeResponse)
-        assert made == (Code.INVALID_ARGUMENT, "etcdserver: invalid sort option")
-    for asked in ({"target": 9}, {"result": 9}):
-        compare = etcd.Compare(key=b"a", **asked)
-        made = await caller.ask(TXN, etcd.TxnRequest(compare=[compare]), etcd.TxnResponse)
-        assert made[0] == Code.INVALID_ARGUMENT
+    for fields in ({"sort_target": 9}, {"sort_order": 9}):
+        response = await caller.ask(RANGE, etcd.RangeRequest(key=b"a", **fields), etcd.RangeResponse)
+        assert response == (Code.INVALID_ARGUMENT, "etcdserver: invalid sort option")
+    for fields in ({"target": 9}, {"result": 9}):
+        compare = etcd.Compare(key=b"a", **fields)
+        response = await caller.ask(TXN, etcd.TxnRequest(compare=[compare]), etcd.TxnResponse)
+        assert response[0] == Code.INVALID_ARGUMENT
     await caller.close()

@@ -30,10 +30,10 @@ CHUNK = bytes(40_000)
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    made = await start_node(Limits(), other=etcd_api())
-    made.consensus.keep_history()
-    yield made
-    await made.close()
+    node = await start_node(Limits(), other=etcd_api())
+    node.consensus.keep_history()
+    yield node
+    await node.close()
 
 
 async def test_a_client_that_compresses_with_gzip_is_served(node: Node) -> None:

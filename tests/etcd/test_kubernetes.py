@@ -27,7 +27,7 @@ MACHINES = 5
 AT_ONCE = 32
 PAGE_MAX = 300
 HEARTBEAT_S = 10.0
-PATIENCE_S = 600.0
+TIMEOUT_S = 600.0
 DEFAULT = "/api/v1/namespaces/default"
 DEPLOYMENTS = "/apis/apps/v1/namespaces/default/deployments"
 MERGE = "application/merge-patch+json"
@@ -56,7 +56,7 @@ async def test_kubernetes_runs_on_raftkv_and_survives_leader_loss(
         nodes.start_all()
         nodes.wait_ready()
         async with (
-            asyncio.timeout(PATIENCE_S),
+            asyncio.timeout(TIMEOUT_S),
             Client(nodes.api_urls(), token=nodes.token, tls=nodes.client_tls) as raftkv,
         ):
             own = [
@@ -64,7 +64,7 @@ async def test_kubernetes_runs_on_raftkv_and_survives_leader_loss(
             ]
             await raftkv.create_token("kubernetes", own, identity=("certificate", "client"))
         async with (
-            asyncio.timeout(PATIENCE_S),
+            asyncio.timeout(TIMEOUT_S),
             ControlPlane(tmp_path / "kubernetes", nodes.api_urls(), nodes.tls_dir) as kubernetes,
             Client(nodes.api_urls(), token=nodes.token, tls=nodes.client_tls) as raftkv,
         ):
@@ -110,7 +110,7 @@ async def keep_config_maps(count: int, kubernetes: ControlPlane, nodes: LocalClu
     """Config maps are written, listed in pages and watched. Each appears once, in the same order."""
     names = {f"settings-{number:04}" for number in range(count)}
     before = (await kubernetes.ask("GET", f"{DEFAULT}/configmaps"))["metadata"]["resourceVersion"]
-    told = asyncio.create_task(first_told(kubernetes, f"{DEFAULT}/configmaps", before, names))
+    watch_task = asyncio.create_task(watched_revisions(kubernetes, f"{DEFAULT}/configmaps", before, names))
     waiting = sorted(names, reverse=True)
 
     async def write() -> None:
@@ -118,10 +118,10 @@ async def keep_config_maps(count: int, kubernetes: ControlPlane, nodes: LocalClu
             name = waiting.pop()
             if len(waiting) == count // 2:
                 replace_leader(nodes)
-            made = await kubernetes.ask(
+            response = await kubernetes.ask(
                 "POST", f"{DEFAULT}/configmaps", {"metadata": {"name": name}, "data": {"name": name}}
             )
-            assert made.get("data") == {"name": name} or made["reason"] == "AlreadyExists", made
+            assert response.get("data") == {"name": name} or response["reason"] == "AlreadyExists", response
 
     async with asyncio.TaskGroup() as group:
         for _ in range(AT_ONCE):
@@ -131,14 +131,16 @@ async def keep_config_maps(count: int, kubernetes: ControlPlane, nodes: LocalClu
         assert len(page) <= PAGE_MAX
         listed |= {each["metadata"]["name"]: each["metadata"]["resourceVersion"] for each in page}
     assert names <= listed.keys()
-    revisions = await told
+    revisions = await watch_task
     assert revisions == {name: listed[name] for name in names}
     assert list(revisions.values()) == sorted(revisions.values(), key=int)
     ours = [item.key async for item in raftkv.export("/registry/configmaps/default/settings-")]
     assert len(ours) == count
 
 
-async def first_told(kubernetes: ControlPlane, path: str, revision: str, names: set[str]) -> dict[str, str]:
+async def watched_revisions(
+    kubernetes: ControlPlane, path: str, revision: str, names: set[str]
+) -> dict[str, str]:
     """Returns the revision of each object, in the order in which the watch reported them."""
     found: dict[str, str] = {}
     async for event in kubernetes.watch(path, revision):
@@ -164,8 +166,8 @@ async def run_deployment(count: int, kubernetes: ControlPlane, nodes: LocalClust
         },
     }
     async with machines(kubernetes):
-        made = await kubernetes.ask("POST", DEPLOYMENTS, deployment)
-        assert made["kind"] == "Deployment", made
+        response = await kubernetes.ask("POST", DEPLOYMENTS, deployment)
+        assert response["kind"] == "Deployment", response
         await until_ready(kubernetes, at_least=count // 5)
         replace_leader(nodes)
         await until_ready(kubernetes, at_least=count)
@@ -230,11 +232,11 @@ async def heartbeat(kubernetes: ControlPlane, name: str, more: dict[str, Any]) -
 async def run_pods(kubernetes: ControlPlane) -> None:
     """Advances each scheduled pod by one step."""
     done: set[tuple[str, str]] = set()
-    found = await kubernetes.ask("GET", f"{DEFAULT}/pods")
-    assert found["items"] == []
+    response = await kubernetes.ask("GET", f"{DEFAULT}/pods")
+    assert response["items"] == []
     async with asyncio.TaskGroup() as group:
         room = asyncio.Semaphore(AT_ONCE)
-        async for event in kubernetes.watch(f"{DEFAULT}/pods", found["metadata"]["resourceVersion"]):
+        async for event in kubernetes.watch(f"{DEFAULT}/pods", response["metadata"]["resourceVersion"]):
             pod = event["object"]
             step = "end" if "deletionTimestamp" in pod["metadata"] else "run"
             key = (step, pod["metadata"]["uid"])

@@ -14,10 +14,10 @@ from tests.etcd.peers import Caller
 
 @pytest.fixture
 async def node():
-    made = await start_node(Limits(), other=etcd_api())
-    made.consensus.keep_history()
-    yield made
-    await made.close()
+    node = await start_node(Limits(), other=etcd_api())
+    node.consensus.keep_history()
+    yield node
+    await node.close()
 
 
 async def statuses(node, *paths):

@@ -20,7 +20,7 @@ from tests.documentation.walk import PATH, RAFTKV_RUNS, Walk
 from tests.etcd.peers import ETCD, Caller, real_etcd
 
 PAGE = Path(__file__).parents[2] / "docs" / "moving-from-etcd.md"
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 KEYS = 1500  # more than fit in a page
 WRITES = 600
 CUT_EVERY = 150
@@ -75,7 +75,7 @@ async def test_migration_matches_etcd_under_concurrent_writes(tmp_path: Path) ->
         nodes.wait_ready()
         ours = Caller(int(nodes.api_url("n1").rpartition(":")[2]))
         async with (
-            asyncio.timeout(4 * PATIENCE_S),
+            asyncio.timeout(4 * TIMEOUT_S),
             real_etcd(tmp_path) as port,
             line_to(port) as (line, near),
         ):
@@ -189,5 +189,5 @@ def time_to_live(lease: int) -> Call:
 
 async def everything(caller: Caller) -> list[tuple[bytes, bytes, int]]:
     request = etcd.RangeRequest(key=b"\0", range_end=b"\0")
-    found = await caller.ask("/etcdserverpb.KV/Range", request, etcd.RangeResponse)
-    return [(each.key, each.value, each.lease) for each in found.kvs]
+    response = await caller.ask("/etcdserverpb.KV/Range", request, etcd.RangeResponse)
+    return [(each.key, each.value, each.lease) for each in response.kvs]

@@ -18,7 +18,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Client, tls_context
 
 ETCDCTL = shutil.which("etcdctl")
-PATIENCE_S = 60.0
+TIMEOUT_S = 60.0
 
 pytestmark = pytest.mark.skipif(ETCDCTL is None, reason="needs the package etcd-client")
 
@@ -62,7 +62,7 @@ def client_of(nodes: LocalCluster) -> Client:
 
 
 async def test_etcdctl_works_at_every_node(nodes: LocalCluster) -> None:
-    async with asyncio.timeout(4 * PATIENCE_S), client_of(nodes) as client:
+    async with asyncio.timeout(4 * TIMEOUT_S), client_of(nodes) as client:
         for name in nodes.names:
             assert await run(nodes, name, "put", f"by/{name}", name) == "OK\n"
             assert (await client.get(f"by/{name}")).value == name.encode()
@@ -83,7 +83,7 @@ async def test_etcdctl_works_at_every_node(nodes: LocalCluster) -> None:
 
 async def test_locks_of_both_apis_exclude_each_other(nodes: LocalCluster) -> None:
     """etcdctl waits for a lock that our client holds, and then it is the other way round."""
-    async with asyncio.timeout(4 * PATIENCE_S), client_of(nodes) as client:
+    async with asyncio.timeout(4 * TIMEOUT_S), client_of(nodes) as client:
         async with client.lock("shared", ttl_s=30):
             waiting = await start(nodes, "n2", "lock", "shared")
             assert waiting.stdout is not None
@@ -99,7 +99,7 @@ async def test_locks_of_both_apis_exclude_each_other(nodes: LocalCluster) -> Non
 
 
 async def test_a_watch_survives_leader_loss(nodes: LocalCluster) -> None:
-    async with asyncio.timeout(4 * PATIENCE_S), client_of(nodes) as client:
+    async with asyncio.timeout(4 * TIMEOUT_S), client_of(nodes) as client:
         leader = nodes.wait_leader()
         follower = next(name for name in nodes.names if name != leader)
         begin = await client.revision()

@@ -25,17 +25,17 @@ KV = "/etcdserverpb.KV"
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    made = await start_node(Limits(), other=etcd_api())
-    made.consensus.keep_history()
-    yield made
-    await made.close()
+    node = await start_node(Limits(), other=etcd_api())
+    node.consensus.keep_history()
+    yield node
+    await node.close()
 
 
 @pytest.fixture
 async def client(node: Node) -> AsyncIterator[Caller]:
-    made = Caller(node.api.port)
-    yield made
-    await made.close()
+    caller = Caller(node.api.port)
+    yield caller
+    await caller.close()
 
 
 async def fill(node: Node, count: int, value: bytes = b"v") -> None:

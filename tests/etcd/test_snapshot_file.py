@@ -146,13 +146,13 @@ async def etcdctl(*words):
 async def contents(port):
     caller = Caller(port)
     try:
-        found = await caller.ask(KV + "Range", EVERYTHING, pb.RangeResponse)
+        response = await caller.ask(KV + "Range", EVERYTHING, pb.RangeResponse)
         request = pb.LeaseTimeToLiveRequest(ID=77, keys=True)
         lease = await caller.ask(LEASE + "LeaseTimeToLive", request, pb.LeaseTimeToLiveResponse)
         put = await caller.ask(KV + "Put", pb.PutRequest(key=b"new"), pb.PutResponse)
-        assert put.header.revision > found.header.revision
+        assert put.header.revision > response.header.revision
         await caller.ask(KV + "DeleteRange", pb.DeleteRangeRequest(key=b"new"), pb.DeleteRangeResponse)
-        return found.header.revision, (list(found.kvs), lease.grantedTTL, sorted(lease.keys))
+        return response.header.revision, (list(response.kvs), lease.grantedTTL, sorted(lease.keys))
     finally:
         await caller.close()
 

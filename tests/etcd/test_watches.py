@@ -30,10 +30,10 @@ PROGRESS = etcd.WatchRequest(progress_request={})
 
 @pytest.fixture
 async def node() -> AsyncIterator[Node]:
-    made = await start_node(Limits(), other=etcd_api())
-    made.consensus.keep_history()
-    yield made
-    await made.close()
+    node = await start_node(Limits(), other=etcd_api())
+    node.consensus.keep_history()
+    yield node
+    await node.close()
 
 
 class Stream:

@@ -94,7 +94,7 @@ class During:
         return self._local.read_chunk(snapshot, number, offset, size)
 
 
-def assert_whole(ceph: Ceph, location: Location, listed: list[Manifest]) -> None:
+def assert_intact(ceph: Ceph, location: Location, listed: list[Manifest]) -> None:
     """Checks that all listed snapshots are complete, and that the next leader's prune leaves nothing else."""
     bucket = RadosBucket(location)
     successor = opened(bucket)
@@ -115,51 +115,53 @@ def test_an_osd_restart_only_delays_publication(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
     """It costs a retry if the restart takes longer than the call's timeout."""
-    made = publish(local, a_machine(1))
+    manifest = publish(local, a_machine(1))
 
     def fall() -> None:
         ceph.run("kill-osd")
         threading.Thread(target=ceph.run, args=("start-osd",)).start()
 
     try:
-        store.publish(During(local, 4, fall), made.id, term=1, publisher="n1")
+        store.publish(During(local, 4, fall), manifest.id, term=1, publisher="n1")
     except StoreUnavailable:
-        store.publish(local, made.id, term=1, publisher="n1")
-    assert_whole(ceph, location, [made])
+        store.publish(local, manifest.id, term=1, publisher="n1")
+    assert_intact(ceph, location, [manifest])
 
 
 def test_an_osd_outage_times_out_and_the_next_attempt_succeeds(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
-    made = publish(local, a_machine(1))
+    manifest = publish(local, a_machine(1))
     with pytest.raises(StoreUnavailable, match="are its monitors and OSDs up") as caught:
-        store.publish(During(local, 4, lambda: ceph.run("kill-osd")), made.id, term=1, publisher="n1")
+        store.publish(During(local, 4, lambda: ceph.run("kill-osd")), manifest.id, term=1, publisher="n1")
     assert caught.value.reason == "timed_out"
     ceph.run("start-osd")
     assert manifests(store) == []
-    store.publish(local, made.id, term=1, publisher="n1")
-    assert_whole(ceph, location, [made])
+    store.publish(local, manifest.id, term=1, publisher="n1")
+    assert_intact(ceph, location, [manifest])
 
 
 def test_a_late_write_from_a_paused_osd_is_harmless(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
     """A write that timed out is applied when the OSD resumes; so is a change of the index."""
-    made = publish(local, a_machine(1))
-    for at in (1, len(made.chunks)):
+    manifest = publish(local, a_machine(1))
+    for at in (1, len(manifest.chunks)):
         with pytest.raises(StoreUnavailable) as caught:
-            store.publish(During(local, at, lambda: ceph.run("pause-osd")), made.id, term=1, publisher="n1")
+            store.publish(
+                During(local, at, lambda: ceph.run("pause-osd")), manifest.id, term=1, publisher="n1"
+            )
         assert caught.value.reason == "timed_out"
         ceph.resume_osd()
         assert manifests(store) == []
-    store.publish(local, made.id, term=2, publisher="n2")
-    assert_whole(ceph, location, [made])
+    store.publish(local, manifest.id, term=2, publisher="n2")
+    assert_intact(ceph, location, [manifest])
 
 
 def test_a_commit_that_timed_out_and_happened_is_found_by_the_next_attempt(
     ceph: Ceph, location: Location, local: DirectoryStore
 ) -> None:
-    made = publish(local, a_machine(1, 5))
+    manifest = publish(local, a_machine(1, 5))
     bucket = RadosBucket(location)
     store = opened(bucket)
     swap = bucket.swap
@@ -171,27 +173,27 @@ def test_a_commit_that_timed_out_and_happened_is_found_by_the_next_attempt(
 
     bucket.swap = paused_at_commit  # type: ignore[method-assign]
     with pytest.raises(StoreUnavailable):
-        store.publish(local, made.id, term=1, publisher="n1")
+        store.publish(local, manifest.id, term=1, publisher="n1")
     ceph.resume_osd()
     store = opened(RadosBucket(location))
-    store.publish(local, made.id, term=1, publisher="n1")
-    assert_whole(ceph, location, [made])
+    store.publish(local, manifest.id, term=1, publisher="n1")
+    assert_intact(ceph, location, [manifest])
 
 
 def test_with_the_monitor_down_an_open_handle_works_and_a_new_one_is_refused_in_time(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
-    made = publish(local, a_machine(1, 5))
+    manifest = publish(local, a_machine(1, 5))
     assert manifests(store) == []
     ceph.run("kill-mon")
-    store.publish(local, made.id, term=1, publisher="n1")
+    store.publish(local, manifest.id, term=1, publisher="n1")
     fresh = PublishedSnapshots(BackupStore(RadosBucket(location)), CLUSTER)
     with pytest.raises(StoreUnavailable, match="monitor") as caught:
         manifests(fresh)
     assert caught.value.reason == "timed_out"
     ceph.run("start-mon")
-    assert manifests(fresh) == [made]
-    assert_whole(ceph, location, [made])
+    assert manifests(fresh) == [manifest]
+    assert_intact(ceph, location, [manifest])
 
 
 def test_a_failure_among_concurrent_writes_is_not_missed(location: Location) -> None:
@@ -239,7 +241,7 @@ def test_each_error_names_its_cause(ceph: Ceph, location: Location, tmp_path: Pa
 def test_a_permission_error_names_the_required_caps(
     ceph: Ceph, location: Location, local: DirectoryStore
 ) -> None:
-    made = publish(local, a_machine(1, 5))
+    manifest = publish(local, a_machine(1, 5))
     capless = ceph.user("capless", "allow rwx pool=another")
     error = refusal(replace(location, keyring=str(capless), user="capless"))
     assert error.reason == "no_caps"
@@ -247,9 +249,9 @@ def test_a_permission_error_names_the_required_caps(
     reader = ceph.user("reader", "allow r pool=raftkv")
     bucket = RadosBucket(replace(location, keyring=str(reader), user="reader"))
     with pytest.raises(StoreUnavailable) as caught:
-        opened(bucket).publish(local, made.id, term=1, publisher="n1")
+        opened(bucket).publish(local, manifest.id, term=1, publisher="n1")
     assert caught.value.reason == "no_caps"
-    assert_whole(ceph, location, [])
+    assert_intact(ceph, location, [])
 
 
 def test_a_full_pool_rejects_writes_immediately_and_allows_deletes(
@@ -278,7 +280,7 @@ def test_a_full_pool_rejects_writes_immediately_and_allows_deletes(
         for name, ratio in zip(reversed(ratios), ("0.95", "0.94", "0.93"), strict=True):
             ceph.admin("osd", name, ratio)
     until(lambda: published(store, local, more))
-    assert_whole(ceph, location, [*there, more])
+    assert_intact(ceph, location, [*there, more])
 
 
 def published(store: PublishedSnapshots, local: DirectoryStore, made: Manifest) -> bool:
@@ -299,8 +301,8 @@ def test_doctor_diagnoses_each_problem_and_passes_a_healthy_store(
     ceph: Ceph, location: Location, store: PublishedSnapshots, local: DirectoryStore
 ) -> None:
     def doctor(where: Location) -> tuple[int, list[str]]:
-        shown = CliRunner().invoke(cli, ["doctor", "--snapshots", ceph.url(where)])
-        return shown.exit_code, shown.stdout.splitlines()
+        result = CliRunner().invoke(cli, ["doctor", "--snapshots", ceph.url(where)])
+        return result.exit_code, result.stdout.splitlines()
 
     store.publish(local, publish(local, a_machine(1, 5)).id, term=1, publisher="n1")
     before = ceph.object_names(location)
@@ -414,16 +416,16 @@ def test_a_killed_publisher_leaves_no_partial_snapshot(
         head = threading.Event()
         head.wait(rng.uniform(0.0, 0.4))  # a random delay, not synchronisation
         os.kill(child.pid, signal.SIGKILL)
-        said = child.stdout.read().split()
+        output = child.stdout.read().split()
         child.stdout.close()
         child.wait()
         listed = manifests(store)
         for each in listed:
             verify(store, each.id)
-        if said:
-            assert said[-1].decode() in {each.id for each in listed} | {local.list()[0].id}
+        if output:
+            assert output[-1].decode() in {each.id for each in listed} | {local.list()[0].id}
     store.prune(Newest(2), term=9)
-    assert_whole(ceph, location, manifests(store))
+    assert_intact(ceph, location, manifests(store))
     store.publish(local, local.list()[-1].id, term=10, publisher="n9")
     assert manifests(store)[-1] == local.list()[-1]
     bucket.close()
@@ -446,9 +448,9 @@ def test_erasure_coded_pool_is_rejected_by_name(ceph, location):
     ceph.create_erasure_coded_pool("coded")
     keyring = ceph.user("coder", "allow rwx pool=coded")
     where = replace(location, pool="coded", keyring=str(keyring), user="coder")
-    shown = CliRunner().invoke(cli, ["doctor", "--snapshots", ceph.url(where)])
-    assert shown.exit_code == 1
-    assert "pool coded is erasure-coded" in shown.stdout
+    result = CliRunner().invoke(cli, ["doctor", "--snapshots", ceph.url(where)])
+    assert result.exit_code == 1
+    assert "pool coded is erasure-coded" in result.stdout
 
 
 def test_backups_work_through_the_s3_gateway(ceph, local, monkeypatch):
@@ -462,12 +464,12 @@ def test_backups_work_through_the_s3_gateway(ceph, local, monkeypatch):
         with contextlib.closing(boto3.session.Session().client("s3")) as s3:
             s3.create_bucket(Bucket="raftkv")
         url = "s3://raftkv/prod"
-        shown = CliRunner().invoke(cli, ["doctor", "--snapshots", url])
-        assert shown.exit_code == 0, shown.stdout
-        made = [publish(local, a_machine(1, keys)) for keys in (5, 30)]
-        for term, manifest in enumerate(made, 1):  # only the first leader creates the store
+        result = CliRunner().invoke(cli, ["doctor", "--snapshots", url])
+        assert result.exit_code == 0, result.stdout
+        published = [publish(local, a_machine(1, keys)) for keys in (5, 30)]
+        for term, manifest in enumerate(published, 1):  # only the first leader creates the store
             with contextlib.closing(open_bucket(url, {})) as bucket:
                 store = opened(bucket)
                 store.publish(local, manifest.id, term=term, publisher=f"n{term}")
                 verify(store, manifest.id)
-                assert manifests(store) == made[:term]
+                assert manifests(store) == published[:term]

@@ -58,18 +58,18 @@ def crashed_runs(seed: int, *, preallocates: bool = True) -> Iterator[tuple[int,
 
 def restarted(disk: MemoryDisk) -> State:
     wal = open_wal(disk)
-    found = state_of(wal)
+    state = state_of(wal)
     wal.close()
-    return found
+    return state
 
 
 def check(number: int, attempt: Run, disk: MemoryDisk) -> None:
     """Checks that a restart finds an allowed state, and makes it durable before reporting it."""
-    found = restarted(disk)
-    assert found in attempt.allowed, f"operation {number}"
+    state = restarted(disk)
+    assert state in attempt.allowed, f"operation {number}"
     assert len(disk.names()) == 1, "unfinished and superseded segments are gone"
     disk.power_cut()
-    assert restarted(disk) == found, f"operation {number}: what a start reported was not durable"
+    assert restarted(disk) == state, f"operation {number}: what a start reported was not durable"
 
 
 def test_the_workload_reaches_every_kind_of_operation() -> None:

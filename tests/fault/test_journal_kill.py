@@ -64,9 +64,9 @@ def calls(tmp_path_factory: pytest.TempPathFactory) -> Counter[str]:
 def check_restart(directory: Path, output: str, states: Sequence[State], where: str) -> None:
     acknowledged = output.count("synced\n")
     wal = open_wal(OsDisk(directory))
-    found = state_of(wal)
+    state = state_of(wal)
     wal.close()
-    assert found in states[acknowledged : acknowledged + 2], f"{where}: {acknowledged} were acknowledged"
+    assert state in states[acknowledged : acknowledged + 2], f"{where}: {acknowledged} were acknowledged"
     assert sum(path.suffix == ".journal" for path in directory.iterdir()) == 1
 
 

@@ -28,12 +28,12 @@ def full_device(tmp_path: Path) -> Iterator[int]:
     try:
         with (tmp_path / "disk").open("wb") as disk:
             disk.truncate(8 << 20)
-        made = subprocess.run(
+        result = subprocess.run(
             ["losetup", "--find", "--show", tmp_path / "disk"], capture_output=True, text=True, check=False
         )
-        if made.returncode:
-            pytest.skip(f"needs a loop device: {made.stderr}")
-        device = made.stdout.strip()
+        if result.returncode:
+            pytest.skip(f"needs a loop device: {result.stderr}")
+        device = result.stdout.strip()
         (tmp_path / "filling").write_bytes(bytes(shutil.disk_usage(tmp_path).free))
         descriptor = os.open(device, os.O_RDWR)
         yield descriptor

@@ -70,9 +70,9 @@ def links() -> Iterator[Network]:
 
 @pytest.fixture
 def nodes(links: Network) -> Iterator[dict[str, Node]]:
-    made = {name: Node(links, name) for name in links.names}
-    yield made
-    for node in made.values():
+    nodes = {name: Node(links, name) for name in links.names}
+    yield nodes
+    for node in nodes.values():
         node.close()
 
 

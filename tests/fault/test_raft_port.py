@@ -20,7 +20,7 @@ pytestmark = pytest.mark.parametrize("loop", list(LOOPS))
 ECHO = b"\x01" + messages.encode(Echo(1, 1))
 
 
-async def still_serving(n1: Node, n2: Node) -> None:
+async def assert_serving(n1: Node, n2: Node) -> None:
     """Checks that the existing link is still up, and that a new member can connect."""
     assert n1.links == ["+n2"]
     assert n2.links == ["+n1"]
@@ -67,7 +67,7 @@ def test_random_bytes_change_nothing(loop: str) -> None:
             await until(lambda: not n1.transport._listener.unauthenticated)
             assert n1.messages == []
             assert n1.controls == []
-            await still_serving(n1, n2)
+            await assert_serving(n1, n2)
 
     run(loop, main())
 
@@ -111,7 +111,7 @@ def test_a_bad_frame_ends_its_connection_and_nothing_else(
             assert len(n1.messages) == (2 if fault == "a repeated frame" else 1)
             assert n1.controls == []
             n1.messages.clear()
-            await still_serving(n1, n2)
+            await assert_serving(n1, n2)
 
     run(loop, main())
     assert "connection_rejected" in caplog.text
@@ -187,7 +187,7 @@ def test_the_oldest_unauthenticated_connection_is_evicted_and_members_connect(lo
             await members(n1, n2)
             for stranger in strangers:
                 stranger.close()
-            await still_serving(n1, n2)
+            await assert_serving(n1, n2)
 
     run(loop, main())
 

@@ -28,9 +28,9 @@ from tests.s3 import KEY, SECRET, S3Server
 
 @pytest.fixture
 def bucket(s3: S3Server) -> Iterator[S3Bucket]:
-    made = S3Bucket.at(s3.new_url())
-    yield made
-    made.close()
+    bucket = S3Bucket.at(s3.new_url())
+    yield bucket
+    bucket.close()
 
 
 def events(bucket: S3Bucket) -> Any:
@@ -93,13 +93,13 @@ def test_server_that_matches_no_etag_is_rejected_by_name(bucket):
         bucket.swap("register", b"2", version)
 
 
-def lose_answers(request: Any, **_: object) -> None:
+def drop_responses(request: Any, **_: object) -> None:
     URLLib3Session().send(request)
     raise ReadTimeoutError(endpoint_url=request.url)
 
 
 def test_a_write_with_a_lost_response_is_not_mistaken_for_a_conflict(bucket: S3Bucket) -> None:
-    events(bucket).register("before-send.s3.PutObject", lose_answers)
+    events(bucket).register("before-send.s3.PutObject", drop_responses)
     with pytest.raises(StoreUnavailable) as caught:
         bucket.create("claim", b"mine")
     assert caught.value.reason == "timed_out"
@@ -114,7 +114,7 @@ def test_idempotent_requests_survive_a_lost_response(bucket: S3Bucket) -> None:
     def lose_one(request: Any, **_: object) -> None:
         if left:
             left.pop()
-            lose_answers(request)
+            drop_responses(request)
 
     events(bucket).register("before-send.s3.PutObject", lose_one)
     bucket.write([("a", b"1")])
@@ -123,9 +123,9 @@ def test_idempotent_requests_survive_a_lost_response(bucket: S3Bucket) -> None:
 
 def test_a_damaged_object_is_returned_so_that_damage_can_be_reported(bucket: S3Bucket) -> None:
     def give_another_checksum(request: Any, **_: object) -> Any:
-        answer = URLLib3Session().send(request)
-        answer.headers["x-amz-checksum-crc32"] = "AAAAAA=="
-        return answer
+        response = URLLib3Session().send(request)
+        response.headers["x-amz-checksum-crc32"] = "AAAAAA=="
+        return response
 
     bucket.write([("chunk", b"rot")])
     events(bucket).register("before-send.s3.GetObject", give_another_checksum)
@@ -225,14 +225,14 @@ except StoreUnavailable as error:
     print(error)
 """
     environment = {**os.environ, "AWS_SESSION_TOKEN": "a-session-token"}
-    shown = subprocess.run(
+    result = subprocess.run(
         [sys.executable, "-c", program, s3.new_url()],
         env=environment,
         capture_output=True,
         text=True,
         check=True,
     )
-    assert "a-session-token" not in shown.stdout + shown.stderr
+    assert "a-session-token" not in result.stdout + result.stderr
 
 
 def test_a_bucket_that_is_missing_is_named(s3: S3Server) -> None:
@@ -258,8 +258,8 @@ def test_renewed_credentials_are_found(s3: S3Server, monkeypatch: pytest.MonkeyP
 
 
 def test_doctor_passes_a_healthy_store(s3: S3Server) -> None:
-    shown = CliRunner().invoke(cli, ["doctor", "--snapshots", s3.new_url()])
-    assert (shown.exit_code, "no snapshot yet" in shown.stdout) == (0, True), shown.stdout
+    result = CliRunner().invoke(cli, ["doctor", "--snapshots", s3.new_url()])
+    assert (result.exit_code, "no snapshot yet" in result.stdout) == (0, True), result.stdout
 
 
 def test_without_boto3_the_extra_is_named(monkeypatch: pytest.MonkeyPatch) -> None:

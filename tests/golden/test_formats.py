@@ -63,26 +63,28 @@ def write_identity(directory: Path) -> identity.Stored:
     return identity.record_founding(directory, stored, FOUNDING)
 
 
-def without_place(found: Range) -> object:
+def comparable(found: Range) -> object:
     """Ignores zstd's output, which may differ between releases."""
     return found.head, found.entries
 
 
 def test_a_range_of_format_1_is_read() -> None:
-    found = decode_range(RANGE_1.read_bytes())
-    assert (found.head.cluster, found.head.first, found.head.last, found.head.base_term) == (
+    decoded = decode_range(RANGE_1.read_bytes())
+    assert (decoded.head.cluster, decoded.head.first, decoded.head.last, decoded.head.base_term) == (
         "c1" * 16,
         7,
         9,
         2,
     )
-    assert found.head.previous == "ab" * 32
-    assert list(found.entries) == [(3, b"\x00first"), (3, b"\x01"), (5, bytes(range(256)))]
-    assert [earliest_ms for earliest_ms, _ in found.times()] == [1_764_000_000_000] * 2 + [1_764_000_000_250]
+    assert decoded.head.previous == "ab" * 32
+    assert list(decoded.entries) == [(3, b"\x00first"), (3, b"\x01"), (5, bytes(range(256)))]
+    assert [earliest_ms for earliest_ms, _ in decoded.times()] == [1_764_000_000_000] * 2 + [
+        1_764_000_000_250
+    ]
 
 
 def test_a_range_of_format_2() -> None:
-    assert without_place(decode_range(RANGE_2.read_bytes())) == without_place(decode_range(a_range()))
+    assert comparable(decode_range(RANGE_2.read_bytes())) == comparable(decode_range(a_range()))
 
 
 def test_an_identity_of_format_1(tmp_path: Path) -> None:

@@ -50,14 +50,14 @@ def refusal(refused: handshake.Refusal | None) -> None:
 
 def hello(_: Path, **told: int) -> None:
     me = admission_state("n2")
-    said = msgspec.structs.replace(admission_state("n1").hello(target="n2", release="0.9"), **told)
-    refusal(admit(said, me.identity, None, me.initial_members))
+    hello = msgspec.structs.replace(admission_state("n1").hello(target="n2", release="0.9"), **told)
+    refusal(admit(hello, me.identity, None, me.initial_members))
 
 
 def hello_to_level(_: Path) -> None:
     me = admission_state("n2", formed=True)
-    said = admission_state("n1", formed=True).hello(target="n2", release="0.9")
-    refusal(admit(said, me.identity, msgspec.structs.replace(MEMBERSHIP, level=PROTOCOL + 1), ()))
+    hello = admission_state("n1", formed=True).hello(target="n2", release="0.9")
+    refusal(admit(hello, me.identity, msgspec.structs.replace(MEMBERSHIP, level=PROTOCOL + 1), ()))
 
 
 def journal(files: dict[str, bytes]) -> None:

@@ -58,10 +58,10 @@ def test_a_store_of_format_2_is_read_and_then_shares(tmp_path: Path) -> None:
     formats, shared = [], []
     for level in (3, 3, 4, 4):
         machine.advance(machine.applied_index + 10)
-        made = publish(local, machine, level=level)
-        assert snapshots.is_worth_sending(made, log_index=0), "this only reads"
-        shared.append(bool(snapshots.publish(local, made.id, term=3, publisher="n1").shared))
-        assert verify(snapshots, made.id) == made
+        published = publish(local, machine, level=level)
+        assert snapshots.is_worth_sending(published, log_index=0), "this only reads"
+        shared.append(bool(snapshots.publish(local, published.id, term=3, publisher="n1").shared))
+        assert verify(snapshots, published.id) == published
         formats.append((tmp_path / "store" / "objects" / "store").read_bytes().partition(b"\n")[0][-2:-1])
     assert formats == [b"2", b"2", b"3", b"3"], "until then the cluster can go back to the older release"
     assert shared == [False, False, False, True]
@@ -69,6 +69,6 @@ def test_a_store_of_format_2_is_read_and_then_shares(tmp_path: Path) -> None:
 
 def test_a_new_store_can_be_read_by_the_older_release_until_the_level_rises(tmp_path: Path) -> None:
     snapshots = opened(DirectoryBucket(tmp_path / "store"))
-    made = publish(DirectoryStore.open(tmp_path / "local"), a_machine(), level=3)
-    snapshots.publish(DirectoryStore.open(tmp_path / "local"), made.id, term=3, publisher="n1")
+    manifest = publish(DirectoryStore.open(tmp_path / "local"), a_machine(), level=3)
+    snapshots.publish(DirectoryStore.open(tmp_path / "local"), manifest.id, term=3, publisher="n1")
     assert b'"format":2' in (tmp_path / "store" / "objects" / "store").read_bytes()
