@@ -44,7 +44,7 @@ _COMMANDS = {
     "probe": "cluster.commands.probe:probe",
 }
 
-NO_ROOM: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
+NO_SPACE_ERRNOS: Final = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG)
 
 
 class _Commands(Group):
@@ -106,12 +106,12 @@ def main(**settings: Any) -> None:
     try:
         cli(obj=os.umask(0o077), **settings)
     except OSError as error:
-        if error.errno not in NO_ROOM:
+        if error.errno not in NO_SPACE_ERRNOS:
             raise
-        what = error.filename or "the output"
+        target = error.filename or "the output"
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # Python flushes stdout at exit
         click.echo(
-            f"raftkv: can't write {what}: {error.strerror}. Changes already made are not undone", err=True
+            f"raftkv: can't write {target}: {error.strerror}. Changes already made are not undone", err=True
         )
         sys.exit(1)
 

@@ -47,11 +47,11 @@ class Part:
 
     def resize(self, size: int) -> bool:
         """Returns False if there is no room to grow."""
-        more = size - self.size
+        growth = size - self.size
         budget = self._budget
-        if more > 0 and budget.taken + more > budget.most and not budget.make_room(self, more):
+        if growth > 0 and budget.taken + growth > budget.most and not budget.make_room(self, growth):
             return False
-        budget.change(self, more)
+        budget.change(self, growth)
         return True
 
     def move(self, caller: str) -> None:
@@ -68,8 +68,8 @@ class Part:
 class Budget:
     """A shared resource with capacity `most`, of which `taken` is in use."""
 
-    def __init__(self, most: int) -> None:
-        self.most = most
+    def __init__(self, capacity: int) -> None:
+        self.most = capacity
         self.taken = 0
         self._held: dict[str, int] = {}
         self._parts: dict[str, dict[Part, None]] = {}  # by caller, oldest first
@@ -91,14 +91,14 @@ class Budget:
     def held_by(self, caller: str) -> int:
         return self._held.get(caller, 0)
 
-    def change(self, part: Part, more: int) -> None:
+    def change(self, part: Part, growth: int) -> None:
         """Updates the accounting. Only `Part` may call this."""
-        if not more:
+        if not growth:
             return
         caller = part.caller
-        part.size += more
-        self.taken += more
-        held = self._held[caller] = self._held.get(caller, 0) + more
+        part.size += growth
+        self.taken += growth
+        held = self._held[caller] = self._held.get(caller, 0) + growth
         if part.size:
             self._parts.setdefault(caller, {})[part] = None
         else:
@@ -106,33 +106,33 @@ class Budget:
         if not held:
             del self._held[caller], self._parts[caller]
 
-    def make_room(self, part: Part, more: int) -> bool:
-        """Evicts holders until `part` can grow by `more`. Returns False if that fails."""
-        if more > self.most:
+    def make_room(self, part: Part, growth: int) -> bool:
+        """Evicts holders until `part` can grow by `growth`. Returns False if that fails."""
+        if growth > self.most:
             return False
-        wanted = self.held_by(part.caller) + more
-        while self.taken + more > self.most:
+        needed = self.held_by(part.caller) + growth
+        while self.taken + growth > self.most:
             largest = max(self._held, key=self._held.__getitem__)
-            if wanted > self._held[largest]:
+            if needed > self._held[largest]:
                 largest = part.caller
-            if not self._gives_way(largest, part, busy=self.held_by(largest) > wanted):
+            if not self._evict_one(largest, part, busy=self.held_by(largest) > needed):
                 return False
         return True
 
-    def _gives_way(self, caller: str, but: Part, *, busy: bool) -> bool:
+    def _evict_one(self, caller: str, excluded: Part, *, busy: bool) -> bool:
         """Tries to evict one of the caller's parts. Busy ones are eligible only if `busy` is set."""
         parts = self._parts.get(caller, {})
-        looked_at = [each for each in islice(parts, LOOKS_MAX) if each is not but]
+        candidates = [part for part in islice(parts, LOOKS_MAX) if part is not excluded]
         working = []
-        for each in looked_at:
-            if not each.holder.is_idle:
-                working.append(each)
-            elif _ended(each):
+        for part in candidates:
+            if not part.holder.is_idle:
+                working.append(part)
+            elif _ended(part):
                 return True
         if busy and any(map(_ended, working)):
             return True
-        for each in looked_at:  # rotate, so that the next call examines other parts
-            parts[each] = parts.pop(each)
+        for part in candidates:  # rotate, so that the next call examines other parts
+            parts[part] = parts.pop(part)
         return False
 
 

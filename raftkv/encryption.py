@@ -51,13 +51,15 @@ class Cipher:
         self._invalid = InvalidTag
         self._aead = AESGCM(hmac.digest(key, context, "sha256"))
 
-    def encrypt(self, data: bytes, number: int = 0, also: bytes | None = None) -> bytes:
-        """Never reuse a `number`. `also` is authenticated with each piece, but not stored."""
+    def encrypt(self, data: bytes, number: int = 0, associated_data: bytes | None = None) -> bytes:
+        """Never reuse a `number`. `associated_data` is authenticated with each piece, but not stored."""
         if len(data) <= PIECE_BYTES:
-            return self._aead.encrypt(_NONCE.pack(0, number), data, also)
+            return self._aead.encrypt(_NONCE.pack(0, number), data, associated_data)
         view = memoryview(data)
         return b"".join(
-            self._aead.encrypt(_NONCE.pack(piece, number), view[piece * PIECE_BYTES :][:PIECE_BYTES], also)
+            self._aead.encrypt(
+                _NONCE.pack(piece, number), view[piece * PIECE_BYTES :][:PIECE_BYTES], associated_data
+            )
             for piece in range(pieces_in(len(data)))
         )
 
@@ -67,7 +69,7 @@ class Cipher:
         first: int,
         last: int,
         number: int = 0,
-        also: bytes | None = None,
+        associated_data: bytes | None = None,
     ) -> bytes:
         """Decrypts pieces `first` to `last`, inclusive. `stored` begins with `first`. Raises Altered."""
         view = memoryview(stored)
@@ -76,7 +78,7 @@ class Cipher:
                 self._aead.decrypt(
                     _NONCE.pack(piece, number),
                     view[at * STORED_PIECE_BYTES :][:STORED_PIECE_BYTES],
-                    also,
+                    associated_data,
                 )
                 for at, piece in enumerate(range(first, last + 1))
             )
@@ -148,15 +150,15 @@ class DiskKeys:
     def newest_id(self) -> str | None:
         return None if self.newest is None else key_id(self.newest).hex()
 
-    def find(self, wanted: bytes, what: str) -> bytes:
-        """Returns the key with id `wanted`, or raises a ConfigError that names `what`."""
+    def find(self, wanted_id: bytes, subject: str) -> bytes:
+        """Returns the key with id `wanted_id`, or raises a ConfigError that names `subject`."""
         for key in self.keys:
-            if key_id(key) == wanted:
+            if key_id(key) == wanted_id:
                 return key
-        given = ", ".join(key_id(key).hex() for key in self.keys) or "none"
+        available = ", ".join(key_id(key).hex() for key in self.keys) or "none"
         raise ConfigError(
-            f"{what} is encrypted with the key {wanted.hex()}, and the keys given are: {given}. Add that "
-            "key to the file of --backup-key-file, or to RAFTKV_BACKUP_KEY"
+            f"{subject} is encrypted with the key {wanted_id.hex()}, and the keys given are: {available}. "
+            "Add that key to the file of --backup-key-file, or to RAFTKV_BACKUP_KEY"
         )
 
 

@@ -190,8 +190,10 @@ class Metrics:
                     continue
                 family = families.setdefault(sample.name, {})
                 labels = tuple(sample.labels.values())
-                same = family.get(labels)
-                family[labels] = sample if same is None else replace(same, value=same.value + sample.value)
+                existing = family.get(labels)
+                family[labels] = (
+                    sample if existing is None else replace(existing, value=existing.value + sample.value)
+                )
         yield from map(_family, families.values())
 
     def _request_families(self) -> Iterable[Metric]:
@@ -203,14 +205,14 @@ class Metrics:
         if others:
             requests = {}
             for counted in (self.requests, *others):
-                for name, each in counted.items():
-                    requests.setdefault(name, RequestTimes()).merge(each)
-        answered = [(labels, request) for labels, request in requests.items() if request.statuses]
-        for labels, request in answered:
+                for name, samples in counted.items():
+                    requests.setdefault(name, RequestTimes()).merge(samples)
+        completed = [(labels, request) for labels, request in requests.items() if request.statuses]
+        for labels, request in completed:
             for status, count in request.statuses.items():
                 counts.add_metric([*labels, str(status)], count)
         yield counts
-        for labels, request in answered:
+        for labels, request in completed:
             times = HistogramMetricFamily(
                 "raftkv_http_request_seconds",
                 "Request latency, excluding waits for a change or a lock.",
@@ -230,9 +232,9 @@ def _family(samples: Mapping[tuple[str, ...], Sample]) -> Metric:
     return family
 
 
-def _histogram_family(name: str, told: Distribution) -> Metric:
-    family = HistogramMetricFamily(name, told.help, labels=[])
-    histogram = told.histogram
+def _histogram_family(name: str, distribution: Distribution) -> Metric:
+    family = HistogramMetricFamily(name, distribution.help, labels=[])
+    histogram = distribution.histogram
     family.add_metric([], cumulated(histogram.bounds, histogram.counts), histogram.sum)
     return family
 

@@ -82,19 +82,19 @@ def items_of(view: TableView) -> Iterator[Item]:
 
 def differences(old: Iterable[Item], new: Iterable[Item]) -> Iterator[Difference]:
     """Yields the differences in key order. Both inputs must be sorted by key."""
-    olds, news = iter(old), iter(new)
-    before, after = next(olds, None), next(news, None)
+    old_items, new_items = iter(old), iter(new)
+    before, after = next(old_items, None), next(new_items, None)
     while before is not None or after is not None:
         if after is None or (before is not None and before.key < after.key):
             yield Difference(before, None)
-            before = next(olds, None)
+            before = next(old_items, None)
         elif before is None or after.key < before.key:
             yield Difference(None, after)
-            after = next(news, None)
+            after = next(new_items, None)
         else:
             if not same_content(before, after):
                 yield Difference(before, after)
-            before, after = next(olds, None), next(news, None)
+            before, after = next(old_items, None), next(new_items, None)
 
 
 @dataclass(slots=True)
@@ -108,27 +108,27 @@ class Plan:
     examples: list[Difference] = field(default_factory=list)
     leased: int = 0
 
-    def add(self, now: Iterable[Item], then: Iterable[Item]) -> None:
+    def add(self, current: Iterable[Item], restored: Iterable[Item]) -> None:
         """Adds a range of keys, given their current items and the items to revert to."""
-        for each in differences(now, then):
-            if self.only_missing and each.old is not None:
+        for difference in differences(current, restored):
+            if self.only_missing and difference.old is not None:
                 continue
-            if any(item is not None and item.lease for item in each):
+            if any(item is not None and item.lease for item in difference):
                 self.leased += 1
                 continue
-            self.writes.append((each.key, 0 if each.old is None else each.old.mod_revision))
-            self.counts[each.kind] += 1
+            self.writes.append((difference.key, 0 if difference.old is None else difference.old.mod_revision))
+            self.counts[difference.kind] += 1
             if len(self.examples) < EXAMPLES_MAX:
-                self.examples.append(each)
+                self.examples.append(difference)
 
 
 def operations(
-    writes: Iterable[tuple[Key, int]], then: Callable[[Key], Item | None]
+    writes: Iterable[tuple[Key, int]], restored: Callable[[Key], Item | None]
 ) -> Iterator[Mapping[str, Any]]:
-    """Yields batch lines, each conditional on the key still having the revision that the plan saw. `then`
+    """Yields batch lines, each conditional on the key still having the revision that the plan saw. `restored`
     returns the item to revert to, with its value."""
     for key, revision in writes:
-        item = then(key)
+        item = restored(key)
         line = {"key": key_text(key), "if_revision": revision}
         if item is None:
             yield {"op": "delete", **line}

@@ -59,10 +59,10 @@ def drill(
     say: Callable[[str], None],
 ) -> list[Check]:
     """With `keys`, the scratch directories are encrypted too. Raises RaftkvError or NodeFailed."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     disk_keys = DiskKeys(tuple(keys), encrypts=bool(keys))
     # Clear the settings of any node that this command runs beside: TLS, tokens and the backup store.
-    environment = dict.fromkeys(("RAFTKV_CONFIG", *(each.environment for each in SETTINGS)), "")
+    environment = dict.fromkeys(("RAFTKV_CONFIG", *(setting.environment for setting in SETTINGS)), "")
     environment["RAFTKV_BACKUP_KEY"] = " ".join(key.hex() for key in keys)
     base_port, values = find_base_port(nodes), Destination(own_store(directory).as_uri())
     with LocalCluster(directory, nodes=nodes, base_port=base_port) as cluster:
@@ -80,15 +80,15 @@ def drill(
         cluster.start_all()
         cluster.wait_ready(timeout_s=READY_SECONDS_MAX)
         ready_at = time.monotonic()
-        seen = {name: _look(cluster, name, recovered.machine) for name in cluster.names}
+        seen = {name: _observe(cluster, name, recovered.machine) for name in cluster.names}
         compared_at = time.monotonic()
         cluster.stop_all()
     checks = [*_checks_of_files(recovered, restored)]
     expected = _led_on(recovered.machine, directories.values(), disk_keys)
-    for name, found in seen.items():
-        checks += _checks_of_node(name, found, expected)
+    for name, observation in seen.items():
+        checks += _checks_of_node(name, observation, expected)
     say(
-        f"restored in {restored_at - began:.1f} s, ready after {ready_at - restored_at:.1f} s more, "
+        f"restored in {restored_at - started_at:.1f} s, ready after {ready_at - restored_at:.1f} s more, "
         f"compared in {compared_at - ready_at:.1f} s"
     )
     return checks
@@ -109,7 +109,7 @@ def _checks_of_files(recovered: Recovered, restored: Restored) -> Iterator[Check
 
 
 @dataclass(frozen=True, slots=True)
-class _Seen:
+class _Observation:
     """A node's state after the log entry `index`. `differs` describes the first mismatch in its
     keys, if any."""
 
@@ -119,13 +119,13 @@ class _Seen:
     differs: str
 
 
-def _look(cluster: LocalCluster, name: str, machine: Machine) -> _Seen:
+def _observe(cluster: LocalCluster, name: str, machine: Machine) -> _Observation:
     status = cluster.status(name)
     if status is None:
         raise NodeFailed(f"{name} does not report its status")
     with SyncClient((cluster.api_url(name),), timeout_s=CLIENT_SECONDS_MAX) as client:
         differs = _first_difference(machine, client)
-    return _Seen(status["applied_index"], status["keys"], status["agreement"]["hash"], differs)
+    return _Observation(status["applied_index"], status["keys"], status["agreement"]["hash"], differs)
 
 
 def _led_on(machine: Machine, directories: Iterable[Path], keys: DiskKeys) -> Mapping[int, tuple[int, str]]:
@@ -141,7 +141,9 @@ def _led_on(machine: Machine, directories: Iterable[Path], keys: DiskKeys) -> Ma
     return states
 
 
-def _checks_of_node(name: str, seen: _Seen, expected: Mapping[int, tuple[int, str]]) -> Iterator[Check]:
+def _checks_of_node(
+    name: str, seen: _Observation, expected: Mapping[int, tuple[int, str]]
+) -> Iterator[Check]:
     keys, state_hash = expected[seen.index]
     yield Check(f"{name}: keys", keys, seen.keys)
     yield Check(f"{name}: state hash", state_hash, seen.state_hash)
@@ -150,15 +152,15 @@ def _checks_of_node(name: str, seen: _Seen, expected: Mapping[int, tuple[int, st
 
 def _first_difference(machine: Machine, client: SyncClient) -> str:
     """Describes the first difference among the keys without a lease, or returns ""."""
-    found = (each for each in map(stored, client.export()) if not each.lease)
+    exported = (item for item in map(stored, client.export()) if not item.lease)
     with closing(machine.view(b"", None)) as view:
-        expected = (each for each in items_of(view) if not each.lease)
-        for wanted, there in zip_longest(expected, found):
-            if wanted is None or there is None:
-                return f"{'more' if wanted is None else 'fewer'} keys"
-            same_metadata = _without_value(wanted) == _without_value(there)
-            if not same_metadata or not same_content(wanted, there):
-                return f"differs under {wanted.key!r}"
+        expected = (item for item in items_of(view) if not item.lease)
+        for expected_item, actual_item in zip_longest(expected, exported):
+            if expected_item is None or actual_item is None:
+                return f"{'more' if expected_item is None else 'fewer'} keys"
+            same_metadata = _without_value(expected_item) == _without_value(actual_item)
+            if not same_metadata or not same_content(expected_item, actual_item):
+                return f"differs under {expected_item.key!r}"
     return ""
 
 

@@ -31,7 +31,7 @@ class NodeReader:
         return f"{name} of {self._node or self._client.node}"
 
     def manifest(self, snapshot: str) -> Manifest:
-        data = _asked(lambda: self._client.snapshot_manifest(snapshot))
+        data = _call_node(lambda: self._client.snapshot_manifest(snapshot))
         self._node = self._client.node
         manifest = decode_manifest(data)
         if manifest.id != snapshot:
@@ -42,19 +42,19 @@ class NodeReader:
 
     def read_chunk(self, snapshot: str, number: int, offset: int = 0, size: int | None = None) -> bytes:
         if self._last[:2] != (snapshot, number) or not offset:
-            data = _asked(lambda: self._client.snapshot_chunk(snapshot, number, self._node))
+            data = _call_node(lambda: self._client.snapshot_chunk(snapshot, number, self._node))
             self._last = (snapshot, number, data)
         return self._last[2][offset : None if size is None else offset + size]
 
 
-def _asked(ask: Callable[[], T]) -> T:
+def _call_node(call: Callable[[], T]) -> T:
     try:
-        return ask()
+        return call()
     except ClientError as error:
-        raise _as_of_a_store(error) from error
+        raise _to_store_error(error) from error
 
 
-def _as_of_a_store(error: ClientError) -> RaftkvError:
+def _to_store_error(error: ClientError) -> RaftkvError:
     if isinstance(error, NotFound):
         return SnapshotMissing(error.problem.detail)
     if error.problem.code == "snapshot_damaged":

@@ -21,12 +21,12 @@ class ProgressBar:
         terminal: TextIO | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._say = say
+        self._report = say
         self._terminal = terminal or sys.stderr
         self._live = self._terminal.isatty()
         self._clock = clock
         self._step = ""
-        self._began = self._drawn_at = 0.0
+        self._started_at = self._drawn_at = 0.0
 
     def __enter__(self) -> Self:
         return self
@@ -36,20 +36,20 @@ class ProgressBar:
 
     def say(self, text: str) -> None:
         self._draw("")
-        self._say(text)
+        self._report(text)
 
     def show(self, step: str, done: int, total: int) -> None:
         """`done` and `total` may be in any unit."""
         now = self._clock()
         if step != self._step:
-            self._step, self._began, self._drawn_at = step, now, now + QUIET_SECONDS - REDRAW_SECONDS
+            self._step, self._started_at, self._drawn_at = step, now, now + QUIET_SECONDS - REDRAW_SECONDS
         if now - self._drawn_at < REDRAW_SECONDS or not done:
             return
         self._drawn_at = now
         share = min(done / total, 1.0)
         filled = round(share * WIDTH)
-        left_s = (now - self._began) * (1 / share - 1)
-        self._draw(f"{step} [{'#' * filled}{'-' * (WIDTH - filled)}] {share:.0%}, {left_s:.0f} s left")
+        remaining_s = (now - self._started_at) * (1 / share - 1)
+        self._draw(f"{step} [{'#' * filled}{'-' * (WIDTH - filled)}] {share:.0%}, {remaining_s:.0f} s left")
 
     def _draw(self, text: str) -> None:
         if self._live:

@@ -119,18 +119,18 @@ def _id_for_state(new_cluster: str, recovered: Recovered) -> str:
 
 
 def _read_as_planned(
-    remote: BackupStore, asked: Target, membership: Membership, bar: ProgressBar
+    remote: BackupStore, requested: Target, membership: Membership, bar: ProgressBar
 ) -> Recovered:
-    plan = restore_plan.read_plan(remote.bucket, membership, asked)
+    plan = restore_plan.read_plan(remote.bucket, membership, requested)
     if plan is None:
         _refuse_used_id(remote, membership.cluster)
-        recovered = _read(remote, asked, bar)
-        plan = restore_plan.make_plan(remote.bucket, membership, asked, recovered)
+        recovered = _read(remote, requested, bar)
+        plan = restore_plan.make_plan(remote.bucket, membership, requested, recovered)
         if plan.target == recovered.target:
             return recovered
     bar.say("another machine is also restoring this cluster: reading the state that it found")
     recovered = _read(remote, plan.target, bar)
-    restore_plan.check_carried_out(plan, recovered)
+    restore_plan.check_matches_plan(plan, recovered)
     return recovered
 
 
@@ -144,7 +144,7 @@ def _refuse_used_id(remote: BackupStore, cluster: str) -> None:
 
 
 def _read(remote: BackupStore, target: Target, bar: ProgressBar) -> Recovered:
-    began = time.monotonic()
+    started_at = time.monotonic()
     recovered = recover(remote, target, bar.say, bar.show)
     machine = recovered.machine
     if recovered.entries:
@@ -155,8 +155,9 @@ def _read(remote: BackupStore, target: Target, bar: ProgressBar) -> Recovered:
     elif recovered.snapshot is not None:
         bar.say(f"log: nothing after the snapshot, which is from {text_of(time_of(recovered.snapshot.id))}")
     bar.say(
-        f"read and verified in {time.monotonic() - began:.1f} s: index {machine.applied_index}, revision "
-        f"{machine.revision}, {machine.keys} keys, state hash {machine.state_hash.hex() or 'unknown'}"
+        f"read and verified in {time.monotonic() - started_at:.1f} s: index {machine.applied_index}, "
+        f"revision {machine.revision}, {machine.keys} keys, state hash "
+        f"{machine.state_hash.hex() or 'unknown'}"
     )
     return recovered
 
@@ -166,12 +167,12 @@ def _write(
     directories: dict[str, Path],
     members: Sequence[Member],
     bar: ProgressBar,
-    **more: Any,
+    **options: Any,
 ) -> Restored:
-    began = time.monotonic()
-    restored = restore(recovered, directories, members, progress=bar.show, **more)
+    started_at = time.monotonic()
+    restored = restore(recovered, directories, members, progress=bar.show, **options)
     bar.say(
-        f"written in {time.monotonic() - began:.1f} s: cluster {restored.membership.cluster} (was "
+        f"written in {time.monotonic() - started_at:.1f} s: cluster {restored.membership.cluster} (was "
         f"{recovered.cluster}), {len(restored.directories)} of {len(members)} members"
     )
     return restored

@@ -31,7 +31,7 @@ class Destination:
 
 
 def has_values(machine: Machine) -> bool:
-    return any(each.state == "live" for each in machine.objects.scan())
+    return any(stored.state == "live" for stored in machine.objects.scan())
 
 
 def snapshots_argument(machine: Machine, values: Destination) -> str:
@@ -68,7 +68,7 @@ def copy_to_cluster(
     if target.has_copied_values(cluster):
         bar.say(f"values: {target.url} has them already")
         return
-    began, sizes = time.monotonic(), live_objects(machine)
+    started_at, sizes = time.monotonic(), live_objects(machine)
     bar.say(f"values: copying {sum(sizes.values())} bytes to {target.url}, for cluster {cluster}")
     try:
         if lost := copy_values(machine, old, new, bar.show):
@@ -83,9 +83,9 @@ def copy_to_cluster(
     except BaseException:
         if not shared:
             with suppress(RaftkvError):
-                target.forget(cluster, (name for each in sizes.items() for name in new.part_names(*each)))
+                target.forget(cluster, (name for entry in sizes.items() for name in new.part_names(*entry)))
         raise
-    bar.say(f"values: copied and verified in {time.monotonic() - began:.1f} s")
+    bar.say(f"values: copied and verified in {time.monotonic() - started_at:.1f} s")
 
 
 def with_value(item: Item, objects: Objects) -> Item:

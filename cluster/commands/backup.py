@@ -82,7 +82,7 @@ def status(url: str | None, endpoints: tuple[str, ...], timeout_s: float, output
         if output == "json":
             print_json(document)
         else:
-            _show(document)
+            _print_summary(document)
 
 
 def _store_of_cluster(endpoints: tuple[str, ...], timeout_s: float) -> str:
@@ -107,11 +107,11 @@ def described(store: BackupStore, cluster: str) -> dict[str, Any]:
             {"from": _moment(span.begin), "to": _moment(span.end)} for span in history.spans(blocks)
         ],
         "snapshots": len(snapshots),
-        "snapshot_bytes": sum(each.sent_bytes for each in snapshots),
-        "bytes_of": {each.snapshot: each.sent_bytes for each in snapshots},
-        "log_bytes": sum(each.raw_bytes for each in blocks),
-        "damaged": {each.snapshot: each.damage for each in snapshots if each.damage},
-        "pinned": {each.snapshot: each.pinned for each in snapshots if each.pinned},
+        "snapshot_bytes": sum(snapshot.sent_bytes for snapshot in snapshots),
+        "bytes_of": {snapshot.snapshot: snapshot.sent_bytes for snapshot in snapshots},
+        "log_bytes": sum(block.raw_bytes for block in blocks),
+        "damaged": {snapshot.snapshot: snapshot.damage for snapshot in snapshots if snapshot.damage},
+        "pinned": {snapshot.snapshot: snapshot.pinned for snapshot in snapshots if snapshot.pinned},
     }
 
 
@@ -120,7 +120,7 @@ def _moment(moment: Moment) -> dict[str, Any]:
     return {"index": moment.index, "revision": moment.revision or None, "time": time}
 
 
-def _show(document: dict[str, Any]) -> None:
+def _print_summary(document: dict[str, Any]) -> None:
     click.echo(
         f"cluster {document['cluster']}: {document['snapshots']} snapshots of {document['snapshot_bytes']} "
         f"bytes, the log of {document['log_bytes']} bytes before compression"
@@ -139,7 +139,7 @@ def _show(document: dict[str, Any]) -> None:
         remarks = {name: f"pinned: {reason}" for name, reason in document["pinned"].items()}
         remarks |= {name: f"DAMAGED: {reason}" for name, reason in document["damaged"].items()}
         sizes = document["bytes_of"].items()
-        print_table(("snapshot", "bytes", "remark"), [(*each, remarks.get(each[0], "")) for each in sizes])
+        print_table(("snapshot", "bytes", "remark"), [(*size, remarks.get(size[0], "")) for size in sizes])
 
 
 @backup.command(epilog='Example: raftkv backup pin ID --reason "before the move" --from rados://raftkv/prod')
@@ -181,9 +181,9 @@ def create(url: str, store_id: str) -> None:
     if not _STORE_ID.fullmatch(store_id):
         raise click.UsageError("--store-id must be 32 hex digits")
     with opened(url) as store:
-        made = store.create(store_id)
-    if made.id != store_id:
-        raise click.UsageError(f"{url} is already a store with another identity: {made.id}")
+        identity = store.create(store_id)
+    if identity.id != store_id:
+        raise click.UsageError(f"{url} is already a store with another identity: {identity.id}")
 
 
 @backup.command(
@@ -219,7 +219,7 @@ def rekey(url: str) -> None:
         names = _names(store)
         for cluster in store.clusters():
             try:
-                names |= _names_of_values(store, cluster, names)
+                names |= _value_object_names(store, cluster, names)
             except (NotRestorable, SnapshotDamaged, SnapshotMissing) as error:
                 damaged = True
                 click.echo(
@@ -259,10 +259,10 @@ def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
         unlisted = _STORE_ID.fullmatch(name) and store.bucket.names(Objects(store.bucket, name).prefix)
         history = History(store, name if unlisted else choose_cluster(store, name))
         cluster, snapshots = history.cluster, history.catalogue.snapshots
-        pinned = [each.snapshot for each in snapshots if each.pinned]
+        pinned = [snapshot.snapshot for snapshot in snapshots if snapshot.pinned]
         if pinned:
             raise BadRequest(f"{pinned[0]} is pinned: run `raftkv backup unpin {pinned[0]}` first")
-        newest_ms = max((history.as_of_ms, *(each.time_ms for each in snapshots)))
+        newest_ms = max((history.as_of_ms, *(snapshot.time_ms for snapshot in snapshots)))
         if newest_ms > store.now_ms() - ENDED_MS:
             raise BadRequest(
                 f"cluster {cluster} sent a backup at {text_of(newest_ms)}. If it is shut down for good, try "
@@ -275,45 +275,45 @@ def remove_cluster(name: str, delete_values: bool, url: str, yes: bool) -> None:
                 "is shut down for good, add --yes"
             )
         names = store.bucket.names("")
-        values = [each for each in names if each.startswith(Objects(store.bucket, cluster).prefix)]
+        values = [name for name in names if name.startswith(Objects(store.bucket, cluster).prefix)]
         if values and not delete_values:
             raise BadRequest(
                 f"cluster {cluster} keeps values in this store, and a stopped cluster still needs them. If "
                 "it will never start again, add --delete-values"
             )
         newest = text_of(newest_ms) if newest_ms else "an unknown time"
-        what = "values and backups" if values else "backups"
-        confirm(f"Delete all {what} of cluster {cluster}, the newest from {newest}?", yes=yes)
-        listed = {each for each in names if each.startswith(f"{cluster}.")}
-        store.forget(cluster, [*values, *(listed | _names_of(history))])
+        contents = "values and backups" if values else "backups"
+        confirm(f"Delete all {contents} of cluster {cluster}, the newest from {newest}?", yes=yes)
+        listed = {name for name in names if name.startswith(f"{cluster}.")}
+        store.forget(cluster, [*values, *(listed | _backup_object_names(history))])
 
 
 def _names(store: BackupStore) -> set[str]:
     """Returns all object names. A degraded Ceph silently omits some, so the catalogues are read too."""
-    known = (_names_of(History(store, cluster)) for cluster in store.clusters())
+    known = (_backup_object_names(History(store, cluster)) for cluster in store.clusters())
     return {RECORD}.union(store.bucket.names(""), *known)
 
 
-def _names_of_values(store: BackupStore, cluster: str, listed: set[str]) -> set[str]:
+def _value_object_names(store: BackupStore, cluster: str, listed: set[str]) -> set[str]:
     """Returns the names of the values' parts according to the newest state, if the cluster has any."""
     objects = Objects(store.bucket, cluster)
     scrubbed = store.bucket.load(f"{cluster}.scrub") is not None
     if not scrubbed and not any(name.startswith(objects.prefix) for name in listed):
         return set()
     table = History(store, cluster).state(Target()).machine.objects
-    return {name for each in table.scan() for name in objects.part_names(each.number, each.size)}
+    return {name for stored in table.scan() for name in objects.part_names(stored.number, stored.size)}
 
 
-def _names_of(history: History) -> set[str]:
+def _backup_object_names(history: History) -> set[str]:
     """Returns the names of the objects in the cluster's catalogue."""
     cluster = history.cluster
-    found = {f"{cluster}.{register}" for register in ("catalogue", "log", "copied", "mirror", "scrub")}
+    names = {f"{cluster}.{register}" for register in ("catalogue", "log", "copied", "mirror", "scrub")}
     for upload in history.catalogue.snapshots:
-        found.update(upload.objects())
+        names.update(upload.objects())
     for stretch in history.catalogue.log:
         heads = history.log.heads(replace(stretch, sections=()), history.newest)
-        found.update(object_name(cluster, head.first) for head in heads)
-    return found
+        names.update(object_name(cluster, head.first) for head in heads)
+    return names
 
 
 for _command in (export, diff, changes, revert):

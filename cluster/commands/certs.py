@@ -27,7 +27,7 @@ def _members(
             parse_name(name)
         except ValueError as error:
             raise click.BadParameter(f"{name!r}: {error}; expected NAME[,HOST…]") from None
-        if name in members or name in ("ca", "client") or not all(each and each.isascii() for each in hosts):
+        if name in members or name in ("ca", "client") or not all(host and host.isascii() for host in hosts):
             raise click.BadParameter(
                 f"{value!r}: give each member once, with hosts in ASCII; no member can be called ca or client"
             )

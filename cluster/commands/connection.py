@@ -68,7 +68,7 @@ _ADVICE = (
     ),
 )
 QUIET_RETRIES_S = 0.4  # an election or a full queue resolves within this time
-RETRIES_SHOWN_EVERY_S = 5.0  # after a gap this long, the quiet period starts again
+RETRY_REPORT_GAP_S = 5.0  # after a gap this long, the quiet period starts again
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 
@@ -190,10 +190,10 @@ def confirm(question: str, *, yes: bool) -> None:
 
 def _choose(ctx: click.Context, option: click.Parameter, name: str | None) -> None:
     """Treats `--endpoints` like RAFTKV_ENDPOINTS, so that the current context's token isn't sent there."""
-    given = {"RAFTKV_CONTEXT": name, "RAFTKV_ENDPOINTS": ctx.meta[_ENDPOINTS]}
+    overrides = {"RAFTKV_CONTEXT": name, "RAFTKV_ENDPOINTS": ctx.meta[_ENDPOINTS]}
     try:
         ctx.meta[_VARIABLES] = in_context(
-            {**os.environ, **{each: text for each, text in given.items() if text}}
+            {**os.environ, **{variable: text for variable, text in overrides.items() if text}}
         )
     except ValueError as error:
         raise click.UsageError(str(error)) from None
@@ -286,16 +286,16 @@ class _Retries(logging.Handler):
 
     def __init__(self) -> None:
         super().__init__()
-        self._last_at = self._show_at = float("-inf")
+        self._last_at = self._report_at = float("-inf")
         self._advised = False
 
     def emit(self, record: logging.LogRecord) -> None:
         now = time.monotonic()
-        if now > self._last_at + RETRIES_SHOWN_EVERY_S:
-            self._show_at = now + QUIET_RETRIES_S
+        if now > self._last_at + RETRY_REPORT_GAP_S:
+            self._report_at = now + QUIET_RETRIES_S
         self._last_at = now
-        if now >= self._show_at and isinstance(record.args, tuple):
-            self._show_at = now + RETRIES_SHOWN_EVERY_S
+        if now >= self._report_at and isinstance(record.args, tuple):
+            self._report_at = now + RETRY_REPORT_GAP_S
             reason = "{}: {}".format(*record.args)
             click.echo(escaped(f"raftkv: still trying: {reason}"), err=True)
             if not self._advised:

@@ -56,13 +56,13 @@ Examples:
 @_file("--token-file", "File with your token.")
 def add(name: str, endpoints: str, **files: str | None) -> None:
     """Store a cluster as NAME, in place of one that has the name already. The first one is in use at once."""
-    given = {f"RAFTKV_{option.upper()}": path for option, path in files.items() if path is not None}
-    secure = given.keys() - {"RAFTKV_TOKEN_FILE"}
+    overrides = {f"RAFTKV_{option.upper()}": path for option, path in files.items() if path is not None}
+    secure = overrides.keys() - {"RAFTKV_TOKEN_FILE"}
     try:
         urls = parse_endpoints(endpoints, "https" if secure else "http")
     except ValueError as error:
         raise click.UsageError(f"--endpoints: {error}") from None
-    store_context(name, {"RAFTKV_ENDPOINTS": ",".join(urls), **given})
+    store_context(name, {"RAFTKV_ENDPOINTS": ",".join(urls), **overrides})
 
 
 @context.command(epilog="Example: raftkv context use prod")
@@ -80,11 +80,11 @@ def list_(output: str) -> None:
     if output == "json":
         print_json(known)
         return
-    shown = ("RAFTKV_ENDPOINTS", "RAFTKV_CA_FILE", "RAFTKV_TOKEN_FILE")
+    columns = ("RAFTKV_ENDPOINTS", "RAFTKV_CA_FILE", "RAFTKV_TOKEN_FILE")
     print_table(
         ("name", "in use", "endpoints", "ca file", "token file"),
         (
-            [name, "*" if name == known.current else "", *(stored.get(each, "-") for each in shown)]
+            [name, "*" if name == known.current else "", *(stored.get(variable, "-") for variable in columns)]
             for name, stored in known.by_name.items()
         ),
     )
@@ -95,7 +95,7 @@ def list_(output: str) -> None:
 def remove(name: str) -> None:
     """Forget a cluster. The cluster itself and your files stay as they are."""
     known = _stored_with(name)
-    others = {each: stored for each, stored in known.by_name.items() if each != name}
+    others = {context_name: stored for context_name, stored in known.by_name.items() if context_name != name}
     _store(Contexts("" if known.current == name else known.current, others))
 
 

@@ -40,9 +40,9 @@ from cluster.commands.output import (
 from raftkv.client import Lock, LockLost, SyncClient
 from raftkv.client.responses import fields_of_key
 
-LOOK_S = 0.1
+POLL_INTERVAL_S = 0.1
 KILL_AFTER_S = 5.0
-ENDING = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+TERMINATION_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
 
 ttl_option = click.option(
     "--ttl",
@@ -95,10 +95,10 @@ def watch(
         for change in islice(changes, count):
             item = change.item
             if output == "json":
-                told: dict[str, Any] = {"revision": change.revision, "type": change.type}
-                told |= fields_of_key(change.key)
-                told |= {"cause": change.cause} if item is None else value_fields(item)
-                print_json(told)
+                event: dict[str, Any] = {"revision": change.revision, "type": change.type}
+                event |= fields_of_key(change.key)
+                event |= {"cause": change.cause} if item is None else value_fields(item)
+                print_json(event)
             else:
                 text = (
                     change.cause
@@ -197,7 +197,7 @@ def _hold(block: AbstractContextManager[Lock], command: tuple[str, ...]) -> int:
             click.echo(f"{held.name} is held with token {held.token}; Ctrl-C releases it")
             with suppress(KeyboardInterrupt):
                 while held.held:
-                    time.sleep(LOOK_S)
+                    time.sleep(POLL_INTERVAL_S)
             return 0
     except LockLost as error:
         click.echo(f"raftkv: {error.problem.detail}", err=True)
@@ -219,35 +219,37 @@ def _run(held: Lock, command: tuple[str, ...]) -> int:
         )
     except OSError as error:
         raise click.UsageError(f"{command[0]}: {error.strerror}") from None
-    tell = partial(_tell_group, child.pid) if own_group else child.send_signal
+    send_signal = partial(_signal_group, child.pid) if own_group else child.send_signal
 
     def pass_on(number: int, _: FrameType | None) -> None:
         if number != signal.SIGINT or own_group or not _has_terminal():
-            tell(number)
+            send_signal(number)
 
-    with handled(pass_on, *ENDING):  # keep waiting until the child exits
+    with handled(pass_on, *TERMINATION_SIGNALS):  # keep waiting until the child exits
         while held.held:
             with suppress(subprocess.TimeoutExpired):
-                code = child.wait(LOOK_S)
+                code = child.wait(POLL_INTERVAL_S)
                 return code if code >= 0 else 128 - code  # as a shell reports a signal
         if own_group:
-            tell(signal.SIGTERM)
+            send_signal(signal.SIGTERM)
         else:
             _end_job(child)
         deadline = time.monotonic() + KILL_AFTER_S
-        while (child.poll() is None or (own_group and _is_there(child.pid))) and time.monotonic() < deadline:
-            time.sleep(LOOK_S)
-        tell(signal.SIGKILL)
+        while (
+            child.poll() is None or (own_group and _group_exists(child.pid))
+        ) and time.monotonic() < deadline:
+            time.sleep(POLL_INTERVAL_S)
+        send_signal(signal.SIGKILL)
         child.wait()
     return EXIT_UNKNOWN
 
 
-def _tell_group(group: int, number: int) -> None:
+def _signal_group(group: int, number: int) -> None:
     with suppress(OSError):  # the group has already exited
         os.killpg(group, number)
 
 
-def _is_there(group: int) -> bool:
+def _group_exists(group: int) -> bool:
     try:
         os.killpg(group, 0)
     except OSError:
@@ -269,15 +271,15 @@ def _end_job(child: subprocess.Popen[bytes]) -> None:
 @contextmanager
 def handled(handler: Callable[[int, FrameType | None], None], *numbers: signal.Signals) -> Iterator[None]:
     """Installs the handler for the block, except for signals that are ignored, as with nohup."""
-    before = {each: signal.getsignal(each) for each in numbers}
-    taken = [each for each in numbers if before[each] != signal.SIG_IGN]
-    for each in taken:
-        signal.signal(each, handler)
+    before = {signum: signal.getsignal(signum) for signum in numbers}
+    installed = [signum for signum in numbers if before[signum] != signal.SIG_IGN]
+    for signum in installed:
+        signal.signal(signum, handler)
     try:
         yield
     finally:
-        for each in taken:
-            signal.signal(each, before[each])
+        for signum in installed:
+            signal.signal(signum, before[signum])
 
 
 def exit_on_signal(number: int, _: FrameType | None) -> None:
@@ -342,16 +344,16 @@ def list_(id: str | None, output: str, client: SyncClient) -> None:
     """List the leases and the time they have left. For one lease, also its keys."""
     leases = client.leases() if id is None else [client.lease(id)]
     if output == "json":
-        for each in leases:
-            print_json(each)
+        for lease_id in leases:
+            print_json(lease_id)
         return
     rows = [
         (
-            each["id"],
-            f"{each['ttl_ms'] / 1000:g}",
-            f"{each['expires_in_ms'] / 1000:.1f}",
-            " ".join(each.get("keys", [str(each["keys_total"])])),
+            lease["id"],
+            f"{lease['ttl_ms'] / 1000:g}",
+            f"{lease['expires_in_ms'] / 1000:.1f}",
+            " ".join(lease.get("keys", [str(lease["keys_total"])])),
         )
-        for each in leases
+        for lease in leases
     ]
     print_table(("id", "seconds", "left", "keys"), rows)

@@ -81,7 +81,7 @@ def _checks(store: str | None, data_dir: Path | None, endpoints: tuple[str, ...]
     if data_dir is not None:
         yield from machine_checks(data_dir)
     if endpoints is not None:
-        nodes, limits = asyncio.run(_look(endpoints))
+        nodes, limits = asyncio.run(_survey_twice(endpoints))
         yield from node_checks(nodes, limits)
 
 
@@ -89,7 +89,7 @@ def store_checks(url: str) -> Iterator[Check]:
     yield from check_store(lambda: open_bucket(url, os.environ, backup_keys()))
 
 
-async def _look(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:
+async def _survey_twice(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:
     async with Client(urls, timeout_s=NODE_SECONDS, patient=False, **client_settings()) as client:
         earlier = await survey(client, timeout_s=NODE_SECONDS, metrics=True)
         await asyncio.sleep(WATCHED_SECONDS)
@@ -97,9 +97,9 @@ async def _look(urls: tuple[str, ...]) -> tuple[list[Node], Mapping[str, Any]]:
         readings = {node.url: node.readings for node in earlier}
         for node in nodes:
             node.earlier = readings.get(node.url)
-        there = next((node.url for node in nodes if node.answers), None)
+        reachable_url = next((node.url for node in nodes if node.responded), None)
         limits: Mapping[str, Any] = {}
-        if there is not None:
+        if reachable_url is not None:
             with suppress(ClientError):
-                limits = await client.limits(there, timeout_s=NODE_SECONDS)
+                limits = await client.limits(reachable_url, timeout_s=NODE_SECONDS)
     return nodes, limits

@@ -32,8 +32,8 @@ def edit(key: str, client: SyncClient) -> None:
     VISUAL or EDITOR names the editor. What was JSON must be JSON again. If your text can't be saved, it stays
     in a file.
     """
-    (found,) = client.txn([], [{"get": {"key": key}}]).responses  # `get` would not return the lease
-    stored = found or {"value": b"", "mod_revision": 0, "content_type": None}
+    (response,) = client.txn([], [{"get": {"key": key}}]).responses  # `get` would not return the lease
+    stored = response or {"value": b"", "mod_revision": 0, "content_type": None}
     if "value" not in stored:
         raise _too_large(key)
     old: bytes = stored["value"]
@@ -59,15 +59,15 @@ def edit(key: str, client: SyncClient) -> None:
         if draft.read_bytes() == old:
             draft.unlink()
         else:
-            _tell_draft(key, draft)
+            _report_draft(key, draft)
         raise
     draft.unlink()
 
 
 def _draft(key: str, value: bytes) -> Path:
     """Creates a private temporary file, with a suffix that tells the editor its format."""
-    ending = Path(key).suffix or (".json" if _is_json(value) else ".txt")
-    descriptor, name = tempfile.mkstemp(prefix="raftkv-", suffix=ending)
+    suffix = Path(key).suffix or (".json" if _is_json(value) else ".txt")
+    descriptor, name = tempfile.mkstemp(prefix="raftkv-", suffix=suffix)
     with os.fdopen(descriptor, "wb") as file:
         file.write(value)
     return Path(name)
@@ -94,9 +94,9 @@ def _is_json(value: bytes) -> bool:
         return False
 
 
-def _tell_draft(key: str, draft: Path) -> None:
-    words = f"{shlex.quote(key)} @{shlex.quote(str(draft))}"
-    click.echo(f"raftkv: your text is in {draft}; `raftkv kv diff {words}` compares it", err=True)
+def _report_draft(key: str, draft: Path) -> None:
+    arguments = f"{shlex.quote(key)} @{shlex.quote(str(draft))}"
+    click.echo(f"raftkv: your text is in {draft}; `raftkv kv diff {arguments}` compares it", err=True)
 
 
 @click.command(
@@ -142,12 +142,12 @@ def _too_large(key: str) -> click.UsageError:
 
 def _print_difference(old: bytes, new: bytes, names: tuple[str, str]) -> None:
     try:
-        before, after = (each.decode().splitlines() for each in (old, new))
+        before, after = (value.decode().splitlines() for value in (old, new))
     except UnicodeDecodeError:
         click.echo(f"they differ, and are not text: {len(old)} and {len(new)} bytes")
         return
     colors = {"+": "green", "-": "red", "@": "cyan"}
-    shown = list(difflib.unified_diff(before, after, *names, lineterm=""))
-    for line in shown or ["they differ only in line endings"]:
+    diff_lines = list(difflib.unified_diff(before, after, *names, lineterm=""))
+    for line in diff_lines or ["they differ only in line endings"]:
         text = escaped(line, keep="\t") if sys.stdout.isatty() else line
         click.secho(text, fg=colors.get(line[:1]))

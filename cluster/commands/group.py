@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 # The options that many commands share, and whether each takes a value.
-ANYWHERE = {
+GLOBAL_OPTIONS = {
     **dict.fromkeys(("--context", "--endpoints", "--timeout", "--token-file", "--output", "-o"), True),
     **dict.fromkeys(("--ca-file", "--cert-file", "--key-file"), True),
     **dict.fromkeys(("--yes", "-y"), False),
@@ -26,9 +26,9 @@ class Group(click.Group):
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """`--endpoints URL get KEY` becomes `get --endpoints URL KEY`, since the command has the option."""
         at = 0
-        while at < len(args) and (flag := args[at].partition("=")[0]) in ANYWHERE:
-            at += 2 if ANYWHERE[flag] and args[at] == flag else 1
-        options, words = args[:at], args[at:]
-        if words and not words[0].startswith("-"):
-            words[1:1] = options
-        return super().parse_args(ctx, words)
+        while at < len(args) and (flag := args[at].partition("=")[0]) in GLOBAL_OPTIONS:
+            at += 2 if GLOBAL_OPTIONS[flag] and args[at] == flag else 1
+        options, remaining = args[:at], args[at:]
+        if remaining and not remaining[0].startswith("-"):
+            remaining[1:1] = options
+        return super().parse_args(ctx, remaining)

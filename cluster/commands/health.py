@@ -26,14 +26,14 @@ NODE_SECONDS = 5.0
 _COLUMNS = ("name", "url", "role", "ready", "term", "applied", "alarms")
 
 
-def look(endpoints: tuple[str, ...], timeout_s: float, *, ready: bool = False) -> list[Node]:
+def survey_cluster(endpoints: tuple[str, ...], timeout_s: float, *, ready: bool = False) -> list[Node]:
     """Surveys all nodes that the endpoints know of. With `ready`, tries a linearizable read on each."""
 
-    async def ask() -> list[Node]:
+    async def run_survey() -> list[Node]:
         async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
             return await survey(client, timeout_s=min(timeout_s, NODE_SECONDS), ready=ready)
 
-    return asyncio.run(ask())
+    return asyncio.run(run_survey())
 
 
 def exit_with(health: Health) -> None:
@@ -70,23 +70,23 @@ def health(as_json: bool, quiet: bool, output: str, endpoints: tuple[str, ...], 
 
     Every node is asked for a linearizable read, which needs a majority.
     """
-    nodes = look(endpoints, timeout_s, ready=True)
-    found = judge(nodes)
+    nodes = survey_cluster(endpoints, timeout_s, ready=True)
+    result = judge(nodes)
     if quiet:
         pass
     elif as_json or output == "json":
-        print_json(document(found, nodes))
+        print_json(document(result, nodes))
     else:
-        click.echo(f"{found.state}: {found.summary}")
+        click.echo(f"{result.state}: {result.summary}")
         print_table(_COLUMNS, map(_row, nodes))
-        for problem in found.problems:
+        for problem in result.problems:
             click.echo(f"problem: {problem}")
-        _advise(found)
-    sys.exit(EXIT_CODES[found.state])
+        _advise(result)
+    sys.exit(EXIT_CODES[result.state])
 
 
 def _row(node: Node) -> list[object]:
-    if not node.answers:
+    if not node.responded:
         return [node.name or "-", node.url, "unreachable", "no", "-", "-", "-"]
     status = node.status
     alarms = ", ".join(alarm["name"] for alarm in status.get("alarms", ())) or "-"

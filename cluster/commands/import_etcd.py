@@ -62,7 +62,7 @@ async def _copy(
     try:
         async with Client(endpoints, timeout_s=timeout_s, **client_settings()) as client:
             async for item in client.list(prefix, limit=1, keys_only=True):
-                _ask_to_replace(item.key, yes=yes)
+                _confirm_replace(item.key, yes=yes)
             start = os.fsencode(prefix)
             moving = Copy(etcd, client, start, prefix_end(start), lambda text: click.echo(text, err=True))
             if not once:
@@ -74,7 +74,7 @@ async def _copy(
         await etcd.close()
 
 
-def _ask_to_replace(key: str, *, yes: bool) -> None:
+def _confirm_replace(key: str, *, yes: bool) -> None:
     """Unlike other prompts, this one stops a script too: a wrong address would delete every key there."""
     if not yes and not sys.stdin.isatty():
         raise click.UsageError(

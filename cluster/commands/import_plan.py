@@ -85,9 +85,9 @@ def _new_value(record: Record) -> _Value:
     elif "json" in operation:
         data, content_type = json_bytes(operation["json"]), "application/json"
     elif "base64" in operation:
-        data = decode_base64(operation["base64"], f"the value in {record.place}")
+        data = decode_base64(operation["base64"], f"the value in {record.location}")
     else:
-        raise FormatError(f"{record.place} has no value")
+        raise FormatError(f"{record.location} has no value")
     return _value(data, operation.get("content_type") or content_type)
 
 
@@ -112,8 +112,8 @@ def _row(change: _Change) -> tuple[str, ...]:
     if old.data == new.data:
         return kind, key, f"<{old.content_type}>", f"<{new.content_type}>"
     before, after = as_text(old.data) or "", as_text(new.data) or ""
-    same = sum(1 for _ in takewhile(bool, map(str.__eq__, before, after)))
-    start = same - PREVIEW_CHARACTERS // 3
+    common_length = sum(1 for _ in takewhile(bool, map(str.__eq__, before, after)))
+    start = common_length - PREVIEW_CHARACTERS // 3
     if start < PREVIEW_CHARACTERS // 3:
         return kind, key, preview(old.data), preview(new.data)
     return kind, key, *(preview(f"…{text[start:]}".encode()) for text in (before, after))

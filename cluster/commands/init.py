@@ -79,7 +79,9 @@ def init(
             _add(directory, hosts[0])
         elif renew:
             names = directory.renew(directory.plan())
-            _show_install_commands("Renewed the certificates. Install them, one host at a time:", path, names)
+            _print_install_commands(
+                "Renewed the certificates. Install them, one host at a time:", path, names
+            )
         else:
             _create(directory, _new_plan(hosts, port, snapshots, aliases))
     except (OSError, ValueError, ConfigError) as error:
@@ -139,7 +141,7 @@ def _create(directory: ClusterDirectory, plan: Plan) -> None:
     if len(plan.hosts) < 3 or len(plan.hosts) % 2 == 0:
         click.echo("raftkv: warning: it takes three hosts to survive one failure, and five for two", err=True)
     title = f"Wrote {directory.path}. Keep it private: it has the CA's key and your token. Install each node:"
-    _show_install_commands(title, directory.path, plan.hosts)
+    _print_install_commands(title, directory.path, plan.hosts)
     option = "" if in_use else f" --context {shlex.quote(name)}"
     click.echo(f"Then use the context {name}:\n  raftkv put hello world{option}")
 
@@ -152,7 +154,8 @@ def _add(directory: ClusterDirectory, host: str) -> None:
     tls = tls_context(directory.ca_file)
     with exit_on_error(), SyncClient(endpoints, tls=tls, token=directory.token_file) as client:
         members = [
-            Member(each["name"], each["peer"], each["client_url"]) for each in client.cluster()["members"]
+            Member(member["name"], member["peer"], member["client_url"])
+            for member in client.cluster()["members"]
         ]
         members = [member for member in members if member.client_url]  # etcdctl adds members without one
         is_member = new in members
@@ -168,7 +171,7 @@ def _add(directory: ClusterDirectory, host: str) -> None:
     if not _belongs_to_another_cluster(context, variables):
         store_context(context, variables)
     state = "is already a member" if is_member else "was added, and will vote once it has caught up"
-    _show_install_commands(f"{name} {state}. Install it:", directory.path, [name])
+    _print_install_commands(f"{name} {state}. Install it:", directory.path, [name])
 
 
 def _context(directory: ClusterDirectory, members: Iterable[Member]) -> tuple[str, dict[str, str]]:
@@ -185,7 +188,7 @@ def _belongs_to_another_cluster(name: str, variables: dict[str, str]) -> bool:
     return existing is not None and any(existing.get(file) != variables[file] for file in files)
 
 
-def _show_install_commands(title: str, path: Path, names: Iterable[str]) -> None:
+def _print_install_commands(title: str, path: Path, names: Iterable[str]) -> None:
     click.echo(title)
     for name in names:
         click.echo(f"  {shlex.quote(os.path.join(path, name, 'install.sh'))}")

@@ -85,12 +85,12 @@ def _inspect(directory: Path) -> Inspection:
 
 
 def _as_json(inspection: Inspection) -> dict[str, object]:
-    shown: dict[str, object] = dataclasses.asdict(inspection)
-    shown["segments"] = [
+    document: dict[str, object] = dataclasses.asdict(inspection)
+    document["segments"] = [
         {**dataclasses.asdict(segment), "frames": [_frame_json(frame) for frame in segment.frames]}
         for segment in inspection.segments
     ]
-    return shown
+    return document
 
 
 def _frame_json(frame: FrameReport) -> dict[str, object]:
@@ -106,8 +106,8 @@ def _lines(inspection: Inspection) -> Iterator[str]:
         yield _segment_line(segment)
         for frame in segment.frames:
             yield f"  frame {frame.sequence:<10} at {frame.offset:<10} {frame.bytes:>10} bytes"
-            for sentence in _sentences(frame.records):
-                yield f"    {sentence}"
+            for description in _describe_records(frame.records):
+                yield f"    {description}"
         yield ""
     yield from _summary(inspection)
 
@@ -139,22 +139,22 @@ def _segment_line(segment: SegmentReport) -> str:
     return f"{segment.name}  {segment.bytes} bytes, first frame {segment.first_sequence}, {start}{key}"
 
 
-def _sentences(records: tuple[RecordReport, ...]) -> Iterator[str]:
+def _describe_records(records: tuple[RecordReport, ...]) -> Iterator[str]:
     """Yields one line per record, merging consecutive entries of the same term."""
     run: list[dict[str, int | str | None]] = []
     for record in records:
         fields = dict(record.fields)
         if run and (record.kind != "entry" or fields["term"] != run[0]["term"]):
-            yield _run_sentence(run)
+            yield _describe_run(run)
             run = []
         if record.kind == "entry":
             run.append(fields)
         else:
             yield " ".join([record.kind, *(f"{name}={value}" for name, value in fields.items())])
     if run:
-        yield _run_sentence(run)
+        yield _describe_run(run)
 
 
-def _run_sentence(run: list[dict[str, int | str | None]]) -> str:
+def _describe_run(run: list[dict[str, int | str | None]]) -> str:
     size = sum(int(fields["bytes"] or 0) for fields in run)
     return f"entries {run[0]['index']}..{run[-1]['index']} term={run[0]['term']} bytes={size}"

@@ -35,7 +35,7 @@ from cluster.commands.output import (
     print_table,
     value_fields,
 )
-from cluster.commands.transfers import copy_value, shown_upload
+from cluster.commands.transfers import copy_value, upload_progress
 from cluster.commands.tree import tree
 from cluster.commands.value import VALUE, bytes_of, file_of
 from raftkv.client import ClientError, HeldLock, Item, SyncClient
@@ -200,10 +200,10 @@ def put(
     if if_absent + if_exists + (if_revision is not None) > 1:
         raise click.UsageError("give only one of --if-revision, --if-absent and --if-exists")
     try:
-        with shown_upload(value) as shown:
+        with upload_progress(value) as source:
             done = client.put(
                 key,
-                shown,
+                source,
                 content_type=content_type,
                 if_revision=if_revision,
                 if_exists=True if if_exists else False if if_absent else None,
@@ -276,8 +276,8 @@ def delete(
         done = client.delete(key, if_revision=if_revision, lock=lock)
         print_done(output, revision=done.revision, deleted=done.deleted)
         return
-    which = "every key" if everything else f"every key that begins with {prefix!r}"
-    confirm(f"Delete {which} of the cluster at {', '.join(client.endpoints)}?", yes=yes)
+    scope = "every key" if everything else f"every key that begins with {prefix!r}"
+    confirm(f"Delete {scope} of the cluster at {', '.join(client.endpoints)}?", yes=yes)
     count, more, revision = 0, True, 0
     while more:
         try:

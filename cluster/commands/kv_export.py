@@ -50,7 +50,7 @@ def export(
         save(ndjson.strip_prefix(lines, stripped_bytes) if stripped_bytes else lines, path, with_end=with_end)
         return
     try:
-        entries = _entries(client, prefix, stripped_bytes, takes_large=format == "dir")
+        entries = _entries(client, prefix, stripped_bytes, accepts_large=format == "dir")
         _write(entries, format, path)
     except FormatError as error:
         _fail(f"nothing was exported: {error}")
@@ -84,7 +84,7 @@ def _check_options(format: str | None, path: Path | None, *, with_end: bool) -> 
         click.echo(f"raftkv: writing NDJSON; pass --format {named} if that is what you meant", err=True)
 
 
-def _entries(client: SyncClient, prefix: str, stripped_bytes: int, *, takes_large: bool) -> list[Entry]:
+def _entries(client: SyncClient, prefix: str, stripped_bytes: int, *, accepts_large: bool) -> list[Entry]:
     """Omits claims, since an import couldn't recognize them in a format that has no leases."""
     entries = []
     claims = 0
@@ -94,7 +94,7 @@ def _entries(client: SyncClient, prefix: str, stripped_bytes: int, *, takes_larg
                 claims += 1
                 continue
             key = key_text(key_bytes(item.key)[stripped_bytes:])
-            if item.is_large and not takes_large:
+            if item.is_large and not accepts_large:
                 raise FormatError(_too_large(item))
             copy_to = partial(copy_item, client, item) if item.is_large else None
             entries.append(Entry(key, item.value or b"", item.content_type, copy_to))

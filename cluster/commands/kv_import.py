@@ -31,7 +31,7 @@ from cluster.commands.connection import (
 from cluster.commands.import_plan import Plan
 from cluster.commands.output import escaped, print_json
 from cluster.commands.progress import Progress
-from cluster.commands.transfers import shown_upload
+from cluster.commands.transfers import upload_progress
 from cluster.formats import IMPORT_FORMATS
 from cluster.formats.records import Damaged, FormatError, Record, is_claim
 from raftkv.client import BadRequest, Client, ClientError, LineResult, NotFound, PreconditionFailed
@@ -126,7 +126,7 @@ class _Import:
         self._plan = plan
         self._in_flight: dict[int, Record] = {}
         self._progress = Progress("import")
-        self._began = time.monotonic()
+        self._started_at = time.monotonic()
 
     def run(
         self, source: Path | BinaryIO, name: str, format: str | None, connect: Callable[[], Client]
@@ -185,14 +185,14 @@ class _Import:
     async def _upload(self, client: Client, record: Record, path: Path) -> None:
         """Streams a long file. Such files precede all lines of the batch."""
         try:
-            with path.open("rb") as file, shown_upload(file) as shown:
-                await client.put(record.key, shown, content_type=record.operation.get("content_type"))
+            with path.open("rb") as file, upload_progress(file) as source:
+                await client.put(record.key, source, content_type=record.operation.get("content_type"))
         except OSError as error:
-            raise FormatError(f"cannot read {record.place}: {error.strerror or error}") from None
+            raise FormatError(f"cannot read {record.location}: {error.strerror or error}") from None
         except BadRequest as error:
             if error.problem.fields.get("size", 0) > INLINE_BYTES_MAX:
-                raise FormatError(f"{record.place}: {describe(error)}") from None
-            self._show("refused", f"{record.place}: {describe(error)}")
+                raise FormatError(f"{record.location}: {describe(error)}") from None
+            self._print_message("refused", f"{record.location}: {describe(error)}")
         else:
             self.counts["written"] += 1
 
@@ -203,16 +203,16 @@ class _Import:
         elif error is None:
             self.counts["written"] += 1
         elif isinstance(error, BadRequest | PreconditionFailed):
-            self._show("refused", f"{record.place}: {describe(error)}")
+            self._print_message("refused", f"{record.location}: {describe(error)}")
         else:
-            raise _Stopped(f"{record.place}: {describe(error)}", exit_code_of(error))
+            raise _Stopped(f"{record.location}: {describe(error)}", exit_code_of(error))
         del self._in_flight[result.number]
         self._progress.show(result.number)
 
     def _warn(self, warning: str) -> None:
-        self._show("warnings", f"raftkv: {warning}")
+        self._print_message("warnings", f"raftkv: {warning}")
 
-    def _show(self, kind: str, message: str) -> None:
+    def _print_message(self, kind: str, message: str) -> None:
         self.counts[kind] += 1
         if self.counts[kind] <= MESSAGES_MAX:
             self._progress.tell(escaped(message))
@@ -221,7 +221,7 @@ class _Import:
         written, refused, seconds = (
             self.counts["written"],
             self.counts["refused"],
-            time.monotonic() - self._began,
+            time.monotonic() - self._started_at,
         )
         if self._plan is not None:
             if not failed:
@@ -229,8 +229,8 @@ class _Import:
         elif as_json:
             print_json({"written": written, "refused": refused, "seconds": round(seconds, 3)})
         else:
-            also = f", {refused} refused" if refused else ""
-            click.echo(f"{written} written{also} in {seconds:.1f} s ({written / seconds:.0f}/s)")
+            suffix = f", {refused} refused" if refused else ""
+            click.echo(f"{written} written{suffix} in {seconds:.1f} s ({written / seconds:.0f}/s)")
         if leased := self.counts["leased"]:
             click.echo(f"{leased} keys had a lease where they were exported; they no longer expire", err=True)
         if claims := self.counts["claims"]:

@@ -19,7 +19,7 @@ from cluster.commands.connection import (
     yes_option,
 )
 from cluster.commands.group import Group
-from cluster.commands.health import exit_with, look
+from cluster.commands.health import exit_with, survey_cluster
 from cluster.commands.output import print_json, print_table
 from cluster.commands.reconcile import reconcile
 from cluster.diagnosis.health import best_informed, judge
@@ -61,7 +61,7 @@ Exit code 5 if there is no quorum, or no node can be reached.""",
 @connection_options
 def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Show every member as the leader sees it: role, addresses, how far behind, reachable or not."""
-    nodes = look(endpoints, min(timeout_s, NODE_SECONDS))
+    nodes = survey_cluster(endpoints, min(timeout_s, NODE_SECONDS))
     health, best = judge(nodes), best_informed(nodes)
     members = [] if best is None else best.status["peers"]
     if output == "json":
@@ -78,7 +78,7 @@ def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
             }
         )
     else:
-        print_table(_COLUMNS, ([_cell(each.get(column)) for column in _COLUMNS] for each in members))
+        print_table(_COLUMNS, ([_cell(member.get(column)) for column in _COLUMNS] for member in members))
     exit_with(health)
 
 
@@ -121,7 +121,7 @@ def add(
     client: SyncClient,
 ) -> None:
     """Add a member. It begins as a learner, which gets the log and has no vote."""
-    _show(
+    _print_change(
         client.add_member(name, peer=peer, client_url=client_url, auto_promote=auto_promote, dry_run=dry_run),
         output,
     )
@@ -141,7 +141,7 @@ Keeps trying until the member has caught up or --timeout expires."""
 @with_client
 def promote(name: str, dry_run: bool, output: str, client: SyncClient) -> None:
     """Make a learner a voter."""
-    _show(client.promote_member(name, dry_run=dry_run), output)
+    _print_change(client.promote_member(name, dry_run=dry_run), output)
 
 
 @member.command(
@@ -161,7 +161,7 @@ def remove(name: str, dry_run: bool, yes: bool, output: str, client: SyncClient)
     """Remove a member for good. Asks first on a terminal. A leader hands over first."""
     if not dry_run:
         _confirm_removal(name, yes)
-    _show(client.remove_member(name, dry_run=dry_run), output)
+    _print_change(client.remove_member(name, dry_run=dry_run), output)
 
 
 def _confirm_removal(name: str, yes: bool) -> None:
@@ -216,29 +216,38 @@ def replace(
         click.echo(f"raftkv: no member {name}; the members are {', '.join(members)}", err=True)
         sys.exit(EXIT_NOT_FOUND)
     new = Member(by or name, peer or old.peer, client_url or old.client_url)
-    _check_can_be_added(new, [each for each in members.values() if each is not old])
+    _check_can_be_added(new, [member for member in members.values() if member is not old])
     if not dry_run:
         _confirm_removal(name, yes)
-    made = client.remove_member(name, dry_run=dry_run)
+    change = client.remove_member(name, dry_run=dry_run)
     if dry_run:
-        made["after"]["learners"] = sorted({*made["after"]["learners"], new.name})
+        change["after"]["learners"] = sorted({*change["after"]["learners"], new.name})
     else:
         click.echo(f"{name} is removed; adding {new.name} at {new.peer}, {new.client_url}", err=True)
         try:
             added = client.add_member(new.name, peer=new.peer, client_url=new.client_url, auto_promote=True)
         except BaseException:
-            words = ["raftkv", "member", "add", new.name, "--peer", new.peer, "--client-url", new.client_url]
-            advice = f"if `raftkv member list` lacks {new.name}, add it: {shlex.join(words)} --auto-promote"
+            command = [
+                "raftkv",
+                "member",
+                "add",
+                new.name,
+                "--peer",
+                new.peer,
+                "--client-url",
+                new.client_url,
+            ]
+            advice = f"if `raftkv member list` lacks {new.name}, add it: {shlex.join(command)} --auto-promote"
             click.echo(f"raftkv: {advice}", err=True)
             raise
-        made["after"] = added["after"]
-    _show(made, output)
+        change["after"] = added["after"]
+    _print_change(change, output)
 
 
 def _members(client: SyncClient) -> dict[str, Member]:
     return {
-        each["name"]: Member(each["name"], each["peer"], each["client_url"])
-        for each in client.cluster()["members"]
+        member["name"]: Member(member["name"], member["peer"], member["client_url"])
+        for member in client.cluster()["members"]
     }
 
 
@@ -250,19 +259,19 @@ def _check_can_be_added(member: Member, others: Sequence[Member]) -> None:
         raise click.UsageError(f"{error}. Nothing was changed") from None
 
 
-def _show(made: dict[str, Any], output: str) -> None:
+def _print_change(change: dict[str, Any], output: str) -> None:
     if output == "json":
-        print_json(made)
+        print_json(change)
         return
     rows = []
-    for when in ("before", "after"):
-        standing = made[when]
-        voters, learners = (",".join(standing[each]) or "-" for each in ("voters", "learners"))
+    for phase in ("before", "after"):
+        membership = change[phase]
+        voters, learners = (",".join(membership[field]) or "-" for field in ("voters", "learners"))
         rows.append(
-            [when, voters, learners, *(standing[each] for each in ("quorum", "reachable", "tolerance"))]
+            [phase, voters, learners, *(membership[field] for field in ("quorum", "reachable", "tolerance"))]
         )
     print_table(("", "voters", "learners", "quorum", "reachable", "may fail"), rows)
-    if made["dry_run"]:
+    if change["dry_run"]:
         click.echo("nothing was changed", err=True)
 
 

@@ -27,8 +27,8 @@ _SHORT = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
 def escaped(text: str, keep: str = "") -> str:
     """Escapes control characters as JSON does, except for those in `keep`."""
 
-    def escape(found: re.Match[str]) -> str:
-        character = found[0]
+    def escape(match: re.Match[str]) -> str:
+        character = match[0]
         return character if character in keep else _SHORT.get(character, f"\\u{ord(character):04x}")
 
     return _CONTROLS.sub(escape, text)
@@ -69,7 +69,7 @@ def _unambiguous(cell: str) -> str:
     """Quotes a cell that contains a separator as the shell's `$'a\\tb'`. Other cells keep their bytes."""
     if not _NEEDS_QUOTES.search(cell):
         return cell
-    return "$'" + re.sub(r"[\\'\t\n\r]", lambda found: _SHORT.get(found[0], "\\" + found[0]), cell) + "'"
+    return "$'" + re.sub(r"[\\'\t\n\r]", lambda match: _SHORT.get(match[0], "\\" + match[0]), cell) + "'"
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

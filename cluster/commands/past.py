@@ -61,7 +61,7 @@ from raftkv.values.copying import read_pieces
 from raftkv.values.objects import Objects
 from raftkv.wire.responses import encode_json, envelope
 
-KEYS_TOLD_MAX: Final = 10  # the number of skipped keys that are listed
+REPORTED_KEYS_MAX: Final = 10  # the number of skipped keys that are listed
 
 
 # --- key selection -----------------------------------------------------------------------------------------
@@ -75,8 +75,8 @@ class Keys:
     end: Key | None
     words: tuple[str, ...]
 
-    def of(self, found: Recovered) -> TableView:
-        return found.machine.view(self.start, self.end)
+    def of(self, recovered: Recovered) -> TableView:
+        return recovered.machine.view(self.start, self.end)
 
 
 def _keys_options(command: Callable[..., None]) -> Callable[..., None]:
@@ -105,7 +105,7 @@ def _bar() -> ProgressBar:
     return ProgressBar(lambda text: click.echo(escaped(text), err=True))
 
 
-def _tell_newest(history: History, target: Target, say: Reporter) -> None:
+def _report_backup_age(history: History, target: Target, say: Reporter) -> None:
     """Reports how recent the backup is. It lags behind the cluster if the store was unreachable."""
     if target == Target(cluster=target.cluster) and history.as_of_ms:
         say(f"the store has the writes up to {text_of(history.as_of_ms)}")
@@ -116,8 +116,10 @@ def _state(url: str, target: Target) -> Iterator[tuple[Recovered, Objects]]:
     """Yields the state, and the objects that hold its values."""
     with opened(url) as store:
         with _bar() as bar:
-            found = read_history(store, target.cluster, lambda each: each.state(target), bar.say, bar.show)
-        yield found, Objects(store.bucket, found.cluster)
+            recovered = read_history(
+                store, target.cluster, lambda history: history.state(target), bar.say, bar.show
+            )
+        yield recovered, Objects(store.bucket, recovered.cluster)
 
 
 # --- the commands ------------------------------------------------------------------------------------------
@@ -143,11 +145,11 @@ def export(keys: Keys, path: Path | None, url: str, target: Target) -> None:
 
     It needs no running cluster. Without KEY and --prefix, it writes all keys.
     """
-    with _state(url, target) as (found, objects):
-        if len(keys.words) == 1 and found.machine.get(keys.start) is None:
+    with _state(url, target) as (recovered, objects):
+        if len(keys.words) == 1 and recovered.machine.get(keys.start) is None:
             click.echo(f"raftkv: {escaped(key_text(keys.start))} did not exist at that moment", err=True)
             sys.exit(EXIT_NOT_FOUND)
-        items = (with_value(item, objects) for item in items_of(keys.of(found)))
+        items = (with_value(item, objects) for item in items_of(keys.of(recovered)))
         save((encode_json(envelope(item)) + b"\n" for item in items), path)
 
 
@@ -172,7 +174,7 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
     """
 
     def read(history: History) -> tuple[TableView, TableView, str]:
-        _tell_newest(history, end, bar.say)
+        _report_backup_age(history, end, bar.say)
         before = history.state(begin)
         old = keys.of(before)
         return old, keys.of(history.state(end, before)), history.cluster
@@ -185,24 +187,24 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
             click.echo(f"raftkv: {error}".replace("--to-index ", "index:"), err=True)
             sys.exit(EXIT_OTHER)
         objects = Objects(store.bucket, cluster)
-        found = (
-            Difference(*(None if item is None else with_value(item, objects) for item in each))
-            for each in differences(items_of(old), items_of(new))
+        changed = (
+            Difference(*(None if item is None else with_value(item, objects) for item in difference))
+            for difference in differences(items_of(old), items_of(new))
         )
         if output == "json":
-            for each in found:
-                print_json(_document(each))
+            for change in changed:
+                print_json(_document(change))
         else:
-            print_table(("change", "key", "old", "new"), map(_row, found))
+            print_table(("change", "key", "old", "new"), map(_row, changed))
 
 
-def _document(each: Difference) -> dict[str, Any]:
-    old, new = (None if item is None else envelope(item) for item in each)
-    return {"change": each.kind, **key_fields(each.key), "old": old, "new": new}
+def _document(difference: Difference) -> dict[str, Any]:
+    old, new = (None if item is None else envelope(item) for item in difference)
+    return {"change": difference.kind, **key_fields(difference.key), "old": old, "new": new}
 
 
-def _row(each: Difference) -> tuple[str, ...]:
-    return each.kind, key_text(each.key), *map(_preview, each)
+def _row(difference: Difference) -> tuple[str, ...]:
+    return difference.kind, key_text(difference.key), *map(_preview, difference)
 
 
 def _preview(item: Item | None) -> str:
@@ -236,22 +238,22 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
     """
 
     def read(history: History) -> tuple[list[Changed], str]:
-        _tell_newest(history, target, bar.say)
+        _report_backup_age(history, target, bar.say)
         return _search(history, keys, target, count, deletes)
 
     with opened(url) as store, _bar() as bar:
-        found, end = read_history(store, target.cluster, read, bar.say, bar.show)
+        history_changes, end = read_history(store, target.cluster, read, bar.say, bar.show)
     if end:
-        click.echo(f"no {'older' if found else 'such'} change was found: {end}", err=True)
-    if not found:
+        click.echo(f"no {'older' if history_changes else 'such'} change was found: {end}", err=True)
+    if not history_changes:
         sys.exit(EXIT_NOT_FOUND)
     if output == "json":
-        for each in found:
-            print_json(_changed(each) | key_fields(each.key, "first_key"))
+        for change in history_changes:
+            print_json(_changed(change) | key_fields(change.key, "first_key"))
         return
-    rows = [(*_changed(each).values(), key_text(each.key)) for each in found]
+    rows = [(*_changed(change).values(), key_text(change.key)) for change in history_changes]
     print_table(("revision", "time", "created", "changed", "deleted", "expired", "first key"), rows)
-    _tell_way_back(keys, found[0], url, target.cluster)
+    _suggest_revert(keys, history_changes[0], url, target.cluster)
 
 
 def _search(
@@ -259,41 +261,41 @@ def _search(
 ) -> tuple[list[Changed], str]:
     """Returns matching revisions, newest first, and the reason if there are fewer than `count`."""
     changes = Changes(keys.start, keys.end, count, deletes=deletes)
-    found: list[Changed] = []
+    matches: list[Changed] = []
     parts = history.search(target, changes)
     next(parts)
     while True:
-        found += reversed(changes.found)
-        if len(found) >= count:
-            return found[:count], ""
+        matches += reversed(changes.found)
+        if len(matches) >= count:
+            return matches[:count], ""
         try:
             if next(parts, None) is None:
-                return found, "the whole log was searched"
+                return matches, "the whole log was searched"
         except NotRestorable as error:
-            return found, error.reason
+            return matches, error.reason
 
 
-def _changed(each: Changed) -> dict[str, Any]:
+def _changed(change: Changed) -> dict[str, Any]:
     return {
-        "revision": each.revision,
-        "time": text_of(each.time_ms),
-        "created": each.created,
-        "changed": each.changed,
-        "deleted": each.deleted,
-        "expired": each.expired,
+        "revision": change.revision,
+        "time": text_of(change.time_ms),
+        "created": change.created,
+        "changed": change.changed,
+        "deleted": change.deleted,
+        "expired": change.expired,
     }
 
 
-def _tell_way_back(keys: Keys, last: Changed, url: str, cluster: str) -> None:
+def _suggest_revert(keys: Keys, last: Changed, url: str, cluster: str) -> None:
     only_deleted = not (last.created or last.changed)
     if last.revision <= 1 or (only_deleted and not last.deleted):  # leased keys are not restored
         return
-    words = ["raftkv", "backup", "revert", *(keys.words or ("--all",))]
-    words += ["--only-missing"] if only_deleted else []  # keep what was written since
-    words += ["--to-revision", str(last.revision - 1), "--from", url]
-    words += ["--cluster", cluster] if cluster else []
+    command = ["raftkv", "backup", "revert", *(keys.words or ("--all",))]
+    command += ["--only-missing"] if only_deleted else []  # keep what was written since
+    command += ["--to-revision", str(last.revision - 1), "--from", url]
+    command += ["--cluster", cluster] if cluster else []
     purpose = "Bring back what it deleted" if only_deleted else "Go back to what was there before"
-    print_text(f"{purpose}:\n  {shlex.join(words)}")
+    print_text(f"{purpose}:\n  {shlex.join(command)}")
 
 
 # --- reverting ---------------------------------------------------------------------------------------------
@@ -340,29 +342,31 @@ def revert(
     if target == Target(cluster=target.cluster):
         raise click.UsageError("specify the moment: --to-time, --to-revision, --to-index or --id")
     connect = partial(Client, endpoints, timeout_s=timeout_s, **client_settings())
-    with _state(url, target) as (found, objects), exit_on_error():
-        made, cluster = asyncio.run(_compared(connect, keys, found.machine, Plan(only_missing)))
-        _show(made)
-        done = _Writing(made)
-        if made.writes:
-            if cluster != found.cluster:
-                _tell_other_cluster(found.cluster, cluster, yes=yes)
+    with _state(url, target) as (recovered, objects), exit_on_error():
+        plan, cluster = asyncio.run(_compare(connect, keys, recovered.machine, Plan(only_missing)))
+        _print_plan(plan)
+        done = _Writing(plan)
+        if plan.writes:
+            if cluster != recovered.cluster:
+                _confirm_other_cluster(recovered.cluster, cluster, yes=yes)
             confirm(f"Write this to the cluster at {', '.join(endpoints)}?", yes=yes)
-            asyncio.run(_write(connect, found.machine, objects, done))
+            asyncio.run(_write(connect, recovered.machine, objects, done))
     print_done(output, written=done.written, left_alone=done.left_alone, refused=done.refused)
     if done.left_alone or done.refused:
         sys.exit(EXIT_PRECONDITION if done.left_alone else EXIT_USAGE)
 
 
-def _tell_other_cluster(of_backup: str, here: str, *, yes: bool) -> None:
+def _confirm_other_cluster(backup_cluster: str, live_cluster: str, *, yes: bool) -> None:
     """Stops a script that has the wrong address, since `confirm` prompts only on a terminal."""
-    told = f"the backup belongs to another cluster, {of_backup}: this is {here}"
+    message = f"the backup belongs to another cluster, {backup_cluster}: this is {live_cluster}"
     if not yes and not sys.stdin.isatty():
-        raise click.UsageError(f"{told}. Pass --yes to write it anyway")
-    click.echo(told, err=True)
+        raise click.UsageError(f"{message}. Pass --yes to write it anyway")
+    click.echo(message, err=True)
 
 
-async def _compared(connect: Callable[[], Client], keys: Keys, then: Machine, made: Plan) -> tuple[Plan, str]:
+async def _compare(
+    connect: Callable[[], Client], keys: Keys, restored: Machine, plan: Plan
+) -> tuple[Plan, str]:
     """Compares the backup with the cluster, page by page. Returns the plan and the cluster's id."""
     start, now = keys.start, list[Item]()
     with Progress("compare", "keys") as progress:
@@ -374,25 +378,25 @@ async def _compared(connect: Callable[[], Client], keys: Keys, then: Machine, ma
                 now.append(stored(item))
                 if len(now) == PAGE_ITEMS:
                     passed = now[-1].key + b"\0"
-                    made.add(now, items_of(then.view(start, passed)))
+                    plan.add(now, items_of(restored.view(start, passed)))
                     start, now, count = passed, [], count + PAGE_ITEMS
                     progress.show(count)
-    made.add(now, items_of(then.view(start, keys.end)))
-    return made, cluster
+    plan.add(now, items_of(restored.view(start, keys.end)))
+    return plan, cluster
 
 
-async def _write(connect: Callable[[], Client], then: Machine, objects: Objects, done: _Writing) -> None:
+async def _write(connect: Callable[[], Client], restored: Machine, objects: Objects, done: _Writing) -> None:
     small: list[tuple[Key, int]] = []
     large: list[tuple[Item, int]] = []
     for key, revision in done.plan.writes:
-        item = then.get(key)
+        item = restored.get(key)
         if item is not None and item.reference is not None and item.reference.large:
             large.append((item, revision))
         else:
             small.append((key, revision))
 
     def fetched(key: Key) -> Item | None:
-        item = then.get(key)
+        item = restored.get(key)
         return None if item is None else with_value(item, objects)
 
     def on_result(result: LineResult) -> None:
@@ -422,13 +426,13 @@ async def _upload(client: Client, item: Item, revision: int, objects: Objects) -
     return None
 
 
-def _show(made: Plan) -> None:
-    for each in made.examples:
-        click.echo(f"{each.kind}  {escaped(key_text(each.key))}", err=True)
-    if len(made.writes) > len(made.examples):
-        click.echo(f"… and {len(made.writes) - len(made.examples)} more", err=True)
-    counts = ", ".join(f"{count} {kind}" for kind, count in made.counts.items())
-    leased = f"; {made.leased} with a lease are left alone" if made.leased else ""
+def _print_plan(plan: Plan) -> None:
+    for difference in plan.examples:
+        click.echo(f"{difference.kind}  {escaped(key_text(difference.key))}", err=True)
+    if len(plan.writes) > len(plan.examples):
+        click.echo(f"… and {len(plan.writes) - len(plan.examples)} more", err=True)
+    counts = ", ".join(f"{count} {kind}" for kind, count in plan.counts.items())
+    leased = f"; {plan.leased} with a lease are left alone" if plan.leased else ""
     click.echo(f"{counts}{leased}", err=True)
 
 
@@ -449,13 +453,13 @@ class _Writing:
                 self.progress.show(self.written)
             case PreconditionFailed():
                 self.left_alone += 1
-                self._tell(key, self.left_alone, "left alone: it was written meanwhile")
+                self._report_skipped(key, self.left_alone, "left alone: it was written meanwhile")
             case BadRequest():
                 self.refused += 1
-                self._tell(key, self.refused, describe(error))
+                self._report_skipped(key, self.refused, describe(error))
             case _:
                 raise error
 
-    def _tell(self, key: Key, count: int, text: str) -> None:
-        if count <= KEYS_TOLD_MAX:
+    def _report_skipped(self, key: Key, count: int, text: str) -> None:
+        if count <= REPORTED_KEYS_MAX:
             self.progress.tell(f"{escaped(key_text(key))}: {text}")

@@ -51,7 +51,7 @@ def probe(what: str, address: str | None, timeout_s: float) -> None:
         raise click.UsageError(f"{error}; expected HOST:PORT") from None
     connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
     try:
-        if address is None and (tls := tls_beside(os.environ)) is not None:
+        if address is None and (tls := local_tls_context(os.environ)) is not None:
             connection = http.client.HTTPSConnection(host, port, timeout=timeout_s, context=tls)
         connection.request("GET", f"/{what}")
         response = connection.getresponse()
@@ -65,7 +65,7 @@ def probe(what: str, address: str | None, timeout_s: float) -> None:
     sys.exit(0 if response.status == 200 else 1)
 
 
-def tls_beside(environment: Mapping[str, str]) -> ssl.SSLContext | None:
+def local_tls_context(environment: Mapping[str, str]) -> ssl.SSLContext | None:
     """Returns a TLS context for the local node that the environment configures, or None for plain HTTP.
 
     The node's certificate is not verified, since the node is on this machine whatever names the certificate

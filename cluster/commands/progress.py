@@ -17,7 +17,7 @@ class Progress:
     def __init__(self, what: str, unit: str = "lines") -> None:
         self._what = what
         self._unit = unit
-        self._began = self._shown_at = time.monotonic()
+        self._started_at = self._drawn_at = time.monotonic()
         self._live = sys.stderr.isatty()
 
     def __enter__(self) -> Self:
@@ -28,11 +28,11 @@ class Progress:
 
     def show(self, count: int) -> None:
         now = time.monotonic()
-        if now - self._shown_at < (0.2 if self._live else PLAIN_PROGRESS_SECONDS):
+        if now - self._drawn_at < (0.2 if self._live else PLAIN_PROGRESS_SECONDS):
             return
-        self._shown_at = now
+        self._drawn_at = now
         self._clear()
-        text = f"{self._what}: {count} {self._unit}, {count / (now - self._began):.0f}/s"
+        text = f"{self._what}: {count} {self._unit}, {count / (now - self._started_at):.0f}/s"
         click.echo(text, err=True, nl=not self._live)
 
     def tell(self, text: str) -> None:

@@ -144,8 +144,8 @@ def retry(name: str, ids: tuple[int, ...], everything: bool, client: SyncClient)
         raise click.UsageError("give either IDs or --all")
     jobs = client.queue(name)
     chosen = ids or [job.id for job in jobs.jobs("dead")]
-    for each in chosen:
-        jobs.retry(each)
+    for job_id in chosen:
+        jobs.retry(job_id)
     click.echo(f"retried {len(chosen)}")
 
 
@@ -157,6 +157,6 @@ def retry(name: str, ids: tuple[int, ...], everything: bool, client: SyncClient)
 def delete(name: str, ids: tuple[int, ...], yes: bool, client: SyncClient) -> None:
     """Delete jobs or dead letters. Asks first on a terminal."""
     confirm(f"Delete {len(ids)} of the jobs in {name}?", yes=yes)
-    for each in ids:
-        client.queue(name).delete(each)
+    for job_id in ids:
+        client.queue(name).delete(job_id)
     click.echo(f"deleted {len(ids)}")

@@ -36,8 +36,8 @@ from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.errors import ConfigError
 from raftkv.model import Member
 
-LOOK_SECONDS = 0.5  # the polling interval while members catch up or no leader is known
-UNANSWERED_SECONDS_MAX = 20.0  # when it is safe to change nothing; an election takes about a second
+POLL_INTERVAL_SECONDS = 0.5  # the polling interval while members catch up or no leader is known
+NO_RESPONSE_SECONDS_MAX = 20.0  # when it is safe to change nothing; an election takes about a second
 
 ADVICE = (
     "raftkv: the members don't match the list yet. Don't stop any node: it may still vote. Bring back the "
@@ -58,7 +58,7 @@ class Waiting:
 
 
 @dataclass(frozen=True, slots=True)
-class HandingOver:
+class TransferringLeadership:
     to: str
 
 
@@ -67,42 +67,48 @@ class Removing:
     name: str
 
 
-Step = Adding | Waiting | HandingOver | Removing
+Step = Adding | Waiting | TransferringLeadership | Removing
 
 
-def next_step(members: Sequence[dict[str, Any]], wanted: Sequence[Member]) -> Step | None:
+def next_step(members: Sequence[dict[str, Any]], desired: Sequence[Member]) -> Step | None:
     """Returns the next step, or None if done. `members` is the leader's view (name, role, reachable)."""
-    there = {each["name"]: each for each in members}
-    staying = [there[member.name] for member in wanted if member.name in there]
-    names = {member.name for member in wanted}
-    surplus = sorted((each for name, each in there.items() if name not in names), key=_usefulness)
-    for member in wanted:
-        if member.name not in there:
+    current = {member["name"]: member for member in members}
+    staying = [current[member.name] for member in desired if member.name in current]
+    names = {member.name for member in desired}
+    surplus = sorted((member for name, member in current.items() if name not in names), key=_removal_order)
+    for member in desired:
+        if member.name not in current:
             return Adding(member)
     if not surplus:
         return None
-    learners = tuple(each["name"] for each in staying if each["role"] == "learner")
+    learners = tuple(member["name"] for member in staying if member["role"] == "learner")
     if learners:
         return Waiting(learners)
-    if any(each["role"] == "leader" for each in surplus):
-        ready = [each["name"] for each in staying if each["reachable"]]
-        return HandingOver(ready[0]) if ready else Waiting(tuple(each["name"] for each in staying))
+    if any(member["role"] == "leader" for member in surplus):
+        ready = [member["name"] for member in staying if member["reachable"]]
+        return (
+            TransferringLeadership(ready[0])
+            if ready
+            else Waiting(tuple(member["name"] for member in staying))
+        )
     return Removing(surplus[0]["name"])
 
 
-def _usefulness(member: dict[str, Any]) -> tuple[bool, bool, tuple[int, ...]]:
+def _removal_order(member: dict[str, Any]) -> tuple[bool, bool, tuple[int, ...]]:
     """Sorts the least useful member first, breaking ties in reverse order of name."""
     return member["reachable"], member["role"] != "learner", tuple(-ord(letter) for letter in member["name"])
 
 
-def may_be_left(shown: Sequence[dict[str, Any]], wanted: Sequence[Member], running: Sequence[Member]) -> bool:
+def is_safe_to_skip(
+    reported: Sequence[dict[str, Any]], desired: Sequence[Member], running: Sequence[Member]
+) -> bool:
     """Whether no vote is lost if the members stay as they are and unwanted nodes are stopped.
 
-    `shown` is the membership according to any node, and is empty if no node responded.
+    `reported` is the membership according to any node, and is empty if no node responded.
     """
-    names = {member.name for member in wanted}
-    nobody_goes = all(member.name in names for member in running)
-    return nobody_goes and (not shown or {each["name"] for each in shown} == names)
+    names = {member.name for member in desired}
+    keeps_all_running = all(member.name in names for member in running)
+    return keeps_all_running and (not reported or {member["name"] for member in reported} == names)
 
 
 def _members(ctx: click.Context, option: click.Parameter, texts: tuple[str, ...]) -> tuple[Member, ...]:
@@ -174,7 +180,7 @@ def reconcile(
     try:
         settings = client_settings()
     except click.UsageError as error:  # for example, if a later deployment step creates the token
-        if not (best_effort and may_be_left((), wanted, running)):
+        if not (best_effort and is_safe_to_skip((), wanted, running)):
             raise
         click.echo(f"raftkv: {error.message}: left unchanged", err=True)
         return
@@ -188,15 +194,15 @@ def reconcile(
         try:
             reconciliation.run()
         except ClientError as error:
-            if not reconciliation.may_be_left:
+            if not reconciliation.is_safe_to_skip:
                 click.echo(ADVICE, err=True)
                 fail(error)
             click.echo(f"raftkv: {describe(error)}: left unchanged", err=True)
 
 
-def _confirm_removals(client: SyncClient, wanted: Sequence[Member], *, yes: bool) -> None:
-    names = {member.name for member in wanted}
-    surplus = [each["name"] for each in client.cluster()["members"] if each["name"] not in names]
+def _confirm_removals(client: SyncClient, desired: Sequence[Member], *, yes: bool) -> None:
+    names = {member.name for member in desired}
+    surplus = [member["name"] for member in client.cluster()["members"] if member["name"] not in names]
     if surplus:
         confirm(f"Remove {', '.join(surplus)} from the cluster? A removed node stops.", yes=yes)
 
@@ -205,7 +211,7 @@ class Reconciliation:
     def __init__(
         self,
         client: SyncClient,
-        wanted: tuple[Member, ...],
+        desired: tuple[Member, ...],
         running: tuple[Member, ...] | None,
         *,
         within_s: float,
@@ -213,88 +219,88 @@ class Reconciliation:
     ) -> None:
         """With `running` None, the membership may not be left unchanged. `timeout_s` is per request."""
         self._client = client
-        self._wanted = wanted
+        self._desired = desired
         self._running = running
         self._within_s = within_s
         self._timeout_s = timeout_s
-        self._began = time.monotonic()
-        self._shown: list[dict[str, Any]] = []  # the last membership that a node reported
-        self._said = ""
+        self._started_at = time.monotonic()
+        self._reported: list[dict[str, Any]] = []  # the last membership that a node reported
+        self._last_message = ""
 
     @property
-    def may_be_left(self) -> bool:
-        return self._running is not None and may_be_left(self._shown, self._wanted, self._running)
+    def is_safe_to_skip(self) -> bool:
+        return self._running is not None and is_safe_to_skip(self._reported, self._desired, self._running)
 
     def run(self) -> None:
         """Raises ClientError with the rejection, or the reason for the timeout."""
         while True:
             try:
                 members = self._members()
-                step = next_step(members, self._wanted)
+                step = next_step(members, self._desired)
                 if step is None:
-                    click.echo(f"the members are {', '.join(each['name'] for each in members)}")
+                    click.echo(f"the members are {', '.join(member['name'] for member in members)}")
                     return
-                self._take(step)
+                self._execute(step)
             except (Unavailable, OutcomeUnknown) as error:
-                bound_s = UNANSWERED_SECONDS_MAX if self.may_be_left else self._within_s
-                if time.monotonic() > self._began + min(bound_s, self._within_s):
+                bound_s = NO_RESPONSE_SECONDS_MAX if self.is_safe_to_skip else self._within_s
+                if time.monotonic() > self._started_at + min(bound_s, self._within_s):
                     raise
-                self._say(f"{describe(error)}: trying again")
-                time.sleep(LOOK_SECONDS)
+                self._report(f"{describe(error)}: trying again")
+                time.sleep(POLL_INTERVAL_SECONDS)
 
-    def _left_s(self) -> float:
+    def _remaining_s(self) -> float:
         """Returns the next request's timeout, capped so that a silent node can't delay the error report."""
-        return max(0.1, min(self._timeout_s, self._began + self._within_s - time.monotonic()))
+        return max(0.1, min(self._timeout_s, self._started_at + self._within_s - time.monotonic()))
 
     def _members(self) -> list[dict[str, Any]]:
         """Returns the leader's view of the members, since a follower's may be stale. Raises ClientError."""
-        known = self._client.cluster(timeout_s=self._left_s())
-        self._shown = known["members"]
-        for each in known["members"]:
-            if each["name"] == known["leader"]:
+        known = self._client.cluster(timeout_s=self._remaining_s())
+        self._reported = known["members"]
+        for member in known["members"]:
+            if member["name"] == known["leader"]:
                 members: list[dict[str, Any]] = self._client.cluster(
-                    each["client_url"], timeout_s=self._left_s()
+                    member["client_url"], timeout_s=self._remaining_s()
                 )["members"]
-                self._shown = members
-                if any(one["name"] == each["name"] and one["role"] == "leader" for one in members):
+                self._reported = members
+                if any(one["name"] == member["name"] and one["role"] == "leader" for one in members):
                     return members
         raise not_yet("no leader is known")
 
-    def _take(self, step: Step) -> None:
+    def _execute(self, step: Step) -> None:
         """Raises ClientError."""
         client = self._client
         match step:
             case Adding(member):
-                self._say(f"adding {member.name} at {member.peer}, {member.client_url}")
+                self._report(f"adding {member.name} at {member.peer}, {member.client_url}")
                 client.add_member(
                     member.name,
                     peer=member.peer,
                     client_url=member.client_url,
                     auto_promote=True,
-                    timeout_s=self._left_s(),
+                    timeout_s=self._remaining_s(),
                 )
             case Waiting(names):
                 raise not_yet(f"{', '.join(names)} can't take over yet: unreachable, or not a voter")
-            case HandingOver(to):
-                self._say(f"transferring leadership to {to}")
+            case TransferringLeadership(to):
+                self._report(f"transferring leadership to {to}")
                 try:
-                    client.transfer_leadership(to, timeout_s=self._left_s())
+                    client.transfer_leadership(to, timeout_s=self._remaining_s())
                 except ClientError as error:
                     if error.problem.code != "transfer_failed":
                         raise
                     raise not_yet(str(error)) from error
             case Removing(name):
-                self._say(f"removing {name}")
+                self._report(f"removing {name}")
                 with suppress(NotFound):  # an earlier attempt has removed it
-                    client.remove_member(name, timeout_s=self._left_s())
+                    client.remove_member(name, timeout_s=self._remaining_s())
             case _:
                 assert_never(step)
 
-    def _say(self, text: str) -> None:
+    def _report(self, text: str) -> None:
         """Prints the text unless it repeats the previous message."""
-        if text != self._said:
+        if text != self._last_message:
             click.echo(text)
-        self._said = text
+        self._last_message = text
 
 
 def not_yet(detail: str) -> Unavailable:

@@ -90,7 +90,7 @@ def recover(
     The new cluster has a new id, so it refuses lost members that come back.
     """
     members = members_of(member)
-    directories = {each.name: data_dir / each.name for each in members}
+    directories = {member.name: data_dir / member.name for member in members}
     if len(members) == 1:
         directories = {members[0].name: data_dir}
     if not unsafe:
@@ -121,12 +121,12 @@ def recover(
 def _best(disks: list[Salvaged]) -> Salvaged:
     """Returns the disk with the most up-to-date log. Raises BadRequest if they are from different
     clusters."""
-    clusters = {each.recovered.cluster for each in disks if each.recovered.cluster}
+    clusters = {disk.recovered.cluster for disk in disks if disk.recovered.cluster}
     if len(clusters) > 1:
         raise BadRequest(f"these belong to different clusters: {', '.join(sorted(clusters))}")
-    for each in disks:
+    for disk in disks:
         click.echo(
-            f"found: {each.directory}, log up to index {each.last[1]} of term {each.last[0]}, "
-            f"committed at least up to {each.committed}"
+            f"found: {disk.directory}, log up to index {disk.last[1]} of term {disk.last[0]}, "
+            f"committed at least up to {disk.committed}"
         )
-    return max(disks, key=lambda each: each.last)
+    return max(disks, key=lambda disk: disk.last)

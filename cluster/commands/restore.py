@@ -45,7 +45,7 @@ def _use_config(ctx: click.Context, option: click.Parameter, path: Path | None) 
         "backup_key_file": config.backup_key_file,
         "encrypt_data_dir": config.encrypt_data_dir,
         "data_dir": config.data_dir,
-        "member": [f"{each.name}={each.peer},{each.client_url}" for each in config.members],
+        "member": [f"{member.name}={member.peer},{member.client_url}" for member in config.members],
         "only": config.name,
     }
     ctx.default_map = {name: value for name, value in defaults.items() if value is not None}

@@ -104,12 +104,12 @@ def set_(
 @with_client
 def list_(output: str, client: SyncClient) -> None:
     """List the roles that were defined. With -o json, one a line. The role operator is always there."""
-    found = client.roles()
+    roles = client.roles()
     if output == "json":
-        for each in found:
-            print_json(each)
+        for entry in roles:
+            print_json(entry)
         return
-    print_table(("name", "grants"), ((each["name"], described(each["grants"])) for each in found))
+    print_table(("name", "grants"), ((role["name"], described(role["grants"])) for role in roles))
 
 
 @role.command(epilog="Example: raftkv role delete on-call")

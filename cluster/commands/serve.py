@@ -74,30 +74,30 @@ class ServeCommand(click.Command):
                     formatter.write_dl(rows)
 
         options = self.get_params(ctx)
-        settings = [each for each in options if isinstance(each, SettingOption) and not each.hidden]
-        describe("Options", (each for each in options if not isinstance(each, SettingOption)))
+        settings = [option for option in options if isinstance(option, SettingOption) and not option.hidden]
+        describe("Options", (option for option in options if not isinstance(option, SettingOption)))
         if ctx.meta.get("help_all"):
-            for title, group in groupby(settings, key=lambda each: each.group):
+            for title, group in groupby(settings, key=lambda option: option.group):
                 describe(title, group)
             return
-        describe("Common settings", (each for name in COMMON for each in settings if each.name == name))
-        others = (each for each in settings if each.name not in COMMON)
-        for title, group in groupby(others, key=lambda each: each.group):
-            flags = " ".join(each.opts[0] for each in group)
+        describe("Common settings", (option for name in COMMON for option in settings if option.name == name))
+        others = (option for option in settings if option.name not in COMMON)
+        for title, group in groupby(others, key=lambda option: option.group):
+            flags = " ".join(option.opts[0] for option in group)
             with formatter.section(f"{title} (see --help-all)"):
                 for line in textwrap.wrap(flags, formatter.width - 2, break_on_hyphens=False):
                     formatter.write_text(line)
 
 
-def _show_all_help(ctx: click.Context, option: click.Parameter, given: bool) -> None:
-    if given and not ctx.resilient_parsing:
+def _show_all_help(ctx: click.Context, option: click.Parameter, enabled: bool) -> None:
+    if enabled and not ctx.resilient_parsing:
         ctx.meta["help_all"] = True
         click.echo(ctx.get_help())
         ctx.exit()
 
 
 @click.command(
-    cls=ServeCommand, epilog=EXAMPLE, params=[SettingOption(each) for each in (*SETTINGS, *DEPRECATED)]
+    cls=ServeCommand, epilog=EXAMPLE, params=[SettingOption(setting) for setting in (*SETTINGS, *DEPRECATED)]
 )
 @click.option(
     "--config",
@@ -150,7 +150,7 @@ def _check(config: Config) -> int:
     findings = check(config)
     for url in filter(None, (config.snapshots, config.mirror) if tries_this_machine(config) else ()):
         open_store = partial(open_bucket, url, store_environment(config), config.backup_keys)
-        findings.errors += (each.detail for each in check_store(open_store) if each.state == "fail")
+        findings.errors += (check.detail for check in check_store(open_store) if check.state == "fail")
     if config.values_in_store and config.mirror is None:
         findings.warnings.append(
             "the store will hold the only copy of large and cold values: consider --mirror"

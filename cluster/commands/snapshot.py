@@ -93,12 +93,12 @@ class _OfNodes:
         return list(self._client.snapshots())
 
     def inspect(self, name: str) -> Mapping[str, Any]:
-        found: Mapping[str, Any] = self._client.snapshot(self._resolved(name))
-        return found
+        document: Mapping[str, Any] = self._client.snapshot(self._resolved(name))
+        return document
 
     def verify(self, name: str) -> Mapping[str, Any]:
-        found: Mapping[str, Any] = self._client.verify_snapshot(self._resolved(name))
-        return found
+        document: Mapping[str, Any] = self._client.verify_snapshot(self._resolved(name))
+        return document
 
     def reader(self, name: str) -> tuple[Reader, Manifest]:
         reader = NodeReader(self._client)
@@ -108,33 +108,33 @@ class _OfNodes:
         raise click.UsageError("the copy lacks the values in the store: run this again with --from URL")
 
     def prune(self, keep: int) -> tuple[Sequence[str], int]:
-        gone = []
-        beyond, node = self._beyond(keep), self._client.node
-        for each in beyond:
+        deleted = []
+        excess, node = self._excess(keep), self._client.node
+        for snapshot_id in excess:
             try:
                 with suppress(NotFound):  # a response was lost, or the leader deleted it meanwhile
-                    self._client.delete_snapshot(each, node)
-                gone.append(each)
+                    self._client.delete_snapshot(snapshot_id, node)
+                deleted.append(snapshot_id)
             except BadRequest as error:
                 click.echo(f"kept: {error.problem.detail}", err=True)
-        return gone, 0
+        return deleted, 0
 
     def _resolved(self, name: str) -> str:
         newest_first = self.list()
         return str(newest_first[0]["id"]) if name == "latest" and newest_first else name
 
-    def _beyond(self, keep: int) -> Sequence[str]:
+    def _excess(self, keep: int) -> Sequence[str]:
         """Returns the ids to delete, after verifying the oldest snapshot kept. Damaged ones don't count."""
-        sound = [str(each["id"]) for each in self.list() if not each.get("damage")]
-        while len(sound) > keep:
+        intact = [str(snapshot["id"]) for snapshot in self.list() if not snapshot.get("damage")]
+        while len(intact) > keep:
             try:
-                self._client.verify_snapshot(sound[keep - 1], self._client.node)
-                return sound[keep:]
+                self._client.verify_snapshot(intact[keep - 1], self._client.node)
+                return intact[keep:]
             except ClientError as error:
                 if error.problem.code != "snapshot_failed":
                     raise
                 click.echo(f"not counted: {error}", err=True)
-                del sound[keep - 1]
+                del intact[keep - 1]
         return []
 
 
@@ -150,11 +150,15 @@ class _OfStore:
         return PublishedSnapshots(self._store, choose_cluster(self._store, self._cluster))
 
     def list(self) -> Sequence[Mapping[str, Any]]:
-        matching = (each for each in self._store.clusters() if each.startswith(self._cluster))
-        clusters = [PublishedSnapshots(self._store, each) for each in matching] or [self._snapshots]
-        listed = [each for cluster in clusters for each in cluster.list()]
-        listed.sort(key=lambda each: each.manifest.id, reverse=True)
-        return [describe_snapshot(each.manifest, each.damage) for each in listed]
+        matching = (
+            cluster_id for cluster_id in self._store.clusters() if cluster_id.startswith(self._cluster)
+        )
+        clusters = [PublishedSnapshots(self._store, cluster_id) for cluster_id in matching] or [
+            self._snapshots
+        ]
+        listed = [snapshot for cluster in clusters for snapshot in cluster.list()]
+        listed.sort(key=lambda entry: entry.manifest.id, reverse=True)
+        return [describe_snapshot(snapshot.manifest, snapshot.damage) for snapshot in listed]
 
     def inspect(self, name: str) -> Mapping[str, Any]:
         return inspect_snapshot(self._find(name))
@@ -185,10 +189,10 @@ class _OfStore:
         """Raises SnapshotMissing or SnapshotDamaged."""
         if name != "latest":
             return self._snapshots.manifest(name)
-        there = self._snapshots.catalogue().snapshots
-        if not there:
+        stored = self._snapshots.catalogue().snapshots
+        if not stored:
             raise SnapshotMissing(f"there is no snapshot in {self._snapshots.url}")
-        return self._snapshots.manifest(there[-1].snapshot)
+        return self._snapshots.manifest(stored[-1].snapshot)
 
 
 def _with_snapshots(command: Callable[..., None]) -> Callable[..., None]:
@@ -231,7 +235,7 @@ Examples:
 @_with_snapshots
 def list_(output: str, snapshots: _Snapshots) -> None:
     """List the snapshots and their damage, newest first. With -o json, one a line."""
-    _show(snapshots.list(), output)
+    _print_snapshots(snapshots.list(), output)
 
 
 @snapshot.command(epilog="Example: raftkv snapshot create --wait --timeout 60")
@@ -246,7 +250,7 @@ def list_(output: str, snapshots: _Snapshots) -> None:
 def create(wait: bool, output: str, client: SyncClient) -> None:
     """Take a snapshot now. The leader publishes it."""
     if wait:
-        _show([client.create_snapshot()], output)
+        _print_snapshots([client.create_snapshot()], output)
     else:
         print_json(client.start_snapshot())
 
@@ -283,9 +287,9 @@ def verify(name: str, snapshots: _Snapshots) -> None:
     With --from, also load every record, read the values in the store, and list the keys whose values are
     lost.
     """
-    began = time.monotonic()
+    started_at = time.monotonic()
     document = snapshots.verify(name)
-    seconds = time.monotonic() - began
+    seconds = time.monotonic() - started_at
     click.echo(
         f"{document['id']}: sound: {document['keys']} keys, {document['bytes']} bytes, in {seconds:.1f} s"
     )
@@ -350,13 +354,22 @@ def prune(keep: int, age_seconds: float | None, yes: bool, snapshots: _Snapshots
             "raftkv: warning: --age-seconds is deprecated. Use --backup-window on the nodes.", err=True
         )
         now = datetime.now(UTC)
-        made = (datetime.fromisoformat(each["time"]) for each in snapshots.list() if not each.get("damage"))
-        keep = max(1, min(keep, sum((now - each).total_seconds() <= age_seconds for each in made)))
+        creation_times = (
+            datetime.fromisoformat(snapshot["time"])
+            for snapshot in snapshots.list()
+            if not snapshot.get("damage")
+        )
+        keep = max(
+            1,
+            min(
+                keep, sum((now - created_at).total_seconds() <= age_seconds for created_at in creation_times)
+            ),
+        )
     confirm(f"Delete all snapshots but the newest {keep}?", yes=yes)
-    gone, unfinished = snapshots.prune(keep)
-    for each in gone:
-        click.echo(each)
-    click.echo(f"{len(gone)} deleted, {unfinished} unfinished removed", err=True)
+    deleted, unfinished = snapshots.prune(keep)
+    for snapshot_id in deleted:
+        click.echo(snapshot_id)
+    click.echo(f"{len(deleted)} deleted, {unfinished} unfinished removed", err=True)
 
 
 @snapshot.command(
@@ -382,18 +395,18 @@ def drill_command(url: str, target: Target, nodes: int) -> None:
         except NodeFailed as error:
             click.echo(f"FAILED: {error}", err=True)
             sys.exit(EXIT_OTHER)
-    rows = [(each.what, each.expected, each.found, "ok" if each.ok else "DIFFERS") for each in checks]
+    rows = [(check.what, check.expected, check.found, "ok" if check.ok else "DIFFERS") for check in checks]
     print_table(("check", "expected", "found", ""), rows)
-    failed = ", ".join(each.what for each in checks if not each.ok)
+    failed = ", ".join(check.what for check in checks if not check.ok)
     click.echo(f"FAILED: {failed}" if failed else "the backup is good: everything is as it was")
     sys.exit(EXIT_OTHER if failed else 0)
 
 
-def _show(snapshots: Sequence[Mapping[str, Any]], output: str) -> None:
+def _print_snapshots(snapshots: Sequence[Mapping[str, Any]], output: str) -> None:
     if output == "json":
-        for each in snapshots:
-            print_json(each)
+        for snapshot in snapshots:
+            print_json(snapshot)
         return
-    damage = any("damage" in each for each in snapshots)
+    damage = any("damage" in snapshot for snapshot in snapshots)
     columns = (*_COLUMNS, "damage") if damage else _COLUMNS
-    print_table(columns, ([each.get(name, "-") for name in columns] for each in snapshots))
+    print_table(columns, ([snapshot.get(name, "-") for name in columns] for snapshot in snapshots))

@@ -7,7 +7,7 @@ from typing import Any
 import click
 
 from cluster.commands.connection import connection_options, output_option
-from cluster.commands.health import exit_with, look
+from cluster.commands.health import exit_with, survey_cluster
 from cluster.commands.output import print_json, print_table, size
 from cluster.diagnosis.health import judge
 from cluster.diagnosis.survey import NODE_SECONDS, Node
@@ -32,10 +32,10 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
 
     The state of the cluster, its problems and its alarms go to stderr.
     """
-    nodes = look(endpoints, min(timeout_s, NODE_SECONDS))
+    nodes = survey_cluster(endpoints, min(timeout_s, NODE_SECONDS))
     if output == "json":
-        told = [{"endpoint": node.url, **(node.status or {"error": node.error})} for node in nodes]
-        print_json({"nodes": told})
+        statuses = [{"endpoint": node.url, **(node.status or {"error": node.error})} for node in nodes]
+        print_json({"nodes": statuses})
     else:
         if any(map(_values, nodes)):
             print_table((*_COLUMNS, *_VALUE_COLUMNS), ([*_row(node), *_value_cells(node)] for node in nodes))
@@ -46,7 +46,7 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
 
 def _values(node: Node) -> dict[str, Any] | None:
     """Returns the node's status of values in the store, if the cluster uses them."""
-    return node.status.get("values") if node.answers else None
+    return node.status.get("values") if node.responded else None
 
 
 def _value_cells(node: Node) -> list[str]:
@@ -64,6 +64,6 @@ def _value_cells(node: Node) -> list[str]:
 
 
 def _row(node: Node) -> list[object]:
-    if not node.answers:
+    if not node.responded:
         return [node.url, node.name or "-", "unreachable", *["-"] * (len(_COLUMNS) - 3)]
     return [node.url, *("-" if node.status.get(field) is None else node.status[field] for field in _FIELDS)]

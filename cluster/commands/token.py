@@ -133,19 +133,19 @@ def create(
         raise click.UsageError("--out: this token has no secret")
     file = _private(out) if out is not None else None
     try:
-        made = client.create_token(name, grants, rate=rate, expires_in_s=expires_in_s, identity=identity)
+        created = client.create_token(name, grants, rate=rate, expires_in_s=expires_in_s, identity=identity)
     except BaseException:
         if out is not None:
             out.unlink(missing_ok=True)
         raise
-    text = made.pop("token", None)
+    text = created.pop("token", None)
     if file is not None:
         with os.fdopen(file, "w") as private:
             private.write(text + "\n")
     if output == "json":
-        print_json(made if file is not None or text is None else {**made, "token": text})
+        print_json(created if file is not None or text is None else {**created, "token": text})
         return
-    click.echo(f"{made['id']}  {made['name']}: {described(made['grants'])}", err=True)
+    click.echo(f"{created['id']}  {created['name']}: {described(created['grants'])}", err=True)
     if file is None and text is not None:
         click.echo(text)
 
@@ -183,27 +183,27 @@ def generate() -> None:
 @with_client
 def list_(output: str, client: SyncClient) -> None:
     """List the tokens that yours administers, without their secrets. With -o json, one a line."""
-    found = client.tokens()
+    tokens = client.tokens()
     if output == "json":
-        for each in found:
-            print_json(each)
+        for entry in tokens:
+            print_json(entry)
         return
     columns = ("id", "name", "grants", "rate", "created", "expires", "for")
-    print_table(columns, (_row(each) for each in found))
+    print_table(columns, (_row(token) for token in tokens))
 
 
-def _row(each: dict[str, Any]) -> list[object]:
-    expires = "never" if each["expires"] is None else each["expires"]
-    user = each.get("user")
+def _row(token: dict[str, Any]) -> list[object]:
+    expires = "never" if token["expires"] is None else token["expires"]
+    user = token.get("user")
     holder = "whoever has it" if user is None else "an etcd user"
     return [
-        each["id"],
-        each["name"],
-        described(each["grants"]) if user is None else ", ".join(f"role {name}" for name in user["roles"]),
-        each["rate"] or "any",
-        each["created"],
-        f"{expires} (expired)" if each["expired"] else expires,
-        each["identity"]["subject"] if each["identity"] else holder,
+        token["id"],
+        token["name"],
+        described(token["grants"]) if user is None else ", ".join(f"role {name}" for name in user["roles"]),
+        token["rate"] or "any",
+        token["created"],
+        f"{expires} (expired)" if token["expired"] else expires,
+        token["identity"]["subject"] if token["identity"] else holder,
     ]
 
 

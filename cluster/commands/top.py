@@ -205,27 +205,27 @@ def cluster_now(nodes: Sequence[Node], before: Mapping[str, Readings]) -> Cluste
 
 
 def node_now(node: Node, before: Readings | None, lag: int | None) -> NodeNow:
-    if not node.answers or node.readings is None:
+    if not node.responded or node.readings is None:
         return NodeNow(node.name, node.url, node.error or "no metrics")
     status, now = node.status, node.readings
-    happened = Between(before or now, now)
+    delta = Between(before or now, now)
 
     def requests(**labels: str) -> float:
-        return happened.rate("raftkv_http_requests_total", **labels)
+        return delta.rate("raftkv_http_requests_total", **labels)
 
     def times(share: float, method: str) -> float | None:
-        return happened.quantile(share, "raftkv_" + TIMES, route=KEY, method=method)
+        return delta.quantile(share, "raftkv_" + TIMES, route=KEY, method=method)
 
     def now_is(name: str) -> float:
         return now.sum(name) or 0.0
 
     puts, gets = requests(route=KEY, method="PUT"), requests(route=KEY, method="GET")
 
-    def of_clients(**labels: str) -> float:
+    def client_rate(**labels: str) -> float:
         return requests(**labels) - sum(requests(route=route, **labels) for route in OWN_ROUTES)
 
-    forwarded = happened.rate("raftkv_http_forwarded_total")
-    puts_forwarded = happened.rate("raftkv_http_forwarded_total", method="PUT")
+    forwarded = delta.rate("raftkv_http_forwarded_total")
+    puts_forwarded = delta.rate("raftkv_http_forwarded_total", method="PUT")
     return NodeNow(
         name=node.name,
         url=node.url,
@@ -240,11 +240,11 @@ def node_now(node: Node, before: Readings | None, lag: int | None) -> NodeNow:
         bytes=status["bytes"],
         puts=puts,
         gets=gets,
-        others=max(0.0, of_clients() - puts - gets),
+        others=max(0.0, client_rate() - puts - gets),
         puts_forwarded=puts_forwarded,
         others_forwarded=forwarded - puts_forwarded,
         failures=sum(
-            of_clients(status=code)
+            client_rate(status=code)
             for code in now.by("raftkv_http_requests_total", "status")
             if code == "429" or code.startswith("5")
         ),
@@ -252,17 +252,17 @@ def node_now(node: Node, before: Readings | None, lag: int | None) -> NodeNow:
         put_p99_s=times(0.99, "PUT"),
         get_p50_s=times(0.5, "GET"),
         get_p99_s=times(0.99, "GET"),
-        sync_p50_s=happened.quantile(0.5, "raftkv_journal_sync_seconds"),
-        sync_p99_s=happened.quantile(0.99, "raftkv_journal_sync_seconds"),
-        syncs=happened.rate("raftkv_journal_sync_seconds_count"),
-        batch_commands=happened.mean("raftkv_batch_commands"),
+        sync_p50_s=delta.quantile(0.5, "raftkv_journal_sync_seconds"),
+        sync_p99_s=delta.quantile(0.99, "raftkv_journal_sync_seconds"),
+        syncs=delta.rate("raftkv_journal_sync_seconds_count"),
+        batch_commands=delta.mean("raftkv_batch_commands"),
         journal_bytes=now_is("raftkv_journal_bytes"),
         disk_free_bytes=now.sum("raftkv_disk_free_bytes"),
-        cpu_cores=happened.rate("raftkv_process_cpu_seconds_total"),
+        cpu_cores=delta.rate("raftkv_process_cpu_seconds_total"),
         memory_bytes=now_is("raftkv_process_resident_memory_bytes"),
         connections=now_is("raftkv_http_connections"),
         in_flight=now_is("raftkv_http_requests_in_flight"),
-        late_p99_s=happened.quantile(0.99, "raftkv_loop_late_seconds"),
+        late_p99_s=delta.quantile(0.99, "raftkv_loop_late_seconds"),
         alarms=tuple(alarm["name"] for alarm in status.get("alarms", ())),
     )
 
@@ -333,7 +333,7 @@ def _consensus(now: ClusterNow) -> Table:
 def _requests(now: ClusterNow) -> Table:
     names = ("PUT/s", "p50", "p99", "GET/s", "p50", "p99", "OTHER", "FAIL", "ACTIVE", "CONNS")
     table = _table(names)
-    for node in _there(now):
+    for node in _reachable(now):
         table.add_row(
             Text(node.name, "bold"),
             count(node.puts),
@@ -353,7 +353,7 @@ def _requests(now: ClusterNow) -> Table:
 def _machines(now: ClusterNow) -> Table:
     names = ("SYNC/s", "p50", "p99", "BATCH", "CPU", "MEMORY", "LATE p99")
     table = _table(names)
-    for node in _there(now):
+    for node in _reachable(now):
         table.add_row(
             Text(node.name, "bold"),
             count(node.syncs),
@@ -384,7 +384,7 @@ def _graphs(history: History) -> Iterator[RenderableType]:
     yield grid
 
 
-def _there(now: ClusterNow) -> Iterator[NodeNow]:
+def _reachable(now: ClusterNow) -> Iterator[NodeNow]:
     return (node for node in now.nodes if not node.error)
 
 
@@ -406,10 +406,10 @@ def _time(seconds: float | None, high: float, too_high: float) -> Text:
 
 def bars(values: Sequence[float]) -> str:
     """Returns a sparkline, scaled to the highest value."""
-    most = max(values, default=0.0)
-    if most <= 0:
+    peak = max(values, default=0.0)
+    if peak <= 0:
         return _BARS[0] * len(values)
-    return "".join(_BARS[min(8, int(8 * value / most + 0.999))] for value in values)
+    return "".join(_BARS[min(8, int(8 * value / peak + 0.999))] for value in values)
 
 
 def count(value: float) -> str:

@@ -19,10 +19,10 @@ BLOCK_BYTES: Final = 1 << 20  # A value that is no longer than this gets no bar.
 
 
 def copy_value(value: ValueFile, write: Callable[[bytes], object]) -> None:
-    with _progress("download", value.size) as show:
+    with _progress("download", value.size) as on_progress:
         while block := value.read(BLOCK_BYTES):
             write(block)
-            show(value.tell())
+            on_progress(value.tell())
 
 
 def copy_item(client: SyncClient, item: Item, file: BinaryIO) -> None:
@@ -36,26 +36,26 @@ def copy_item(client: SyncClient, item: Item, file: BinaryIO) -> None:
 
 
 @contextmanager
-def shown_upload(file: BinaryIO) -> Iterator[BinaryIO]:
+def upload_progress(file: BinaryIO) -> Iterator[BinaryIO]:
     """Wraps a file, so that reading it moves a progress bar."""
     total = None
     with suppress(io.UnsupportedOperation):
         total = os.fstat(file.fileno()).st_size or None
-    with _progress("upload", total) as show:
-        yield cast(BinaryIO, _ShownFile(file, show))
+    with _progress("upload", total) as on_progress:
+        yield cast(BinaryIO, _ProgressFile(file, on_progress))
 
 
-class _ShownFile:
-    def __init__(self, file: BinaryIO, show: Callable[[int], None]) -> None:
+class _ProgressFile:
+    def __init__(self, file: BinaryIO, on_progress: Callable[[int], None]) -> None:
         self.seekable, self.seek, self.tell = file.seekable, file.seek, file.tell
         self._file = file
-        self._show = show
+        self._on_progress = on_progress
         self._position = 0
 
     def read(self, count: int) -> bytes:
         block = self._file.read(count)
         self._position = self.tell() if self.seekable() else self._position + len(block)
-        self._show(self._position)
+        self._on_progress(self._position)
         return block
 
 
@@ -69,12 +69,12 @@ def _progress(label: str, total: int | None) -> Iterator[Callable[[int], None]]:
         file=sys.stderr,
         item_show_func=lambda done: size(done or 0) + (f" of {size(total)}" if total else ""),
     )
-    with ExitStack() as shown:
+    with ExitStack() as stack:
 
-        def show(done: int) -> None:
+        def on_progress(done: int) -> None:
             if sys.stderr.isatty() and done > BLOCK_BYTES:
                 if not bar.entered:
-                    shown.enter_context(bar)
+                    stack.enter_context(bar)
                 bar.update(done - bar.pos, done)
 
-        yield show
+        yield on_progress

@@ -30,16 +30,18 @@ def tree(prefix: str, depth: int | None, client: SyncClient) -> None:
 def drawn(keys: Iterable[str], depth: int | None = None) -> Iterator[str]:
     """Yields a line for each folder and key. The keys must be sorted, and are streamed."""
 
-    def place(key: str) -> tuple[list[str], bool]:
+    def split(key: str) -> tuple[list[str], bool]:
         """Returns the path segments down to `depth`, and whether there are more."""
         names = key.split("/")
         return names[:depth], depth is not None and len(names) > depth
 
     above: list[str] = []
-    for (names, folded), group in groupby(keys, place):
+    for (names, folded), group in groupby(keys, split):
         *folders, last = names
-        same = sum(1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(above, folders, strict=False)))
-        for level in range(same, len(folders)):
+        common_depth = sum(
+            1 for _ in takewhile(lambda pair: pair[0] == pair[1], zip(above, folders, strict=False))
+        )
+        for level in range(common_depth, len(folders)):
             yield f"{'  ' * level}{folders[level]}/"
         above = folders
         count = sum(1 for _ in group)

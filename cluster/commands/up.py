@@ -54,7 +54,7 @@ class _View:
     leader: str | None = None
     term: int = 0
     ready: bool = False
-    said_waiting: dict[str, str] = field(default_factory=dict)
+    reported_waiting: dict[str, str] = field(default_factory=dict)
 
 
 @click.command(
@@ -216,8 +216,8 @@ class _Supervisor:
             self._start(name)
         try:
             while not self._stop.wait(WATCH_SECONDS):
-                self._tend()
-                self._tell(self._cluster.statuses())
+                self._supervise()
+                self._report_changes(self._cluster.statuses())
                 if all(node.given_up for node in self._nodes.values()):
                     say("every node is down for good; see above")
                     return 1
@@ -240,7 +240,7 @@ class _Supervisor:
         self._nodes[name].started_at = time.monotonic()
         self._nodes[name].restart_at = None
 
-    def _tend(self) -> None:
+    def _supervise(self) -> None:
         now = time.monotonic()
         for name, node in self._nodes.items():
             if node.given_up:
@@ -250,9 +250,9 @@ class _Supervisor:
                     self._start(name)
                     say(f"{name} started again, pid {self._cluster.pid(name)}")
             elif not self._cluster.alive(name):
-                self._bury(name, node, now)
+                self._handle_exit(name, node, now)
 
-    def _bury(self, name: str, node: _Watched, now: float) -> None:
+    def _handle_exit(self, name: str, node: _Watched, now: float) -> None:
         """Reports how a node died, and decides whether and when to restart it."""
         code = self._cluster.exit_code(name)
         assert code is not None
@@ -291,7 +291,7 @@ class _Supervisor:
                 f"  log {cluster.log_path(name)}"
             )
 
-    def _tell(self, statuses: Mapping[str, Mapping[str, Any] | None]) -> None:
+    def _report_changes(self, statuses: Mapping[str, Mapping[str, Any] | None]) -> None:
         view = self._view
         led = {
             status["leader"]: status["term"]
@@ -305,9 +305,9 @@ class _Supervisor:
             pid = self._cluster.pid(leader) if leader else None
             self._leader_pid.write_text(f"{pid or ''}\n")
             view.ready = view.ready and leader is not None
-        self._tell_waiting()
+        self._report_waiting()
 
-    def _tell_waiting(self) -> None:
+    def _report_waiting(self) -> None:
         """Reports why nodes are not ready, and reports once when all are."""
         if self._view.ready:
             return
@@ -316,9 +316,9 @@ class _Supervisor:
             if reason == _SILENT and time.monotonic() - self._nodes[name].started_at < SILENCE_SECONDS:
                 continue
             kind = re.sub(r"[0-9]+ s\b", "", reason)  # don't report a change in the duration alone
-            if kind and kind != self._view.said_waiting.get(name):
+            if kind and kind != self._view.reported_waiting.get(name):
                 say(f"{name} waits: {reason}")
-            self._view.said_waiting[name] = kind
+            self._view.reported_waiting[name] = kind
         led = self._view.leader is not None  # the nodes may have become ready after the status poll
         if led and len(reasons) == len(self._nodes) and not any(reasons.values()):
             self._view.ready = True

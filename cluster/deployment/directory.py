@@ -55,7 +55,7 @@ class Plan(msgspec.Struct, frozen=True):
         """Returns the plan with `[NAME=]HOST` in it, and that member's name. Raises ValueError."""
         name, _, host = text.rpartition("=")
         host = parse_host(host)
-        known = next((each for each, its_host in self.hosts.items() if its_host == host), "")
+        known = next((name for name, member_host in self.hosts.items() if member_host == host), "")
         name = parse_name(name) if name else known or _default_name(host, self.hosts)
         if known not in ("", name) or self.hosts.get(name, host) != host:
             raise ValueError(f"{known or name} is already the member at {self.hosts[known or name]}")

@@ -17,7 +17,7 @@ def configuration(
     # The node listens on every address, because Debian resolves a machine's own name to 127.0.1.1, and a
     # cloud machine doesn't have its public address.
     listen = "[::]" if ":" in host else "0.0.0.0"
-    entries = "".join(f'    "{each.name}={each.peer},{each.client_url}",\n' for each in members)
+    entries = "".join(f'    "{member.name}={member.peer},{member.client_url}",\n' for member in members)
     origin = "join = true" if joins else 'bootstrap_token_file = "/etc/raftkv/bootstrap-token"'
     store = "" if snapshots is None else f"\nsnapshots = {json.dumps(snapshots, ensure_ascii=False)}\n"
     return f"""\

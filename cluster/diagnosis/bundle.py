@@ -47,10 +47,10 @@ async def gather(client: Client, logs: Sequence[Path], configs: Sequence[Path]) 
     also the node's. Raises OSError if a named file can't be read."""
     files: dict[str, bytes] = {}
     nodes = await survey(client, timeout_s=NODE_SECONDS, ready=True)
-    for name, about in zip(
-        file_names(nodes), await asyncio.gather(*(_of_node(client, node) for node in nodes)), strict=True
+    for name, node_files in zip(
+        file_names(nodes), await asyncio.gather(*(_node_files(client, node) for node in nodes)), strict=True
     ):
-        files |= {f"nodes/{name}/{file}": content for file, content in about.items()}
+        files |= {f"nodes/{name}/{file}": content for file, content in node_files.items()}
     for number, path in enumerate(logs):
         files[f"logs/{number}-{path.name}"] = struck(tail(path)).encode()
     for number, path in enumerate(configs):
@@ -60,24 +60,26 @@ async def gather(client: Client, logs: Sequence[Path], configs: Sequence[Path]) 
     return files
 
 
-async def _of_node(client: Client, node: Node) -> dict[str, bytes]:
+async def _node_files(client: Client, node: Node) -> dict[str, bytes]:
     """If a request fails, its file has the error's text instead."""
-    ready = "not requested" if not node.answers else node.why_not_ready or "yes"
-    about = {"asked.json": _json({"url": node.url, "name": node.name, "error": node.error, "ready": ready})}
-    if not node.answers:
-        return about
-    about["status.json"] = _json(node.status)
-    about["clock.json"] = _json({"offset_s": node.offset_s, "answered_s": node.answered_s})
+    ready = "not requested" if not node.responded else node.why_not_ready or "yes"
+    node_files = {
+        "asked.json": _json({"url": node.url, "name": node.name, "error": node.error, "ready": ready})
+    }
+    if not node.responded:
+        return node_files
+    node_files["status.json"] = _json(node.status)
+    node_files["clock.json"] = _json({"offset_s": node.offset_s, "answered_s": node.answered_s})
     for file, call in (("cluster.json", client.cluster), ("limits.json", client.limits)):
         try:
-            about[file] = _json(await call(node.url, timeout_s=NODE_SECONDS))
+            node_files[file] = _json(await call(node.url, timeout_s=NODE_SECONDS))
         except ClientError as error:
-            about[file] = _json({"error": str(error)})
+            node_files[file] = _json({"error": str(error)})
     try:
-        about["metrics.txt"] = struck(await client.metrics(node.url, timeout_s=NODE_SECONDS)).encode()
+        node_files["metrics.txt"] = struck(await client.metrics(node.url, timeout_s=NODE_SECONDS)).encode()
     except ClientError as error:
-        about["metrics.txt"] = f"# {error}\n".encode()
-    return about
+        node_files["metrics.txt"] = f"# {error}\n".encode()
+    return node_files
 
 
 def file_names(nodes: Sequence[Node]) -> list[str]:
@@ -98,7 +100,7 @@ def manifest(nodes: Sequence[Node], files: Sequence[str]) -> dict[str, Any]:
         "made_at": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()),
         "made_with": {"python": sys.version.split()[0], "system": platform.platform(), **versions},
         "nodes": [
-            {"name": node.name, "url": node.url, "answers": node.answers, "error": node.error}
+            {"name": node.name, "url": node.url, "answers": node.responded, "error": node.error}
             for node in nodes
         ],
         "files": list(files),
@@ -123,17 +125,17 @@ def packed(files: Mapping[str, bytes], root: str, now: float) -> bytes:
 def settings_told(document: Mapping[str, Any]) -> dict[str, Any]:
     """Returns settings from TOML or the environment without secrets. Redacts the values of unknown names, and
     cuts a store's URL at `?`. No setting is itself a secret, and the files that they name are not read."""
-    told: dict[str, Any] = {}
+    redacted: dict[str, Any] = {}
     for name, value in document.items():
         if name not in SETTING_BY_NAME:
-            told[name] = STRUCK
+            redacted[name] = STRUCK
         elif name in ("snapshots", "mirror"):
-            told[name] = str(value).partition("?")[0]
+            redacted[name] = str(value).partition("?")[0]
         elif isinstance(value, list):
-            told[name] = [_without_user(str(each)) for each in value]
+            redacted[name] = [_without_user(str(element)) for element in value]
         else:
-            told[name] = _without_user(value) if isinstance(value, str) else value
-    return told
+            redacted[name] = _without_user(value) if isinstance(value, str) else value
+    return redacted
 
 
 def environment_told(environment: Mapping[str, str]) -> dict[str, Any]:

@@ -28,7 +28,7 @@ CLOCK_S_MAX = 1.0
 LATE_S_P99_MAX = 0.1
 DISK_BYTES_MIN = 2 << 30
 OPEN_FILES_MIN = 4096
-FILES_BESIDE_CONNECTIONS = 320  # the descriptors that a node reserves for other uses
+RESERVED_DESCRIPTORS = 320  # the descriptors that a node reserves for other uses
 SHARE_MAX = 0.85  # of memory, and of open files
 ROOM_ALARMS = ("no_room", "disk_low", "quota_near")
 # Remote file systems, on which a sync has different semantics or none.
@@ -64,9 +64,9 @@ def sync_check(directory: Path) -> Check:
         try:
             for number in range(SYNCS):
                 os.pwrite(descriptor, b"\0" * SYNC_BYTES, number * SYNC_BYTES)
-                began = time.perf_counter()
+                started_at = time.perf_counter()
                 sync_data(descriptor)
-                times_ms.append((time.perf_counter() - began) * 1000)
+                times_ms.append((time.perf_counter() - started_at) * 1000)
         finally:
             os.close(descriptor)
             path.unlink()
@@ -81,28 +81,28 @@ def sync_check(directory: Path) -> Check:
 
 
 def file_system_check(directory: Path, mounts: Path = Path("/proc/self/mounts")) -> Check:
-    kind, where = mounted(directory.resolve(), mounts)
+    kind, mount_point = mounted(directory.resolve(), mounts)
     if kind in NOT_DURABLE:
-        return Check("file system", "fail", f"{where} is {kind}: it is empty after a restart")
+        return Check("file system", "fail", f"{mount_point} is {kind}: it is empty after a restart")
     if kind in NOT_LOCAL:
-        detail = f"{where} is {kind}: a sync there may not reach a disk; use a local disk"
+        detail = f"{mount_point} is {kind}: a sync there may not reach a disk; use a local disk"
         return Check("file system", "warn", detail)
-    return Check("file system", "ok", f"{kind or 'unknown'} at {where}")
+    return Check("file system", "ok", f"{kind or 'unknown'} at {mount_point}")
 
 
 def mounted(directory: Path, mounts: Path) -> tuple[str, str]:
     """Returns the type and mount point of the directory's file system, or ("", "") if unknown."""
-    found = ("", "")
+    best = ("", "")
     try:
         lines = mounts.read_text().splitlines()
     except OSError:
-        return found
+        return best
     for line in lines:
-        _, where, kind, *_ = line.split(" ")
-        where = where.replace("\\040", " ")
-        if directory.is_relative_to(where) and len(where) >= len(found[1]):
-            found = (kind, where)
-    return found
+        _, mount_point, kind, *_ = line.split(" ")
+        mount_point = mount_point.replace("\\040", " ")
+        if directory.is_relative_to(mount_point) and len(mount_point) >= len(best[1]):
+            best = (kind, mount_point)
+    return best
 
 
 def room_check(directory: Path) -> Check:
@@ -135,23 +135,23 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     """Checks nodes that were surveyed with metrics. `limits` is the `/v1/limits` of one of them."""
     for node in nodes:
         yield link_check(node)
-    there = [node for node in nodes if node.answers]
-    if not there:
+    reachable = [node for node in nodes if node.responded]
+    if not reachable:
         return
     yield members_check(nodes)
-    yield versions_check(there)
-    yield clocks_check(there)
-    yield secret_check(there)
-    yield disk_key_check(there)
-    yield backup_check(there)
-    if any(node.status.get("scrub") for node in there):
-        yield values_check(there)
-    yield from (Check("access", "fail", problem) for problem in access_problems(there))
-    for node in there:
-        yield from (Check(f"{node.name}: alarm", "fail", each["detail"]) for each in alarms_of(node))
+    yield versions_check(reachable)
+    yield clocks_check(reachable)
+    yield secret_check(reachable)
+    yield disk_key_check(reachable)
+    yield backup_check(reachable)
+    if any(node.status.get("scrub") for node in reachable):
+        yield values_check(reachable)
+    yield from (Check("access", "fail", problem) for problem in access_problems(reachable))
+    for node in reachable:
+        yield from (Check(f"{node.name}: alarm", "fail", alarm["detail"]) for alarm in alarms_of(node))
         if node.readings is not None:
             checks = (room_of(node), *readings_checks(node.readings, limits, node.earlier))
-            yield from (each._replace(name=f"{node.name}: {each.name}") for each in checks)
+            yield from (check._replace(name=f"{node.name}: {check.name}") for check in checks)
 
 
 def values_check(nodes: Sequence[Node]) -> Check:
@@ -170,20 +170,20 @@ def values_check(nodes: Sequence[Node]) -> Check:
 
 def alarms_of(node: Node) -> Iterator[Mapping[str, Any]]:
     """Returns the node's alarms, except those that other checks report."""
-    told = ("no_leader", "certificate_expiring", *ROOM_ALARMS)
-    return (each for each in node.status.get("alarms", ()) if each["name"] not in told)
+    checked_separately = ("no_leader", "certificate_expiring", *ROOM_ALARMS)
+    return (alarm for alarm in node.status.get("alarms", ()) if alarm["name"] not in checked_separately)
 
 
 def link_check(node: Node) -> Check:
-    if not node.answers:
+    if not node.responded:
         return Check("node", "fail", f"{node.name or node.url}: {node.error}")
-    who = f"{node.name} at {node.url}"
-    away = [peer["name"] for peer in node.status["peers"] if not peer["reachable"]]
+    label = f"{node.name} at {node.url}"
+    unreachable = [peer["name"] for peer in node.status["peers"] if not peer["reachable"]]
     if not node.serves:
-        return Check("node", "fail", f"{who}: {node.why_not_ready}")
-    if away:
-        return Check("node", "warn", f"{who} can't reach {', '.join(away)} at their raft addresses")
-    return Check("node", "ok", f"{who}: {node.status['role']}, reaches every member")
+        return Check("node", "fail", f"{label}: {node.why_not_ready}")
+    if unreachable:
+        return Check("node", "warn", f"{label} can't reach {', '.join(unreachable)} at their raft addresses")
+    return Check("node", "ok", f"{label}: {node.status['role']}, reaches every member")
 
 
 def members_check(nodes: Sequence[Node]) -> Check:
@@ -203,17 +203,17 @@ def members_check(nodes: Sequence[Node]) -> Check:
 def versions_check(nodes: Sequence[Node]) -> Check:
     versions = {node.status["version"] for node in nodes}
     if len(versions) > 1:
-        told = ", ".join(f"{node.name} {node.status['version']}" for node in nodes)
-        return Check("versions", "warn", f"{told}: finish the upgrade")
+        summary = ", ".join(f"{node.name} {node.status['version']}" for node in nodes)
+        return Check("versions", "warn", f"{summary}: finish the upgrade")
     return Check("versions", "ok", next(iter(versions)))
 
 
 def secret_check(nodes: Sequence[Node]) -> Check:
     """Reports the progress of a rotation of the cluster's secret."""
     peers = [peer for node in nodes for peer in node.status["peers"]]
-    several = [node.name for node in nodes if node.status.get("cluster_secrets", 1) > 1]
+    rotating = [node.name for node in nodes if node.status.get("cluster_secrets", 1) > 1]
     old = sorted({peer["name"] for peer in peers if peer.get("old_secret")})
-    away = sorted({peer["name"] for peer in peers if not peer["reachable"]})
+    unreachable = sorted({peer["name"] for peer in peers if not peer["reachable"]})
     if old:
         return Check(
             "secret",
@@ -221,18 +221,20 @@ def secret_check(nodes: Sequence[Node]) -> Check:
             f"{', '.join(old)} still use an old secret: put the new one in the first "
             "line of their secret file",
         )
-    if several and away:
+    if rotating and unreachable:
         return Check(
-            "secret", "warn", f"{', '.join(away)} can't be reached, and may need the old secret: keep it"
+            "secret",
+            "warn",
+            f"{', '.join(unreachable)} can't be reached, and may need the old secret: keep it",
         )
-    if several:
+    if rotating:
         return Check(
             "secret",
             "warn",
             "every member uses the new secret: remove the old one from the secret file "
-            f"of {', '.join(several)}",
+            f"of {', '.join(rotating)}",
         )
-    running = [node.name for node in nodes if node.name in away]
+    running = [node.name for node in nodes if node.name in unreachable]
     if running:
         return Check(
             "secret",
@@ -247,11 +249,11 @@ def disk_key_check(nodes: Sequence[Node]) -> Check:
     """Reports whether data directories still need old keys."""
     keys = {node.name: node.status.get("disk_key") for node in nodes}
     if len(set(keys.values())) > 1:
-        told = ", ".join(f"{name} {key or 'with none'}" for name, key in keys.items())
+        summary = ", ".join(f"{name} {key or 'with none'}" for name, key in keys.items())
         return Check(
             "disk encryption",
             "warn",
-            f"data directories are encrypted with different keys: {told}. Keep all keys, and restart the "
+            f"data directories are encrypted with different keys: {summary}. Keep all keys, and restart the "
             "nodes with the same settings",
         )
     key = next(iter(keys.values()))
@@ -277,10 +279,10 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
     timed = [node for node in nodes if "time" in node.status]
     if not timed:
         return Check("clocks", "ok", "no node reports its time")
-    first, last = (each(timed, key=lambda node: node.offset_s) for each in (min, max))
-    apart, unsure = last.offset_s - first.offset_s, (first.answered_s + last.answered_s) / 2
-    detail = f"at most {apart * 1000:.0f} ms apart, ± {unsure * 1000:.0f}"
-    if apart - unsure > CLOCK_S_MAX:
+    first, last = (extreme(timed, key=lambda node: node.offset_s) for extreme in (min, max))
+    skew, uncertainty = last.offset_s - first.offset_s, (first.answered_s + last.answered_s) / 2
+    detail = f"at most {skew * 1000:.0f} ms apart, ± {uncertainty * 1000:.0f}"
+    if skew - uncertainty > CLOCK_S_MAX:
         return Check(
             "clocks",
             "warn",
@@ -291,7 +293,9 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
 
 def room_of(node: Node) -> Check:
     """Reports the node's own alarms about quota, disk and memory."""
-    raised = {each["name"]: each["detail"] for each in node.status["alarms"] if each["name"] in ROOM_ALARMS}
+    raised = {
+        alarm["name"]: alarm["detail"] for alarm in node.status["alarms"] if alarm["name"] in ROOM_ALARMS
+    }
     if raised:
         return Check("room", "fail" if "no_room" in raised else "warn", "; ".join(raised.values()))
     room = node.status["room"]
@@ -305,13 +309,13 @@ def readings_checks(
     """Checks one node's metrics. `earlier` holds its readings from a few seconds before."""
     checks = (
         fsync_of(now, earlier),
-        late_of(now, earlier),
-        trips_of(now),
+        loop_lag_check(now, earlier),
+        round_trip_check(now),
         memory_of(now),
         files_of(now, limits),
         certificates_of(now),
     )
-    yield from (each for each in checks if each is not None)
+    yield from (check for check in checks if check is not None)
 
 
 def fsync_of(now: Readings, earlier: Readings | None) -> Check | None:
@@ -323,7 +327,7 @@ def fsync_of(now: Readings, earlier: Readings | None) -> Check | None:
     return Check("fsync", "ok", detail)
 
 
-def late_of(now: Readings, earlier: Readings | None) -> Check | None:
+def loop_lag_check(now: Readings, earlier: Readings | None) -> Check | None:
     detail, longest_s = durations(now, earlier, "raftkv_loop_late_seconds")
     if not detail:
         return None
@@ -333,7 +337,7 @@ def late_of(now: Readings, earlier: Readings | None) -> Check | None:
     return Check("cpu", "ok", detail)
 
 
-def trips_of(now: Readings) -> Check | None:
+def round_trip_check(now: Readings) -> Check | None:
     trips = now.by("raftkv_peer_round_trip_seconds", "peer")
     if not trips:
         return None
@@ -346,11 +350,11 @@ def trips_of(now: Readings) -> Check | None:
 
 def memory_of(now: Readings) -> Check | None:
     """Counts all memory use, including worker processes and other programs on the machine or container."""
-    left, limit = now.sum("raftkv_memory_available_bytes"), now.sum("raftkv_memory_limit_bytes")
-    if left is None or not limit:
+    remaining, limit = now.sum("raftkv_memory_available_bytes"), now.sum("raftkv_memory_limit_bytes")
+    if remaining is None or not limit:
         return None
-    detail = f"{gib(left)} of {gib(limit)} left"
-    if left < (1 - SHARE_MAX) * limit:
+    detail = f"{gib(remaining)} of {gib(limit)} left"
+    if remaining < (1 - SHARE_MAX) * limit:
         return Check(
             "memory",
             "warn",
@@ -360,30 +364,30 @@ def memory_of(now: Readings) -> Check | None:
 
 
 def files_of(now: Readings, limits: Mapping[str, Any]) -> Check | None:
-    used, most = now.sum("raftkv_process_open_fds"), now.sum("raftkv_process_max_fds")
-    if used is None or not most:
+    used, limit = now.sum("raftkv_process_open_fds"), now.sum("raftkv_process_max_fds")
+    if used is None or not limit:
         return None
-    wanted = connections_max(limits) + FILES_BESIDE_CONNECTIONS
-    detail = f"{used:.0f} of {most:.0f} in use"
-    if used > SHARE_MAX * most:
+    needed = connections_max(limits) + RESERVED_DESCRIPTORS
+    detail = f"{used:.0f} of {limit:.0f} in use"
+    if used > SHARE_MAX * limit:
         return Check("open files", "warn", f"{detail}: raise `ulimit -Hn`, LimitNOFILE")
-    if most < wanted:
-        detail += f", too few for --connections-max, which needs {wanted}"
+    if limit < needed:
+        detail += f", too few for --connections-max, which needs {needed}"
         return Check("open files", "warn", f"{detail}: raise `ulimit -Hn`, LimitNOFILE")
     return Check("open files", "ok", detail)
 
 
 def connections_max(limits: Mapping[str, Any]) -> int:
     return next(
-        (int(each["value"]) for each in limits.get("limits", ()) if each["name"] == "connections_max"), 0
+        (int(limit["value"]) for limit in limits.get("limits", ()) if limit["name"] == "connections_max"), 0
     )
 
 
 def certificates_of(now: Readings) -> Check | None:
-    left = now.by("raftkv_tls_certificate_expiry_seconds", "use")
-    if not left:
+    remaining = now.by("raftkv_tls_certificate_expiry_seconds", "use")
+    if not remaining:
         return None
-    use, seconds = min(left.items(), key=lambda pair: pair[1])
+    use, seconds = min(remaining.items(), key=lambda pair: pair[1])
     days = seconds / 86_400
     if days <= 0:
         return Check("certificates", "fail", f"the certificate for {use} has expired: replace its files")

@@ -53,16 +53,16 @@ def judge(nodes: Sequence[Node]) -> Health:
     else:
         state = "degraded" if problems else "healthy"
         led = f"{leader} leads in term {term}" if leader else "no leader"
-        more = f"{tolerated} more may fail" if tolerated else "none may fail"
-        summary = f"{reachable} of {voters} voters respond, {led}, {more}"
+        tolerance = f"{tolerated} more may fail" if tolerated else "none may fail"
+        summary = f"{reachable} of {voters} voters respond, {led}, {tolerance}"
     return Health(state, summary, problems, leader, term, voters, quorum["quorum"], reachable, tolerated)
 
 
 def best_informed(nodes: Sequence[Node]) -> Node | None:
     """Returns the leader or else a node with the highest term, or None if no node responded."""
-    answering = (node for node in nodes if node.answers)
+    reachable = (node for node in nodes if node.responded)
     return max(
-        answering, key=lambda node: (int(node.status["term"]), node.status["role"] == "leader"), default=None
+        reachable, key=lambda node: (int(node.status["term"]), node.status["role"] == "leader"), default=None
     )
 
 
@@ -73,7 +73,7 @@ def _problems(nodes: Sequence[Node]) -> Iterator[str]:
     if backup := backup_problem(nodes):
         yield backup
     yield from access_problems(nodes)
-    down = {node.name for node in nodes if not node.answers}
+    down = {node.name for node in nodes if not node.responded}
     for node in nodes:
         yield from _problems_of(node, down)
 
@@ -82,13 +82,14 @@ def backup_problem(nodes: Sequence[Node]) -> str:
     """Describes a mismatch between the backup stores of the responding nodes, or returns ""."""
     names: dict[str, list[str]] = {}
     for node in nodes:
-        if node.answers:
+        if node.responded:
             names.setdefault(store_of(node), []).append(node.name)
     if len(names) < 2:
         return ""
-    told = ", ".join(f"{' and '.join(each)} {url or 'none'}" for url, each in sorted(names.items()))
+    summary = ", ".join(f"{' and '.join(members)} {url or 'none'}" for url, members in sorted(names.items()))
     return (
-        f"the members have different --snapshots: {told}. Only the leader sends backups, so all need the same"
+        f"the members have different --snapshots: {summary}. Only the leader sends backups, so all need the "
+        "same"
     )
 
 
@@ -96,10 +97,10 @@ def access_problems(nodes: Sequence[Node]) -> Iterator[str]:
     """Reports members that admit clients by different rules: the most lenient one lets everybody in."""
     security = {node.name: node.status["security"] for node in nodes if "security" in node.status}
     settings = {
-        "--auth": {name: each["auth"] == "tokens" for name, each in security.items()},
+        "--auth": {name: settings["auth"] == "tokens" for name, settings in security.items()},
         "--tls-client-ca": {
-            name: any(certificate["use"] == "client_ca" for certificate in each["certificates"])
-            for name, each in security.items()
+            name: any(certificate["use"] == "client_ca" for certificate in settings["certificates"])
+            for name, settings in security.items()
         },
     }
     for flag, enabled in settings.items():
@@ -113,20 +114,20 @@ def store_of(node: Node) -> str:
 
 
 def _problems_of(node: Node, down: set[str]) -> Iterator[str]:
-    who = node.name or node.url
-    if not node.answers:
-        yield f"{who} can't be reached: {node.error}"
+    label = node.name or node.url
+    if not node.responded:
+        yield f"{label} can't be reached: {node.error}"
         return
     if not node.serves:
-        yield f"{who} is not ready: {node.why_not_ready}"
+        yield f"{label} is not ready: {node.why_not_ready}"
     for peer in node.status["peers"]:
         if not peer["reachable"] and peer["name"] not in down:  # a node that is down is reported already
-            yield f"{who} can't reach {peer['name']} at its raft address {peer['peer']}"
+            yield f"{label} can't reach {peer['name']} at its raft address {peer['peer']}"
         if (peer["lag"] or 0) > LAG_ENTRIES_MAX:
             yield f"{peer['name']} is {peer['lag']} entries behind its leader"
     for alarm in node.status.get("alarms", ()):
         if alarm["name"] != "no_leader":  # reported already, as "not ready"
-            yield f"{who} raises {alarm['name']}: {alarm['detail']}"
+            yield f"{label} raises {alarm['name']}: {alarm['detail']}"
 
 
 def document(health: Health, nodes: Sequence[Node]) -> dict[str, Any]:
@@ -140,7 +141,7 @@ def document(health: Health, nodes: Sequence[Node]) -> dict[str, Any]:
             {
                 "name": node.name,
                 "url": node.url,
-                "answers": node.answers,
+                "answers": node.responded,
                 "ready": node.serves,
                 "role": node.status.get("role"),
                 "error": node.error or node.why_not_ready,

@@ -27,47 +27,49 @@ def check_store(open_bucket: Callable[[], Bucket]) -> Iterator[Check]:
     yield Check("store: setup", "ok", bucket.url)
     name = f"raftkv.doctor.{secrets.token_hex(4)}"
     steps: list[tuple[str, Callable[[], str]]] = [
-        ("store: reach", lambda: _reach(bucket)),
+        ("store: reach", lambda: _connect(bucket)),
         ("store: write", lambda: _write(bucket, name)),
         ("store: read", lambda: _read(bucket, name)),
         ("store: delete", lambda: _delete(bucket, name)),
     ]
-    what = ""
+    check_name = ""
     try:
-        for what, step in steps:
+        for check_name, step in steps:
             try:
-                yield Check(what, "ok", step())
+                yield Check(check_name, "ok", step())
             except RaftkvError as error:
-                yield Check(what, "fail", str(error))
+                yield Check(check_name, "fail", str(error))
                 return
         yield _content(bucket)
     finally:
-        if what != steps[0][0]:
+        if check_name != steps[0][0]:
             with suppress(RaftkvError):
                 _delete(bucket, name)
         bucket.close()
 
 
-def _reach(bucket: Bucket) -> str:
-    began = time.monotonic()
+def _connect(bucket: Bucket) -> str:
+    started_at = time.monotonic()
     bucket.load("store")
-    place = urlsplit(bucket.url)
-    if place.scheme == "file" and not Path(unquote(place.path)).is_dir():
+    url = urlsplit(bucket.url)
+    if url.scheme == "file" and not Path(unquote(url.path)).is_dir():
         raise StoreUnavailable(
             f"{bucket.url}: there is no such directory: is its file system mounted? Create it for a new "
             "store",
             reason="io",
         )
-    return f"responds in {(time.monotonic() - began) * 1000:.0f} ms: configuration, key and pool are right"
+    return (
+        f"responds in {(time.monotonic() - started_at) * 1000:.0f} ms: configuration, key and pool are right"
+    )
 
 
 def _write(bucket: Bucket, name: str) -> str:
     bucket.prepare()
     _update_register(bucket, f"{name}.0")
     data = secrets.token_bytes(PROBE_BYTES)
-    began = time.monotonic()
+    started_at = time.monotonic()
     bucket.write((f"{name}.{number}", data) for number in range(1, 5))
-    return f"{4 * PROBE_BYTES / (time.monotonic() - began) / 1e6:.0f} MB/s"
+    return f"{4 * PROBE_BYTES / (time.monotonic() - started_at) / 1e6:.0f} MB/s"
 
 
 def _update_register(bucket: Bucket, name: str) -> None:
@@ -79,9 +81,9 @@ def _update_register(bucket: Bucket, name: str) -> None:
 
 
 def _read(bucket: Bucket, name: str) -> str:
-    began = time.monotonic()
+    started_at = time.monotonic()
     size = sum(len(bucket.read(f"{name}.{number}")) for number in range(1, 5))
-    return f"{size / (time.monotonic() - began) / 1e6:.0f} MB/s"
+    return f"{size / (time.monotonic() - started_at) / 1e6:.0f} MB/s"
 
 
 def _delete(bucket: Bucket, name: str) -> str:
@@ -90,16 +92,16 @@ def _delete(bucket: Bucket, name: str) -> str:
 
 
 def _content(bucket: Bucket) -> Check:
-    what, store = "store: content", BackupStore(bucket)
+    check_name, store = "store: content", BackupStore(bucket)
     try:
-        catalogues = [store.catalogue(each) for each in store.clusters()]
+        catalogues = [store.catalogue(cluster_id) for cluster_id in store.clusters()]
     except RaftkvError as error:
-        return Check(what, "fail", str(error))
+        return Check(check_name, "fail", str(error))
     if not catalogues:
-        doubt = "If this cluster has sent some, this is the wrong location, or its file system isn't mounted"
-        return Check(what, "warn", f"no snapshot yet. {doubt}")
-    snapshots = [upload for each in catalogues for upload in each.snapshots]
+        hint = "If this cluster has sent some, this is the wrong location, or its file system isn't mounted"
+        return Check(check_name, "warn", f"no snapshot yet. {hint}")
+    snapshots = [upload for catalogue in catalogues for upload in catalogue.snapshots]
     if not snapshots:
-        return Check(what, "ok", "no snapshot yet")
-    age_s = time.time() - max(each.time_ms for each in snapshots) / 1000
-    return Check(what, "ok", f"{len(snapshots)} snapshots, the newest {age_s:.0f} s old")
+        return Check(check_name, "ok", "no snapshot yet")
+    age_s = time.time() - max(snapshot.time_ms for snapshot in snapshots) / 1000
+    return Check(check_name, "ok", f"{len(snapshots)} snapshots, the newest {age_s:.0f} s old")

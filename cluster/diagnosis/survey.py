@@ -36,24 +36,26 @@ class Readings:
 
     def sum(self, name: str, **labels: str) -> float | None:
         """Returns the sum of all samples with that name and these labels, or None if there are none."""
-        wanted = frozenset(labels.items())
-        found = [value for has, value in self._samples.get(name, ()) if wanted <= has]
-        return sum(found) if found else None
+        selector = frozenset(labels.items())
+        values = [value for sample_labels, value in self._samples.get(name, ()) if selector <= sample_labels]
+        return sum(values) if values else None
 
     def by(self, name: str, label: str, **labels: str) -> dict[str, float]:
         """Like `sum`, but grouped by the values of one label."""
-        wanted = frozenset(labels.items())
-        found: dict[str, float] = {}
-        for has, value in self._samples.get(name, ()):
-            if wanted <= has:
-                key = dict(has).get(label, "")
-                found[key] = found.get(key, 0.0) + value
-        return found
+        selector = frozenset(labels.items())
+        totals: dict[str, float] = {}
+        for sample_labels, value in self._samples.get(name, ()):
+            if selector <= sample_labels:
+                key = dict(sample_labels).get(label, "")
+                totals[key] = totals.get(key, 0.0) + value
+        return totals
 
     def buckets(self, name: str, **labels: str) -> dict[float, float]:
         """Returns a histogram's cumulative count for each upper bound."""
-        told = self.by(name + "_bucket", "le", **labels)
-        return {float(bound): count for bound, count in sorted(told.items(), key=lambda pair: float(pair[0]))}
+        by_bound = self.by(name + "_bucket", "le", **labels)
+        return {
+            float(bound): count for bound, count in sorted(by_bound.items(), key=lambda pair: float(pair[0]))
+        }
 
 
 @dataclass(frozen=True, slots=True)
@@ -96,13 +98,13 @@ def quantile(share: float, bounds: Sequence[float], counts: Sequence[float]) -> 
     """`counts` are cumulative. `bounds` ascend and end with infinity."""
     if not counts or not counts[-1]:
         return None
-    wanted = share * counts[-1]
-    at = bisect_left(counts, wanted)
+    rank = share * counts[-1]
+    at = bisect_left(counts, rank)
     lower, below = (bounds[at - 1], counts[at - 1]) if at else (0.0, 0.0)
     if bounds[at] == float("inf"):
         return lower
     inside = counts[at] - below
-    return lower + (bounds[at] - lower) * ((wanted - below) / inside if inside else 1.0)
+    return lower + (bounds[at] - lower) * ((rank - below) / inside if inside else 1.0)
 
 
 @dataclass(slots=True)
@@ -126,13 +128,13 @@ class Node:
     earlier: Readings | None = None
 
     @property
-    def answers(self) -> bool:
+    def responded(self) -> bool:
         return not self.error
 
     @property
     def serves(self) -> bool:
         """Whether linearizable reads succeed; if none was tried, whether the node says that it is ready."""
-        return self.answers and bool(self.status["ready"]) and self.ready_error is None
+        return self.responded and bool(self.status["ready"]) and self.ready_error is None
 
     @property
     def why_not_ready(self) -> str:
@@ -145,24 +147,24 @@ async def survey(
 ) -> list[Node]:
     """Returns all nodes that the client's endpoints name or know of, sorted by name."""
 
-    async def ask(url: str, name: str = "") -> Node:
-        return await look_at(client, Node(url, name), timeout_s=timeout_s, ready=ready, metrics=metrics)
+    async def query(url: str, name: str = "") -> Node:
+        return await query_node(client, Node(url, name), timeout_s=timeout_s, ready=ready, metrics=metrics)
 
-    nodes = list(await asyncio.gather(*(ask(url) for url in client.endpoints)))
+    nodes = list(await asyncio.gather(*(query(url) for url in client.endpoints)))
     missing = unasked(nodes)
-    nodes += await asyncio.gather(*(ask(url, name) for name, url in missing.items()))
+    nodes += await asyncio.gather(*(query(url, name) for name, url in missing.items()))
     return in_order(nodes)
 
 
 def unasked(nodes: Iterable[Node]) -> dict[str, str]:
     """Returns the URL, by name, of each listed member that has not been queried."""
     nodes = list(nodes)
-    asked = {node.name for node in nodes if node.answers}
+    queried = {node.name for node in nodes if node.responded}
     urls = {node.url for node in nodes}
     found: dict[str, str] = {}
     for node in nodes:
         for peer in node.status.get("peers", ()):
-            if peer["name"] not in asked and peer["client_url"] not in (*urls, ""):  # "": not started yet
+            if peer["name"] not in queried and peer["client_url"] not in (*urls, ""):  # "": not started yet
                 found[peer["name"]] = peer["client_url"]
     return found
 
@@ -170,24 +172,24 @@ def unasked(nodes: Iterable[Node]) -> dict[str, str]:
 def in_order(nodes: Sequence[Node]) -> list[Node]:
     """Deduplicates and sorts by name. An unresponsive node gets the name that a peer has for its URL."""
     names = {peer["client_url"]: peer["name"] for node in nodes for peer in node.status.get("peers", ())}
-    found: dict[str, Node] = {}
+    by_name: dict[str, Node] = {}
     for node in nodes:
         node.name = node.name or names.get(node.url, "")
         key = node.name or node.url
-        if key not in found or (node.answers and not found[key].answers):
-            found[key] = node
-    return sorted(found.values(), key=lambda node: (node.name == "", node.name, node.url))
+        if key not in by_name or (node.responded and not by_name[key].responded):
+            by_name[key] = node
+    return sorted(by_name.values(), key=lambda node: (node.name == "", node.name, node.url))
 
 
-async def look_at(client: Client, node: Node, *, timeout_s: float, ready: bool, metrics: bool) -> Node:
+async def query_node(client: Client, node: Node, *, timeout_s: float, ready: bool, metrics: bool) -> Node:
     """Queries one node, and stores its responses in `node`."""
-    began, began_wall = time.monotonic(), time.time()
+    started_at, started_wall = time.monotonic(), time.time()
     try:
         node.status = await client.status(node.url, timeout_s=timeout_s)
         node.name = str(node.status["name"])
-        node.answered_s = time.monotonic() - began
+        node.answered_s = time.monotonic() - started_at
         if "time" in node.status:
-            node.offset_s = node.status["time"] - (began_wall + node.answered_s / 2)
+            node.offset_s = node.status["time"] - (started_wall + node.answered_s / 2)
         if metrics:
             text = await client.metrics(node.url, timeout_s=timeout_s)
             node.readings = Readings(text, time.monotonic())

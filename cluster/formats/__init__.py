@@ -35,5 +35,5 @@ _SUFFIXES = {
 def format_of_name(name: str) -> str | None:
     """Recognizes names such as `app.yaml.gz`, `.env` and `.env.local`."""
     name = Path(name).name.lower().removesuffix(".gz")
-    found = _SUFFIXES.get("." + name.rpartition(".")[2]) if "." in name else None
-    return found or ("env" if name.startswith(".env.") else None)
+    suffix_format = _SUFFIXES.get("." + name.rpartition(".")[2]) if "." in name else None
+    return suffix_format or ("env" if name.startswith(".env.") else None)

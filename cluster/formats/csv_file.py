@@ -67,11 +67,11 @@ def read(text: str, warn: Warn) -> Iterator[Record]:
     if ignored := [name for name in named if name not in used]:
         warn(f"these CSV columns are not imported: {', '.join(ignored)}")
     exported = set(named) >= set(_EXPORT_HEADER)
-    for place, cells in _rows(text, header):
+    for location, cells in _rows(text, header):
         row = dict(zip(header.columns, cells, strict=False))
         if exported:
             row = {name: cell.removeprefix("'") for name, cell in row.items()}
-        yield _record(place, row[header.key_column], row)
+        yield _record(location, row[header.key_column], row)
 
 
 def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:
@@ -81,12 +81,12 @@ def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:
     key_at, value_at = header.columns.index(header.key_column), header.columns.index("value")
     width = max(number for number, name in enumerate(header.columns, 1) if name)
     while True:
-        place = f"line {header.line + reader.line_num + 1}"
+        location = f"line {header.line + reader.line_num + 1}"
         try:
             cells = next(reader, None)
         except csv.Error as error:
             raise FormatError(
-                f"{place} is not CSV: {error}; is a quote missing, or the file cut off?"
+                f"{location} is not CSV: {error}; is a quote missing, or the file cut off?"
             ) from None
         if cells is None:
             return
@@ -94,24 +94,25 @@ def _rows(text: str, header: Header) -> Iterator[tuple[str, list[str]]]:
         if not any(names) or names == header.columns or (len(cells) == 1 and names[0].startswith("#")):
             continue
         if len(cells) <= max(key_at, value_at):
-            raise FormatError(f"{place} has fewer cells than the CSV header")
+            raise FormatError(f"{location} has fewer cells than the CSV header")
         if any(names[width:]):
             raise FormatError(
-                f"{place} has more cells than the CSV header; quote values that contain {header.delimiter!r}"
+                f"{location} has more cells than the CSV header; quote values that contain "
+                f"{header.delimiter!r}"
             )
-        yield place, cells
+        yield location, cells
 
 
-def _record(place: str, key: str, row: dict[str, str]) -> Record:
+def _record(location: str, key: str, row: dict[str, str]) -> Record:
     value: str | bytes = row["value"]
     encoding = row.get("encoding", "").lower()
     if encoding not in ("", "utf-8", "base64", "base64-key"):
-        raise FormatError(f"the encoding in {place} must be empty, base64 or base64-key, not {encoding!r}")
+        raise FormatError(f"the encoding in {location} must be empty, base64 or base64-key, not {encoding!r}")
     if encoding.startswith("base64"):
-        value = decode_base64(value, f"the value in {place}")
+        value = decode_base64(value, f"the value in {location}")
     if encoding == "base64-key":
-        key = key_text(decode_base64(key, f"the key in {place}"))
-    return put(place, key, value, row.get("content_type"))
+        key = key_text(decode_base64(key, f"the key in {location}"))
+    return put(location, key, value, row.get("content_type"))
 
 
 def write(entries: Sequence[Entry]) -> str:

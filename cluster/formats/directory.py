@@ -116,16 +116,16 @@ def write(entries: Sequence[Entry], root: Path) -> None:
 
 def _paths(keys: Sequence[str]) -> list[str]:
     """Returns a distinct relative path for each key. Folders get their names first, then files."""
-    taken: set[str] = set()
+    used: set[str] = set()
     suffixes = Counter[str]()
     folders: dict[tuple[str, ...], str] = {(): ""}
 
     def allocate(parent: str, segment: str) -> str:
-        path = wanted = parent + _safe_name(segment)
-        while _fold(path) in taken:
-            suffixes[wanted] += 1
-            path = f"{wanted}~{suffixes[wanted]}"
-        taken.add(_fold(path))
+        path = preferred = parent + _safe_name(segment)
+        while _fold(path) in used:
+            suffixes[preferred] += 1
+            path = f"{preferred}~{suffixes[preferred]}"
+        used.add(_fold(path))
         return path
 
     split = [

@@ -30,7 +30,9 @@ def read(text: str, warn: Warn, requested: str | None = None) -> Iterator[Record
                     "line, or pass --format json for two keys"
                 )
             return flatten(tree)
-    items = [item for each in documents for item in (each if isinstance(each, list) else [each])]
+    items = [
+        item for document in documents for item in (document if isinstance(document, list) else [document])
+    ]
     return read_records(items, store, warn)
 
 
@@ -39,7 +41,7 @@ def read_records(items: Sequence[Tree], store: str | None, warn: Warn) -> Iterat
     parser = ndjson.Parser(store, warn)
     for number, item in enumerate(items, 1):
         if isinstance(item, dict):
-            item = {name: str(each) if _is_text(name, each) else each for name, each in item.items()}
+            item = {name: str(member) if _is_text(name, member) else member for name, member in item.items()}
         record = parser.parse(compact_json(item).encode(errors="surrogatepass"), f"item {number}")
         if record is not None:
             yield record
@@ -51,7 +53,7 @@ def write(entries: Sequence[Entry]) -> str:
         return {BINARY: base64.b64encode(value).decode()}
 
     text = json.dumps(nest(entries), indent=2, ensure_ascii=False, default=binary)
-    return _SURROGATE.sub(lambda found: f"\\u{ord(found[0]):04x}", text) + "\n"
+    return _SURROGATE.sub(lambda match: f"\\u{ord(match[0]):04x}", text) + "\n"
 
 
 def _is_text(name: str, value: Tree) -> bool:
@@ -102,7 +104,7 @@ def _scalar(value: Tree | bool) -> Tree:
         case bool():
             return Unquoted(json.dumps(value))
         case list():
-            return [_scalar(each) for each in value]
+            return [_scalar(element) for element in value]
         case dict() if value.keys() == {BINARY}:
             return decode_base64(value[BINARY], f'the value of "{BINARY}"')
     return value

@@ -69,29 +69,29 @@ class Parser:
                 if record is not None:
                     yield record
 
-    def parse(self, line: bytes, place: str, *, terminated: bool = True) -> Record | None:
+    def parse(self, line: bytes, location: str, *, terminated: bool = True) -> Record | None:
         """Returns None for an end line. Raises FormatError."""
         try:
             document = msgspec.json.decode(line)
         except UnicodeDecodeError:
-            raise FormatError(f"{place} is not valid UTF-8; save the file as UTF-8") from None
+            raise FormatError(f"{location} is not valid UTF-8; save the file as UTF-8") from None
         except (msgspec.MsgspecError, RecursionError) as error:
             cut = "" if terminated else " and has no line ending, so the file may be truncated"
-            raise FormatError(f"{place} is not JSON{cut} ({error})") from None
+            raise FormatError(f"{location} is not JSON{cut} ({error})") from None
         if not isinstance(document, dict):
-            raise FormatError(f'{place} is not an object with a "key"')
+            raise FormatError(f'{location} is not an object with a "key"')
         if "_end" in document:
-            self._verify(document, place)
+            self._verify(document, location)
             return None
         self._count += 1
         self._checksum.update(line + b"\n")
         self._store = self._store or _store_of(document)
         if self._store == "etcd":
-            return other_stores.etcd_record(document, place)
+            return other_stores.etcd_record(document, location)
         if self._store == "consul":
             self._flagged += bool(document.get("flags") or document.get("Flags"))
-            return other_stores.consul_record(document, place)
-        return self._own_record(document, place)
+            return other_stores.consul_record(document, location)
+        return self._own_record(document, location)
 
     def finish(self) -> None:
         if self._flagged:
@@ -102,31 +102,33 @@ class Parser:
                 "truncated"
             )
 
-    def _own_record(self, document: dict[str, Any], place: str) -> Record:
+    def _own_record(self, document: dict[str, Any], location: str) -> Record:
         if not isinstance(document.get("key", document.get("key_base64")), str):
-            raise FormatError(f'{place} is not an object with a "key"')
+            raise FormatError(f'{location} is not an object with a "key"')
         if not isinstance(document.get("value", ""), str):
-            raise FormatError(f'{place} has a "value" that is not text; use "json" for a document')
+            raise FormatError(f'{location} has a "value" that is not text; use "json" for a document')
         if "sha256" in document and document.keys().isdisjoint(("value", "base64", "json")):
             raise FormatError(
-                f"{place} has only the digest of a large value; export such values with --format dir"
+                f"{location} has only the digest of a large value; export such values with --format dir"
             )
         if "key_base64" in document:
-            decode_base64(document["key_base64"], f"the key in {place}")
+            decode_base64(document["key_base64"], f"the key in {location}")
         if "mod_revision" not in document:
-            return Record(place, document)
+            return Record(location, document)
         self._unverified = True
-        return Record(place, document, document.get("lease"))
+        return Record(location, document, document.get("lease"))
 
-    def _verify(self, end: dict[str, Any], place: str) -> None:
+    def _verify(self, end: dict[str, Any], location: str) -> None:
         count, checksum = end.get("count", self._count), self._checksum.hexdigest()
         if not isinstance(count, int):
-            raise Damaged(f"the count in {place} is not a number")
-        advice = f"if the export was edited on purpose, remove {place}"
+            raise Damaged(f"the count in {location} is not a number")
+        advice = f"if the export was edited on purpose, remove {location}"
         if count > self._count:
             raise Damaged(f"the file lacks {count - self._count} lines that its end line counts; {advice}")
         if end.get("sha256", checksum) != checksum:
-            raise Damaged(f"the checksum differs from the one in {place}, so the file is damaged; {advice}")
+            raise Damaged(
+                f"the checksum differs from the one in {location}, so the file is damaged; {advice}"
+            )
         self._count, self._checksum, self._unverified = 0, hashlib.sha256(), False
 
 

@@ -52,7 +52,11 @@ def compact_json(tree: Tree) -> str:
     """Numbers keep their spelling. Those that JSON can't spell that way, such as 007, become strings."""
     match tree:
         case dict():
-            return "{" + ",".join(f"{_quote(name)}:{compact_json(each)}" for name, each in tree.items()) + "}"
+            return (
+                "{"
+                + ",".join(f"{_quote(name)}:{compact_json(member)}" for name, member in tree.items())
+                + "}"
+            )
         case list():
             return "[" + ",".join(map(compact_json, tree)) + "]"
         case bytes():
@@ -72,7 +76,7 @@ def nest(entries: Iterable[Entry]) -> dict[str, Tree]:
     A name can't be both a value and a folder, so `a` and `a/b` become the siblings "a" and "a/b".
     """
     root: dict[str, Tree] = {}
-    for entry in sorted(entries, key=lambda each: each.key):
+    for entry in sorted(entries, key=lambda entry: entry.key):
         folder = root
         name, *rest = entry.key.split("/", DEPTH_MAX)
         for segment in rest:

@@ -19,12 +19,12 @@ def is_consul_record(document: dict[str, Any]) -> bool:
     return document.keys() >= {"key", "flags"} or document.keys() >= {"Key", "Flags"}
 
 
-def consul_record(document: dict[str, Any], place: str) -> Record:
+def consul_record(document: dict[str, Any], location: str) -> Record:
     fields = {name.lower(): value for name, value in document.items()}
     if not isinstance(fields.get("key"), str) or "value" not in fields:
-        raise FormatError(f'{place} is not a Consul record with a "key" and a "value"')
-    value = decode_base64(fields["value"] or "", f"the Consul value in {place}")
-    return put(place, fields["key"], value)._replace(lease=fields.get("session") or None)
+        raise FormatError(f'{location} is not a Consul record with a "key" and a "value"')
+    value = decode_base64(fields["value"] or "", f"the Consul value in {location}")
+    return put(location, fields["key"], value)._replace(lease=fields.get("session") or None)
 
 
 def is_etcd_record(document: dict[str, Any]) -> bool:
@@ -38,15 +38,15 @@ def is_etcd_record(document: dict[str, Any]) -> bool:
     return True
 
 
-def etcd_record(document: dict[str, Any], place: str) -> Record:
+def etcd_record(document: dict[str, Any], location: str) -> Record:
     """etcd omits an empty value. Its HTTP gateway writes the lease as a string, and etcdctl as a number."""
-    key = decode_base64(document.get("key"), f"the etcd key in {place}")
-    value = decode_base64(document.get("value", ""), f"the etcd value in {place}")
+    key = decode_base64(document.get("key"), f"the etcd key in {location}")
+    value = decode_base64(document.get("value", ""), f"the etcd value in {location}")
     try:
         lease = int(document.get("lease", 0))
     except (TypeError, ValueError):
-        raise FormatError(f"the etcd lease in {place} is not a number") from None
-    return put(place, key_text(key), value)._replace(lease=f"{lease:x}" if lease else None)
+        raise FormatError(f"the etcd lease in {location} is not a number") from None
+    return put(location, key_text(key), value)._replace(lease=f"{lease:x}" if lease else None)
 
 
 def is_etcd_response(document: object) -> bool:
@@ -63,7 +63,7 @@ def check_etcd_response(response: dict[str, Any]) -> None:
     kvs, count = response.get("kvs", []), str(response.get("count", 0))
     if count.isdecimal() and int(count[:20]) > len(kvs):
         problem = f"has only {len(kvs)} of {count} keys, as with --limit or --count-only"
-    elif kvs and not any(isinstance(each, dict) and "value" in each for each in kvs):
+    elif kvs and not any(isinstance(kv, dict) and "value" in kv for kv in kvs):
         problem = "has no values, as with --keys-only"
     else:
         return

@@ -30,12 +30,12 @@ class Damaged(FormatError):
 class Record(NamedTuple):
     """One write of an import.
 
-    `place` locates it in messages, such as "line 3". `operation` is a line of `POST /v1/batch`. `lease` is
+    `location` locates it in messages, such as "line 3". `operation` is a line of `POST /v1/batch`. `lease` is
     the lease that the key had in the store it was exported from, in hexadecimal. A value that is too long
     for a line stays in its `file`.
     """
 
-    place: str
+    location: str
     operation: dict[str, Any]
     lease: str | None = None
     file: Path | None = None
@@ -62,16 +62,16 @@ class Entry:
     copy_to: Callable[[BinaryIO], None] | None = None
 
 
-def put(place: str, key: str, value: str | bytes, content_type: str | None = None) -> Record:
+def put(location: str, key: str, value: str | bytes, content_type: str | None = None) -> Record:
     """Returns a record that sets the key. Raises FormatError."""
     try:
         key_bytes(key)
         operation = {"key": key, "value": value.encode() if isinstance(value, str) else value}
     except UnicodeEncodeError:
-        raise FormatError(f"{place} contains half of a surrogate pair") from None
+        raise FormatError(f"{location} contains half of a surrogate pair") from None
     if content_type:
         operation["content_type"] = content_type
-    return Record(place, operation)
+    return Record(location, operation)
 
 
 def unique(records: Iterable[Record]) -> list[Record]:
@@ -80,8 +80,10 @@ def unique(records: Iterable[Record]) -> list[Record]:
     for record in records:
         first = by_key.setdefault(record.key, record)
         if first.operation != record.operation:
-            places = "" if first.place == record.place else f" ({first.place} and {record.place})"
-            raise FormatError(f"the key {record.key!r} has two different values{places}; remove one")
+            locations = (
+                "" if first.location == record.location else f" ({first.location} and {record.location})"
+            )
+            raise FormatError(f"the key {record.key!r} has two different values{locations}; remove one")
     return list(by_key.values())
 
 
@@ -93,14 +95,14 @@ def is_claim(key: str, lease: str | None) -> bool:
     return lease is not None and (key.endswith(f"/{lease}") or _QUEUE_CLAIM.search(key) is not None)
 
 
-def decode_base64(text: object, place: str) -> bytes:
+def decode_base64(text: object, location: str) -> bytes:
     """Ignores whitespace. Raises FormatError."""
     try:
         if isinstance(text, str):
             return base64.b64decode("".join(text.split()), validate=True)
     except ValueError:
         pass
-    raise FormatError(f"{place} is not valid base64")
+    raise FormatError(f"{location} is not valid base64")
 
 
 def as_text(value: bytes) -> str | None:

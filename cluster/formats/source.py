@@ -29,7 +29,7 @@ from cluster.formats import (
     yaml_file,
 )
 from cluster.formats.records import FormatError, Record, Warn, unique
-from cluster.formats.streams import check_size, utf8_chunks, whole_lines
+from cluster.formats.streams import check_size, complete_lines, utf8_chunks
 from raftkv.system.text_files import NotText, normalize_newlines
 
 Batches = Iterator[Iterable[Record]]
@@ -52,10 +52,12 @@ def read(source: Path | BinaryIO, name: str, requested: str | None, warn: Warn) 
     with _explained():
         if isinstance(source, Path):
             # The longest file comes first, so that nothing is written if the cluster cannot take it.
-            sizes = [(each.file.stat().st_size, each) for each in directory.read(source, warn) if each.file]
+            sizes = [
+                (record.file.stat().st_size, record) for record in directory.read(source, warn) if record.file
+            ]
             long = [record for _, record in sorted(sizes, key=lambda pair: -pair[0])]
             keys = {record.key for record in long}
-            short = (each for each in directory.read(source, _ignore) if each.key not in keys)
+            short = (record for record in directory.read(source, _ignore) if record.key not in keys)
             return _guarded([record] for record in chain(long, short))
         start = _position(source)
         batches, streamed = _read_file(source, name, requested, warn)
@@ -69,7 +71,7 @@ def read(source: Path | BinaryIO, name: str, requested: str | None, warn: Warn) 
 
 def _read_file(file: BinaryIO, name: str, requested: str | None, warn: Warn) -> tuple[Batches, bool]:
     """Returns the batches, and whether they are parsed only as they are consumed."""
-    first_line, chunks = _first_line(whole_lines(utf8_chunks(file)))
+    first_line, chunks = _first_line(complete_lines(utf8_chunks(file)))
     if not first_line:
         warn("the file is empty")
         return iter(()), False
@@ -155,7 +157,10 @@ def _parse_unnamed(text: str, first_line: str, warn: Warn) -> list[Record]:
         causes = "".join(f"; {error}" for error in errors)
         raise FormatError(f"its format is not recognized{causes}; name the format with --format")
     (records, warnings), *others = results.values()
-    if any([each.operation for each in other] != [each.operation for each in records] for other, _ in others):
+    if any(
+        [record.operation for record in other] != [record.operation for record in records]
+        for other, _ in others
+    ):
         options = " or ".join(f"--format {format}" for format in results)
         raise FormatError(f"it is valid in several formats, with different results; pass {options}")
     for warning in warnings:

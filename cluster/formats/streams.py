@@ -47,7 +47,7 @@ def utf8_chunks(file: BinaryIO) -> Iterator[bytes]:
         yield from _transcode(chunks, encoding)
 
 
-def whole_lines(chunks: Iterator[bytes]) -> Iterator[bytes]:
+def complete_lines(chunks: Iterator[bytes]) -> Iterator[bytes]:
     """Regroups the chunks so that each one ends with a newline, except possibly the last."""
     pending = bytearray()
     for chunk in chunks:

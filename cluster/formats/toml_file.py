@@ -27,7 +27,7 @@ def _tree(value: object) -> Tree:
         case Mapping():
             return _table(value)
         case list():
-            return [_tree(each) for each in value]
+            return [_tree(element) for element in value]
         case str():
             return str(value)
     return Unquoted(tomlkit.item(value).as_string())

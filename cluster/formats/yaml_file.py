@@ -63,7 +63,9 @@ class _Builder:
         if isinstance(event, yaml.AliasEvent):
             return self._alias(event)
         if event.tag not in _TAGS:
-            raise FormatError(f"{_place(event)} has the YAML tag {event.tag}, which raftkv can't interpret")
+            raise FormatError(
+                f"{_location(event)} has the YAML tag {event.tag}, which raftkv can't interpret"
+            )
         size_before = self._size
         self._size += NODE_BYTES
         node: Tree
@@ -71,7 +73,7 @@ class _Builder:
             self._size += len(event.value)
             node = _scalar(event)
         elif isinstance(event, yaml.SequenceStartEvent):
-            node = [self._node(each) for each in self._children()]
+            node = [self._node(child) for child in self._children()]
         else:
             node = self._mapping()
         if event.anchor:
@@ -84,13 +86,13 @@ class _Builder:
 
     def _alias(self, event: Any) -> Tree:
         if event.anchor not in self._anchors:
-            raise FormatError(f"{_place(event)}: the YAML alias *{event.anchor} is undefined or recursive")
+            raise FormatError(f"{_location(event)}: the YAML alias *{event.anchor} is undefined or recursive")
         node, size = self._anchors[event.anchor]
         self._size += size
         self._alias_size += size
         if self._alias_size > ALIAS_BYTES_MAX:
             raise FormatError(
-                f"{_place(event)}: YAML aliases expand to more than {ALIAS_BYTES_MAX >> 20} MiB"
+                f"{_location(event)}: YAML aliases expand to more than {ALIAS_BYTES_MAX >> 20} MiB"
             )
         return node
 
@@ -101,21 +103,21 @@ class _Builder:
         for event in self._children():
             name, value = self._node(event), self._node(next(self._events))
             if isinstance(name, Unquoted) and name == "<<":
-                for each in value if isinstance(value, list) else [value]:
-                    if not isinstance(each, dict):
-                        raise FormatError(f"{_place(event)}: YAML's << can only merge mappings")
-                    merged = each | merged
+                for element in value if isinstance(value, list) else [value]:
+                    if not isinstance(element, dict):
+                        raise FormatError(f"{_location(event)}: YAML's << can only merge mappings")
+                    merged = element | merged
                 continue
             name = _name(name, event)
             if name in own:
-                raise FormatError(f"{_place(event)} has the duplicate YAML key {name!r}; remove one")
+                raise FormatError(f"{_location(event)} has the duplicate YAML key {name!r}; remove one")
             own[name] = value
         return merged | own
 
 
 def _scalar(event: Any) -> Tree:
     if event.tag == _STANDARD + "binary":
-        return decode_base64(event.value, _place(event))
+        return decode_base64(event.value, _location(event))
     if event.tag in _UNQUOTED_TAGS or (event.tag is None and not event.style):
         return None if event.value in _NULL else Unquoted(event.value)
     return str(event.value)
@@ -126,12 +128,12 @@ def _name(node: Tree, event: Any) -> str:
         return key_text(node)
     if isinstance(node, dict | list):
         raise FormatError(
-            f"{_place(event)} has a YAML key that is not a scalar; is this a {{{{ template }}}}?"
+            f"{_location(event)} has a YAML key that is not a scalar; is this a {{{{ template }}}}?"
         )
     return str(getattr(event, "value", "") if node is None else node)
 
 
-def _place(event: Any) -> str:
+def _location(event: Any) -> str:
     return f"line {event.start_mark.line + 1}"
 
 

@@ -6,10 +6,10 @@ data_directory.py   saves the cluster's settings between runs of `raftkv up`
 """
 
 from cluster.local.nodes import LocalCluster, NodeFailed, get
-from cluster.local.ports import PORTS_A_NODE, find_base_port, port_is_free, port_owner, ports_of
+from cluster.local.ports import PORTS_PER_NODE, find_base_port, port_is_free, port_owner, ports_of
 
 __all__ = [
-    "PORTS_A_NODE",
+    "PORTS_PER_NODE",
     "LocalCluster",
     "NodeFailed",
     "find_base_port",

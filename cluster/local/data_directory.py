@@ -58,31 +58,31 @@ def shape_of(
 ) -> Shape:
     """Returns the saved settings. The arguments override them only until a node has first started there."""
     record = data_dir / "up.json"
-    kept = _recorded(record) or Shape(3, 8400, tls=False, auth=False)
+    saved = _recorded(record) or Shape(3, 8400, tls=False, auth=False)
     if not any(data_dir.glob("*/identity.json")):
         shape = Shape(
-            nodes or kept.nodes,
-            base_port or kept.base_port,
-            kept.tls if tls is None else tls,
-            kept.auth if auth is None else auth,
+            nodes or saved.nodes,
+            base_port or saved.base_port,
+            saved.tls if tls is None else tls,
+            saved.auth if auth is None else auth,
         )
         if ports_of(shape.base_port, shape.nodes)[-1] > 65535:
             raise click.UsageError(f"--base-port {shape.base_port} leaves no room for {shape.nodes} nodes")
         record.write_text(json.dumps(shape._asdict()) + "\n")
         return shape
-    asked_and_had = (
-        ("--nodes", nodes, kept.nodes),
-        ("--base-port", base_port, kept.base_port),
-        ("--tls", tls, kept.tls),
-        ("--auth", auth, kept.auth),
+    comparisons = (
+        ("--nodes", nodes, saved.nodes),
+        ("--base-port", base_port, saved.base_port),
+        ("--tls", tls, saved.tls),
+        ("--auth", auth, saved.auth),
     )
-    for flag, asked, had in asked_and_had:
-        if asked is not None and asked != had:
+    for flag, requested, existing in comparisons:
+        if requested is not None and requested != existing:
             raise click.UsageError(
-                f"{flag} {asked}: the cluster in {data_dir} was formed with {flag} {had}, which its members "
-                f"have recorded; omit {flag}, or choose another --data-dir"
+                f"{flag} {requested}: the cluster in {data_dir} was formed with {flag} {existing}, which "
+                f"its members have recorded; omit {flag}, or choose another --data-dir"
             )
-    return kept
+    return saved
 
 
 def _recorded(record: Path) -> Shape | None:
@@ -103,10 +103,12 @@ def refuse_taken_ports(base_port: int, nodes: int) -> None:
     for port in ports_of(base_port, nodes):
         if not port_is_free("127.0.0.1", port):
             owner = port_owner(port)
-            who = f"pid {owner[0]}: {owner[1][:120]}" if owner else "a process that is not visible in /proc"
+            description = (
+                f"pid {owner[0]}: {owner[1][:120]}" if owner else "a process that is not visible in /proc"
+            )
             raise click.ClickException(
-                f"port {port} on 127.0.0.1 is in use by {who}; stop that, or choose another --base-port "
-                "(and --data-dir, where this one's cluster has formed)"
+                f"port {port} on 127.0.0.1 is in use by {description}; stop that, or choose another "
+                "--base-port (and --data-dir, where this one's cluster has formed)"
             )
 
 

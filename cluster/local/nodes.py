@@ -32,7 +32,7 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import urlsplit
 
-from cluster.local.ports import PORTS_A_NODE
+from cluster.local.ports import PORTS_PER_NODE
 from raftkv.access.secret import new_token
 from raftkv.config.load import cores, workers_for
 from raftkv.net.tls.contexts import client_context
@@ -111,7 +111,7 @@ class LocalCluster:
         return self._hosts.get(name, "127.0.0.1")
 
     def api_port(self, name: str) -> int:
-        return self.base_port + PORTS_A_NODE * self.names.index(name)
+        return self.base_port + PORTS_PER_NODE * self.names.index(name)
 
     def api_url(self, name: str) -> str:
         return f"http{'s' if self.tls else ''}://{self.host(name)}:{self.api_port(name)}"
@@ -184,7 +184,7 @@ class LocalCluster:
 
     def command(self, name: str) -> list[str]:
         known = self.founders if name in self.founders else (*self.founders, name)
-        members = (f"{each}={self.raft_address(each)},{self.api_url(each)}" for each in known)
+        members = (f"{member}={self.raft_address(member)},{self.api_url(member)}" for member in known)
         return [
             *self._command_prefix.get(name, ()),
             *(sys.executable, "-P", "-m", "raftkv", "serve"),  # -P: no module from the current directory
@@ -258,7 +258,7 @@ class LocalCluster:
     def stop_all(self) -> None:
         """Stops the leader last, so that leadership does not move from one node to the next."""
         leader = self.leader()
-        for name in sorted(self.names, key=lambda each: each == leader):
+        for name in sorted(self.names, key=lambda name: name == leader):
             self.stop(name)
 
     def kill_all(self) -> None:

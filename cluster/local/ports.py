@@ -7,7 +7,7 @@ import random
 import socket
 from pathlib import Path
 
-PORTS_A_NODE = 10  # the API and raft ports, and spare ones for later
+PORTS_PER_NODE = 10  # the API and raft ports, and spare ones for later
 
 
 def find_base_port(nodes: int = 3) -> int:
@@ -15,7 +15,7 @@ def find_base_port(nodes: int = 3) -> int:
     ports are reserved against other callers until this process exits, so a node can be restarted."""
     numbers = random.SystemRandom()
     for _ in range(200):
-        base = numbers.randrange(10_000, 26_000, PORTS_A_NODE)
+        base = numbers.randrange(10_000, 26_000, PORTS_PER_NODE)
         if all(port_is_free("127.0.0.1", port) for port in ports_of(base, nodes)) and _reserve(base, nodes):
             return base
     raise OSError(f"found no {nodes} pairs of free ports between 10000 and 26000")
@@ -27,7 +27,7 @@ def _reserve(base_port: int, nodes: int) -> bool:
         spare = [stack.enter_context(socket.socket()) for _ in range(nodes)]
         for number, port in enumerate(spare, start=1):
             try:
-                port.bind(("127.0.0.1", base_port + PORTS_A_NODE * number - 1))
+                port.bind(("127.0.0.1", base_port + PORTS_PER_NODE * number - 1))
             except OSError:
                 return False
         for port in spare:
@@ -36,7 +36,7 @@ def _reserve(base_port: int, nodes: int) -> bool:
 
 
 def ports_of(base_port: int, nodes: int) -> list[int]:
-    return [base_port + PORTS_A_NODE * number + offset for number in range(nodes) for offset in (0, 1)]
+    return [base_port + PORTS_PER_NODE * number + offset for number in range(nodes) for offset in (0, 1)]
 
 
 def port_is_free(host: str, port: int) -> bool:
@@ -57,19 +57,21 @@ def port_owner(port: int) -> tuple[int, str] | None:
             for link in directory.iterdir():
                 with contextlib.suppress(OSError):
                     if link.readlink().name in inodes:
-                        words = (directory.parent / "cmdline").read_bytes().split(b"\0")
-                        return int(directory.parent.name), b" ".join(words).decode(errors="replace").strip()
+                        arguments = (directory.parent / "cmdline").read_bytes().split(b"\0")
+                        return int(directory.parent.name), b" ".join(arguments).decode(
+                            errors="replace"
+                        ).strip()
     return None
 
 
 def _listening_inodes(port: int) -> set[str]:
     """Returns the sockets that listen on `port`, in the form of /proc/PID/fd links."""
     listening = "0A"
-    found: set[str] = set()
+    inodes: set[str] = set()
     for table in ("/proc/net/tcp", "/proc/net/tcp6"):
         with contextlib.suppress(OSError):
             for line in Path(table).read_text().splitlines()[1:]:
                 columns = line.split()
                 if columns[3] == listening and int(columns[1].rpartition(":")[2], 16) == port:
-                    found.add(f"socket:[{columns[9]}]")
-    return found
+                    inodes.add(f"socket:[{columns[9]}]")
+    return inodes

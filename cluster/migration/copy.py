@@ -22,7 +22,7 @@ from cluster.migration.etcd import Compacted, Etcd, Page, Pair
 from raftkv.client import Client, LineResult, NotFound
 from raftkv.client.responses import key_bytes, key_text
 
-RENEWALS_A_TTL: Final = 4
+RENEWALS_PER_TTL: Final = 4
 LEASES_EVERY_SECONDS: Final = 0.25  # etcd's shortest lease lasts 1 s
 PAUSE_SECONDS: Final = 1.0  # before reconnecting to etcd
 LEASES_AT_ONCE: Final = 32
@@ -47,7 +47,7 @@ class Copy:
         self._client = client
         self._start = start
         self._end = end
-        self._say = say
+        self._report = say
         self._leases: dict[int, int] = {}  # the TTL in seconds of each lease that raftkv has
         self._stopping = asyncio.Event()
 
@@ -59,7 +59,7 @@ class Copy:
         """Raises EtcdFailed and ClientError."""
         aligned = await self.align()
         if not once:
-            self._say(f"{aligned.keys} keys are copied, as of etcd's revision {aligned.revision}")
+            self._report(f"{aligned.keys} keys are copied, as of etcd's revision {aligned.revision}")
             await _first(self.follow(aligned.revision), self._keep_leases())
             aligned = await self.align()
         await self._renew(self._leases)
@@ -72,7 +72,7 @@ class Copy:
             try:
                 return await self._align_once()
             except Compacted:
-                self._say("etcd has compacted the revision that was compared: comparing all keys again")
+                self._report("etcd has compacted the revision that was compared: comparing all keys again")
 
     async def _align_once(self) -> Aligned:
         revision = await self._etcd.revision(self._start, self._end)
@@ -87,12 +87,12 @@ class Copy:
     async def _differences(self, page: Page) -> list[Pair]:
         """Returns the writes that make raftkv match this page, including deletions of extra keys."""
         end = None if page.end is None else key_text(page.end)
-        there = {
+        existing = {
             key_bytes(item.key): (item.value, int(item.lease or "0", 16))
             async for item in self._client.list(start=key_text(page.start), end=end)
         }
-        different = [pair for pair in page.pairs if there.pop(pair.key, None) != (pair.value, pair.lease)]
-        return different + [Pair(key, None, 0) for key in there]
+        different = [pair for pair in page.pairs if existing.pop(pair.key, None) != (pair.value, pair.lease)]
+        return different + [Pair(key, None, 0) for key in existing]
 
     # --- changes -----------------------------------------------------------------------------------
 
@@ -102,9 +102,9 @@ class Copy:
             try:
                 await self._follow_once(revision)
             except Compacted:
-                self._say("etcd has compacted changes that were not copied yet: comparing all keys")
+                self._report("etcd has compacted changes that were not copied yet: comparing all keys")
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
-                self._say(
+                self._report(
                     f"the connection to etcd broke ({error or type(error).__name__}): comparing all keys"
                 )
                 self._etcd.next_endpoint()
@@ -159,7 +159,7 @@ class Copy:
         while True:
             now = loop.time()
             for lease, seconds in self._leases.items():
-                due.setdefault(lease, now + seconds / RENEWALS_A_TTL)
+                due.setdefault(lease, now + seconds / RENEWALS_PER_TTL)
             await self._renew([lease for lease, at in due.items() if at <= now])
             due = {lease: at for lease, at in due.items() if at > now}
             await asyncio.sleep(LEASES_EVERY_SECONDS)
@@ -185,7 +185,7 @@ class Copy:
 
 async def _first(*awaitables: Awaitable[Any]) -> Any:
     """Returns or raises the result of the first awaitable to finish, and cancels the others."""
-    tasks = [asyncio.ensure_future(each) for each in awaitables]
+    tasks = [asyncio.ensure_future(awaitable) for awaitable in awaitables]
     try:
         done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
     finally:

@@ -76,8 +76,8 @@ class Etcd:
     async def revision(self, start: bytes, end: bytes | None) -> int:
         """Returns the current revision by reading this range, which may be all that the user can read. Raises
         EtcdFailed if the revision went backwards: etcd's data loss must not spread to the copy."""
-        asked = {**_range(start, end), "limit": "1", "keys_only": True}
-        header = (await self._ask("/v3/kv/range", asked))["header"]
+        request = {**_range(start, end), "limit": "1", "keys_only": True}
+        header = (await self._call("/v3/kv/range", request))["header"]
         cluster, revision = header["cluster_id"], int(header["revision"])
         known_cluster, known_revision = self._known or (cluster, revision)
         if cluster != known_cluster or revision < known_revision:
@@ -92,12 +92,12 @@ class Etcd:
         """Yields the range page by page, as of the revision. Raises Compacted."""
         limit = PAGE_KEYS_FIRST
         while True:
-            asked = {**_range(start, end), "limit": str(limit), "revision": str(revision)}
-            found = await self._ask("/v3/kv/range", asked)
-            pairs = [_pair(each) for each in found.get("kvs", ())]
-            following = pairs[-1].key + b"\0" if found.get("more") else end
+            request = {**_range(start, end), "limit": str(limit), "revision": str(revision)}
+            response = await self._call("/v3/kv/range", request)
+            pairs = [_pair(kv) for kv in response.get("kvs", ())]
+            following = pairs[-1].key + b"\0" if response.get("more") else end
             yield Page(start, following, pairs)
-            if not found.get("more"):
+            if not response.get("more"):
                 return
             assert following is not None
             start = following
@@ -107,20 +107,20 @@ class Etcd:
     async def lease_seconds(self, lease: int) -> int:
         """Returns the lease's granted TTL, or 0 if it has expired."""
         signed = lease if lease < 1 << 63 else lease - _IDS
-        found = await self._ask("/v3/lease/timetolive", {"ID": str(signed)})
-        return int(found.get("grantedTTL", 0)) if int(found.get("TTL", 0)) > 0 else 0
+        response = await self._call("/v3/lease/timetolive", {"ID": str(signed)})
+        return int(response.get("grantedTTL", 0)) if int(response.get("TTL", 0)) > 0 else 0
 
     async def changes(self, start: bytes, end: bytes | None, after: int) -> AsyncGenerator[list[Pair]]:
         """Yields the changes after that revision until the connection closes. Raises Compacted."""
-        asked = {"create_request": {**_range(start, end), "start_revision": str(after + 1)}}
-        async with self._send("/v3/watch", asked, timeout_s=None) as response:
+        request = {"create_request": {**_range(start, end), "start_revision": str(after + 1)}}
+        async with self._send("/v3/watch", request, timeout_s=None) as response:
             if response.status != 200:
                 raise await self._refusal(response)
             async for line in _lines(response):
-                told = msgspec.json.decode(line)
-                if "error" in told:
+                message = msgspec.json.decode(line)
+                if "error" in message:
                     return  # this member is about to stop
-                result = told["result"]
+                result = message["result"]
                 if int(result.get("compact_revision", 0)):
                     raise Compacted
                 if result.get("canceled"):
@@ -130,13 +130,13 @@ class Etcd:
 
     # --- requests ----------------------------------------------------------------------------------
 
-    async def _ask(self, path: str, asked: Json) -> Json:
+    async def _call(self, path: str, request: Json) -> Json:
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._timeout_s
         failures = 0
         while True:
             try:
-                return await self._ask_once(path, asked, deadline - loop.time())
+                return await self._call_once(path, request, deadline - loop.time())
             except (aiohttp.ClientError, OSError, TimeoutError) as error:
                 failures += 1
                 reason = f"{self._endpoint}: {error or type(error).__name__}"
@@ -146,16 +146,16 @@ class Etcd:
             if failures % self._count == 0:
                 await asyncio.sleep(PAUSE_SECONDS)
 
-    async def _ask_once(self, path: str, asked: Json, left_s: float) -> Json:
-        attempt_s = max(0.1, left_s / self._count)
+    async def _call_once(self, path: str, request: Json, remaining_s: float) -> Json:
+        attempt_s = max(0.1, remaining_s / self._count)
         if self._user and not self._headers:
             name, _, password = self._user.partition(":")
-            asked_in = {"name": name, "password": password}
-            async with self._send("/v3/auth/authenticate", asked_in, timeout_s=attempt_s) as response:
+            credentials = {"name": name, "password": password}
+            async with self._send("/v3/auth/authenticate", credentials, timeout_s=attempt_s) as response:
                 if response.status != 200:
                     raise await self._refusal(response)
                 self._headers["Authorization"] = (await response.json())["token"]
-        async with self._send(path, asked, timeout_s=attempt_s) as response:
+        async with self._send(path, request, timeout_s=attempt_s) as response:
             if response.status == 200:
                 return msgspec.json.decode(await response.read(), type=Json)
             if response.status == 401 and self._headers:  # etcd's tokens expire after 5 minutes
@@ -165,10 +165,10 @@ class Etcd:
                 raise aiohttp.ClientError(f"status {response.status}")
             raise await self._refusal(response)
 
-    def _send(self, path: str, asked: Json, *, timeout_s: float | None) -> Any:
+    def _send(self, path: str, request: Json, *, timeout_s: float | None) -> Any:
         timeout = aiohttp.ClientTimeout(total=timeout_s, sock_connect=self._timeout_s)
         return self._session.post(
-            self._endpoint + path, data=msgspec.json.encode(asked), headers=self._headers, timeout=timeout
+            self._endpoint + path, data=msgspec.json.encode(request), headers=self._headers, timeout=timeout
         )
 
     async def _refusal(self, response: aiohttp.ClientResponse) -> EtcdFailed | Compacted:
@@ -192,9 +192,9 @@ def _encoded(key: bytes) -> str:
     return b64encode(key).decode()
 
 
-def _pair(told: Mapping[str, str]) -> Pair:
-    lease = int(told.get("lease", 0)) % _IDS
-    return Pair(b64decode(told["key"]), b64decode(told.get("value", "")), lease)
+def _pair(kv: Mapping[str, str]) -> Pair:
+    lease = int(kv.get("lease", 0)) % _IDS
+    return Pair(b64decode(kv["key"]), b64decode(kv.get("value", "")), lease)
 
 
 def _changed(event: Json) -> Pair:

@@ -132,7 +132,7 @@ class Admission:
                 assert key is not None
                 caller.check_key("write", key)
                 kind = POSTED.get(query.get("op", ""))
-                if query.get("prev", False) or (kind is not None and kind.tells_value):
+                if query.get("prev", False) or (kind is not None and kind.reveals_value):
                     caller.check_key("read", key)
             case "read_range":
                 _check_query(caller, "read", query)

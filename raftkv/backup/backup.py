@@ -123,7 +123,7 @@ class Backup:
         for `retired_index`. A cluster that `has_values` in its store does not move to one without them."""
         if self._uses_format_1 and not level_1:
             self._uses_format_1 = False
-            self._archiver.check_again()
+            self._archiver.recheck_store()
         self._remembered, self._level_1, self._has_values = remembered, level_1, has_values
         gap = 0
         if self._log is not None:
@@ -133,8 +133,8 @@ class Backup:
                 may_send = remembered.url == self._store.url
             self._log.advance(now, may_send=may_send)
             gap = self._log.gap
-        situation = ShipperInput(now.term, newest, now.revision, now.log_time_ms, gap, retired_index)
-        return self._archiver.advance(situation)
+        shipper_input = ShipperInput(now.term, newest, now.revision, now.log_time_ms, gap, retired_index)
+        return self._archiver.advance(shipper_input)
 
     def _prepare(self) -> bool:
         """Returns False until the cluster has recorded the store. Runs on an executor thread.

@@ -127,20 +127,22 @@ class Upload(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
 
     def places(self) -> list[ChunkLocation]:
         """Returns the location of each chunk."""
-        found = [(self.name, number) for number in range(self.chunks)]
+        locations = [(self.name, number) for number in range(self.chunks)]
         for name, runs in self.shared.items():
             for run in runs:
-                found[run.first : run.first + run.count] = [(name, run.there + n) for n in range(run.count)]
-        return found
+                locations[run.first : run.first + run.count] = [
+                    (name, run.there + n) for n in range(run.count)
+                ]
+        return locations
 
     def chunk_objects(self, number: int) -> list[str]:
-        name, there = self.name, number
+        name, position = self.name, number
         for other, runs in self.shared.items():
             for run in runs:
                 if run.first <= number < run.first + run.count:
-                    name, there = other, run.there + number - run.first
+                    name, position = other, run.there + number - run.first
         parts = self.parts.get(str(number), 1)
-        return [f"{name}.{there:05d}.{part}" for part in range(parts)]
+        return [f"{name}.{position:05d}.{part}" for part in range(parts)]
 
     def objects(self) -> Iterator[str]:
         """Yields the names of all its objects. The manifest is first: the others are useless without it."""
@@ -197,20 +199,20 @@ class Catalogue(msgspec.Struct, frozen=True, omit_defaults=True, kw_only=True):
     @property
     def snapshots(self) -> tuple[Upload, ...]:
         """The complete uploads, oldest first."""
-        return tuple(each for each in self.uploads if each.state == "whole")
+        return tuple(upload for upload in self.uploads if upload.state == "whole")
 
     def snapshot(self, name: str) -> Upload:
         """Raises SnapshotMissing."""
-        for each in self.snapshots:
-            if each.snapshot == name:
-                return each
+        for snapshot in self.snapshots:
+            if snapshot.snapshot == name:
+                return snapshot
         raise SnapshotMissing(f"there is no snapshot {name!r} of cluster {self.cluster}")
 
     def with_uploads(self, *changed: Upload) -> Catalogue:
         """Adds these uploads, or replaces those with the same names."""
-        by_name = {each.name: each for each in (*self.uploads, *changed)}
+        by_name = {upload.name: upload for upload in (*self.uploads, *changed)}
         return replace(
-            self, uploads=tuple(sorted(by_name.values(), key=lambda each: (each.snapshot, each.name)))
+            self, uploads=tuple(sorted(by_name.values(), key=lambda upload: (upload.snapshot, upload.name)))
         )
 
 
@@ -218,9 +220,9 @@ def restorable_since_ms(catalogue: Catalogue) -> int:
     """Returns the Unix time since which every point can be restored, or 0. That is the time of the first
     undamaged snapshot from which the log continues without a gap.
     """
-    for each in catalogue.snapshots if catalogue.log else ():
-        if each.index >= max(catalogue.log[-1].first - 1, catalogue.values_floor) and not each.damage:
-            return time_of(each.snapshot)
+    for snapshot in catalogue.snapshots if catalogue.log else ():
+        if snapshot.index >= max(catalogue.log[-1].first - 1, catalogue.values_floor) and not snapshot.damage:
+            return time_of(snapshot.snapshot)
     return 0
 
 
@@ -236,12 +238,12 @@ def encode(document: msgspec.Struct | Shared) -> bytes:
 def decode(data: bytes) -> Catalogue:
     """Raises SnapshotDamaged."""
     catalogue = checked(data, Catalogue)
-    if not all(is_snapshot_id(each.snapshot) for each in catalogue.uploads):
+    if not all(is_snapshot_id(upload.snapshot) for upload in catalogue.uploads):
         raise SnapshotDamaged("it names an invalid snapshot")
     if not all(
-        0 <= run.first < run.first + run.count <= each.chunks
-        for each in catalogue.uploads
-        for run in each.runs
+        0 <= run.first < run.first + run.count <= upload.chunks
+        for upload in catalogue.uploads
+        for run in upload.runs
     ):
         raise SnapshotDamaged("it shares chunks that a snapshot doesn't have")
     return catalogue
@@ -265,8 +267,8 @@ def encode_with_locations(manifest: Manifest, shared: Shared) -> bytes:
 
 def decode_with_locations(data: bytes) -> tuple[Manifest, Shared]:
     """Raises SnapshotDamaged."""
-    text, digest, places = (*data.split(b"\n", 2), b"", b"")[:3]
-    return decode_manifest(text + b"\n" + digest + b"\n"), checked(places, Shared) if places else {}
+    text, digest, locations = (*data.split(b"\n", 2), b"", b"")[:3]
+    return decode_manifest(text + b"\n" + digest + b"\n"), checked(locations, Shared) if locations else {}
 
 
 def with_locations(upload: Upload, manifest: Manifest, shared: Shared) -> Upload:
@@ -299,13 +301,13 @@ def claim(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
     StoreFenced.
     """
     check_leads(catalogue, upload.term, upload.publisher)
-    there = {place for each in catalogue.snapshots for place in each.places()}
-    if any(place not in there for place in upload.places() if place[0] != upload.name):
+    stored = {location for snapshot in catalogue.snapshots for location in snapshot.places()}
+    if any(location not in stored for location in upload.places() if location[0] != upload.name):
         upload = replace(upload, shared={})
     others = [
-        _gone(each, now_ms)
-        for each in catalogue.uploads
-        if each.state == "uploading" and each.name != upload.name
+        _mark_gone(other, now_ms)
+        for other in catalogue.uploads
+        if other.state == "uploading" and other.name != upload.name
     ]
     return replace(catalogue.with_uploads(*others, upload), term=upload.term, publisher=upload.publisher)
 
@@ -321,22 +323,22 @@ def check_leads(catalogue: Catalogue, term: int, publisher: str) -> None:
 
 def commit(catalogue: Catalogue, upload: Upload) -> Catalogue:
     """Marks the upload as complete. Raises StoreFenced."""
-    known = next((each for each in catalogue.uploads if each.name == upload.name), None)
+    known = next((other for other in catalogue.uploads if other.name == upload.name), None)
     if known is not None and known.state == "whole":
         return catalogue  # an earlier commit timed out, but did happen
     if known is None or known.state == "gone":
         raise StoreFenced(f"{upload.name} was abandoned by a later publisher")
-    damaged = [each for each in catalogue.snapshots if each.snapshot == upload.snapshot]
+    damaged = [snapshot for snapshot in catalogue.snapshots if snapshot.snapshot == upload.snapshot]
     after = catalogue.with_uploads(
-        *(replace(_gone(each, upload.time_ms), finished=True) for each in damaged),
+        *(replace(_mark_gone(snapshot, upload.time_ms), finished=True) for snapshot in damaged),
         replace(upload, state="whole"),
     )
     return replace(after, rebuilt=False)
 
 
 def give_up(catalogue: Catalogue, upload: Upload, now_ms: int) -> Catalogue:
-    known = [each for each in catalogue.uploads if each.name == upload.name and each.state == "uploading"]
-    return catalogue.with_uploads(*(_gone(each, now_ms) for each in known))
+    known = [other for other in catalogue.uploads if other.name == upload.name and other.state == "uploading"]
+    return catalogue.with_uploads(*(_mark_gone(upload, now_ms) for upload in known))
 
 
 def give_up_abandoned(catalogue: Catalogue, term: int | None, now_ms: int) -> Catalogue:
@@ -344,40 +346,41 @@ def give_up_abandoned(catalogue: Catalogue, term: int | None, now_ms: int) -> Ca
     are abandoned. Otherwise an upload is abandoned after ten minutes, or once a later leader has published.
     """
     dead = [
-        each
-        for each in catalogue.uploads
-        if each.state == "uploading"
-        and (term is not None or each.term < catalogue.term or now_ms - each.time_ms > ABANDONED_MS)
+        upload
+        for upload in catalogue.uploads
+        if upload.state == "uploading"
+        and (term is not None or upload.term < catalogue.term or now_ms - upload.time_ms > ABANDONED_MS)
     ]
-    return catalogue.with_uploads(*(_gone(each, now_ms) for each in dead))
+    return catalogue.with_uploads(*(_mark_gone(upload, now_ms) for upload in dead))
 
 
 def delete(catalogue: Catalogue, names: Sequence[str], now_ms: int) -> Catalogue:
     """Deletes snapshots by id. Raises SnapshotMissing, or BadRequest if one is pinned."""
-    for each in map(catalogue.snapshot, names):
-        if each.pinned:
+    for snapshot in map(catalogue.snapshot, names):
+        if snapshot.pinned:
             raise BadRequest(
-                f"{each.snapshot} is pinned ({each.pinned}): run `raftkv backup unpin {each.snapshot}` first"
+                f"{snapshot.snapshot} is pinned ({snapshot.pinned}): run "
+                f"`raftkv backup unpin {snapshot.snapshot}` first"
             )
     return catalogue.with_uploads(
-        *(replace(_gone(catalogue.snapshot(name), now_ms), finished=True) for name in names)
+        *(replace(_mark_gone(catalogue.snapshot(name), now_ms), finished=True) for name in names)
     )
 
 
-def _gone(upload: Upload, now_ms: int) -> Upload:
+def _mark_gone(upload: Upload, now_ms: int) -> Upload:
     return replace(upload, state="gone", since_ms=now_ms, swept=False)
 
 
 def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
     needed = named_chunks(catalogue)
     return [
-        each
-        for each in catalogue.uploads
-        if each.state == "gone"
+        upload
+        for upload in catalogue.uploads
+        if upload.state == "gone"
         and (
-            not each.swept
-            or (not each.finished and _is_over(each, now_ms))
-            or len(needed.get(each.name, ())) < each.lent
+            not upload.swept
+            or (not upload.finished and _is_over(upload, now_ms))
+            or len(needed.get(upload.name, ())) < upload.lent
         )
     ]
 
@@ -385,13 +388,13 @@ def to_sweep(catalogue: Catalogue, now_ms: int) -> list[Upload]:
 def swept(catalogue: Catalogue, gone: Mapping[str, int], now_ms: int) -> Catalogue:
     """Records a sweep. `gone` maps each swept upload to the number of its chunks that are still shared."""
     after = []
-    for each in catalogue.uploads:
-        if each.name not in gone:
-            after.append(each)
+    for upload in catalogue.uploads:
+        if upload.name not in gone:
+            after.append(upload)
             continue
-        lent, finished = gone[each.name], each.finished or _is_over(each, now_ms)
+        lent, finished = gone[upload.name], upload.finished or _is_over(upload, now_ms)
         if lent or not finished:
-            after.append(replace(each, swept=True, finished=finished, lent=lent))
+            after.append(replace(upload, swept=True, finished=finished, lent=lent))
     return replace(catalogue, uploads=tuple(after))
 
 
@@ -404,45 +407,50 @@ def _is_over(upload: Upload, now_ms: int) -> bool:
 
 def named_chunks(catalogue: Catalogue) -> dict[str, set[int]]:
     """Returns the numbers of the chunks that are still referenced, by the upload that sent them."""
-    found: dict[str, set[int]] = {}
-    for each in catalogue.uploads:
-        if each.state != "gone":
-            for name, number in each.places():
-                found.setdefault(name, set()).add(number)
-    return found
+    by_upload: dict[str, set[int]] = {}
+    for upload in catalogue.uploads:
+        if upload.state != "gone":
+            for name, number in upload.places():
+                by_upload.setdefault(name, set()).add(number)
+    return by_upload
 
 
 def to_share_with(catalogue: Catalogue) -> Upload | None:
     """Returns the newest snapshot that shares no object with the latest one or with a damaged one."""
-    avoided = [*catalogue.snapshots[-1:], *(each for each in catalogue.snapshots if each.damage)]
-    places = {place for each in avoided for place in each.places()}
+    avoided = [*catalogue.snapshots[-1:], *(snapshot for snapshot in catalogue.snapshots if snapshot.damage)]
+    locations = {location for snapshot in avoided for location in snapshot.places()}
     return next(
         (
-            each
-            for each in reversed(catalogue.snapshots[:-1])
-            if not each.damage and places.isdisjoint(each.places())
+            snapshot
+            for snapshot in reversed(catalogue.snapshots[:-1])
+            if not snapshot.damage and locations.isdisjoint(snapshot.places())
         ),
         None,
     )
 
 
-def shared_chunks(chunks: Sequence[Chunk], other: Upload, of_other: Sequence[Chunk]) -> Shared:
+def shared_chunks(chunks: Sequence[Chunk], other: Upload, other_chunks: Sequence[Chunk]) -> Shared:
     """Returns the chunks that `other` also has, from at most `SHARED_UPLOADS_MAX` uploads."""
-    places = {(each.sha256, each.bytes): place for each, place in zip(of_other, other.places(), strict=True)}
-    found: dict[str, list[Run]] = {}
+    locations = {
+        (chunk.sha256, chunk.bytes): location
+        for chunk, location in zip(other_chunks, other.places(), strict=True)
+    }
+    runs_by_upload: dict[str, list[Run]] = {}
     for number, chunk in enumerate(chunks):
-        place = places.get((chunk.sha256, chunk.bytes))
-        if place is None:
+        location = locations.get((chunk.sha256, chunk.bytes))
+        if location is None:
             continue
-        name, there = place
-        runs = found.setdefault(name, [])
+        name, position = location
+        runs = runs_by_upload.setdefault(name, [])
         last = runs[-1] if runs else Run(0, 0, 0)
-        if runs and (last.first + last.count, last.there + last.count) == (number, there):
+        if runs and (last.first + last.count, last.there + last.count) == (number, position):
             runs[-1] = replace(last, count=last.count + 1)
         else:
-            runs.append(Run(number, 1, there))
-    largest = sorted(found, key=lambda name: sum(run.count for run in found[name]), reverse=True)
-    return {name: tuple(found[name]) for name in largest[:SHARED_UPLOADS_MAX]}
+            runs.append(Run(number, 1, position))
+    largest = sorted(
+        runs_by_upload, key=lambda name: sum(run.count for run in runs_by_upload[name]), reverse=True
+    )
+    return {name: tuple(runs_by_upload[name]) for name in largest[:SHARED_UPLOADS_MAX]}
 
 
 # --- retention ---------------------------------------------------------------------------------------------
@@ -478,41 +486,46 @@ def doomed(
     """Returns the snapshots that may be removed, and the index up to which the log may be removed. Damaged
     snapshots don't count as backups, and are removed together with older ones.
     """
-    good = [each for each in catalogue.snapshots if not each.damage]
-    if not good:
+    intact = [snapshot for snapshot in catalogue.snapshots if not snapshot.damage]
+    if not intact:
         return [], 0
     thinned: list[Superseded] = []
     match keep:
         case Newest():
-            young = (each for each in good[-keep.count :] if now_ms - each.time_ms <= keep.age_s * 1000)
-            base = next(young, good[-1]) if keep.age_s else good[-keep.count :][0]
+            recent = (
+                snapshot
+                for snapshot in intact[-keep.count :]
+                if now_ms - snapshot.time_ms <= keep.age_s * 1000
+            )
+            base = next(recent, intact[-1]) if keep.age_s else intact[-keep.count :][0]
         case Window():
             horizon_ms = now_log_ms - int(keep.seconds * 1000)
-            before = sum(each.log_time_ms <= horizon_ms for each in good)
-            thinned = _thinned(catalogue, good[max(before - 1, 0) :], now_log_ms)
+            before = sum(snapshot.log_time_ms <= horizon_ms for snapshot in intact)
+            thinned = _thinned(catalogue, intact[max(before - 1, 0) :], now_log_ms)
             if not before:
                 return thinned, 0
-            base = good[before - 1]
+            base = intact[before - 1]
     old = [
-        Superseded(each, base)
-        for each in catalogue.snapshots
-        if not each.pinned and (each.index < base.index or (each.damage and each.index == base.index))
+        Superseded(snapshot, base)
+        for snapshot in catalogue.snapshots
+        if not snapshot.pinned
+        and (snapshot.index < base.index or (snapshot.damage and snapshot.index == base.index))
     ]
     return [*old, *thinned], base.index
 
 
-def _thinned(catalogue: Catalogue, good: Sequence[Upload], now_log_ms: int) -> list[Superseded]:
-    """Returns the snapshots to thin out. The first and the last of `good` are always kept."""
-    found: list[Superseded] = []
-    before = good[0]
-    for each, after in pairwise(good[1:]):
-        spacing_ms = (now_log_ms - each.log_time_ms) * SPACING_SHARE
+def _thinned(catalogue: Catalogue, intact: Sequence[Upload], now_log_ms: int) -> list[Superseded]:
+    """Returns the snapshots to thin out. The first and the last of `intact` are always kept."""
+    superseded: list[Superseded] = []
+    before = intact[0]
+    for snapshot, after in pairwise(intact[1:]):
+        spacing_ms = (now_log_ms - snapshot.log_time_ms) * SPACING_SHARE
         close = after.log_time_ms - before.log_time_ms <= spacing_ms
-        if close and not each.pinned and _log_leads(catalogue, before.index, each.index):
-            found.append(Superseded(each, before))
+        if close and not snapshot.pinned and _log_leads(catalogue, before.index, snapshot.index):
+            superseded.append(Superseded(snapshot, before))
         else:
-            before = each
-    return found
+            before = snapshot
+    return superseded
 
 
 def _log_leads(catalogue: Catalogue, index: int, to: int) -> bool:
@@ -520,7 +533,7 @@ def _log_leads(catalogue: Catalogue, index: int, to: int) -> bool:
     snapshots are then independent and may be thinned out too.
     """
     return not catalogue.log or any(
-        each.first <= index + 1 and (each.last == 0 or each.last >= to) for each in catalogue.log
+        stretch.first <= index + 1 and (stretch.last == 0 or stretch.last >= to) for stretch in catalogue.log
     )
 
 
@@ -529,7 +542,7 @@ def _log_leads(catalogue: Catalogue, index: int, to: int) -> bool:
 
 def begin_stretch(catalogue: Catalogue, first: int, ended: int) -> Catalogue:
     """Starts a stretch at `first`, initially or after a gap. Drops an earlier stretch that has no range."""
-    kept = [each for each in catalogue.log if each.first <= ended]
+    kept = [stretch for stretch in catalogue.log if stretch.first <= ended]
     if kept and kept[-1].last == 0:
         kept[-1] = replace(kept[-1], last=ended)
     return replace(catalogue, log=(*kept, Stretch(first)))
@@ -540,8 +553,10 @@ def add_section(catalogue: Catalogue, section: Section) -> Catalogue:
     return replace(
         catalogue,
         log=tuple(
-            replace(each, sections=(*each.sections, section)) if each.unsectioned == section.first else each
-            for each in catalogue.log
+            replace(stretch, sections=(*stretch.sections, section))
+            if stretch.unsectioned == section.first
+            else stretch
+            for stretch in catalogue.log
         ),
     )
 
@@ -549,9 +564,9 @@ def add_section(catalogue: Catalogue, section: Section) -> Catalogue:
 def drop_log(catalogue: Catalogue, first: int) -> Catalogue:
     """Drops the log before `first`, which must begin a section or a stretch."""
     kept = []
-    for each in catalogue.log:
-        sections = tuple(section for section in each.sections if section.first >= first)
-        if each.last and each.last < first:
+    for stretch in catalogue.log:
+        sections = tuple(section for section in stretch.sections if section.first >= first)
+        if stretch.last and stretch.last < first:
             continue
-        kept.append(replace(each, first=max(first, each.first), sections=sections))
+        kept.append(replace(stretch, first=max(first, stretch.first), sections=sections))
     return replace(catalogue, log=tuple(kept))

@@ -47,18 +47,20 @@ class DirectoryBucket:
     def close(self) -> None: ...
 
     def prepare(self) -> None:
-        with self._told():
-            missing = [each for each in (self._objects, *self._objects.parents) if not each.exists()]
+        with self._translate_errors():
+            missing = [
+                directory for directory in (self._objects, *self._objects.parents) if not directory.exists()
+            ]
             self._objects.mkdir(parents=True, exist_ok=True)
-            for each in reversed(missing):
-                _give_to_owner(each)
+            for directory in reversed(missing):
+                _chown_to_parent(directory)
             _sync_directory(self._root)
             _sync_directory(self._root.parent)
 
     # --- objects -----------------------------------------------------------------------------------
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        with self._told():
+        with self._translate_errors():
             for name, data in objects:
                 _replace(self._objects / name, data)
             _sync_directory(self._objects)
@@ -66,18 +68,18 @@ class DirectoryBucket:
     def create(self, name: str, data: bytes) -> None:
         path = self._objects / name
         # A deposed leader may write the same temporary file. The first release guards it with index.lock.
-        with self._told(), self._locked(), contextlib.ExitStack() as locks:
+        with self._translate_errors(), self._locked(), contextlib.ExitStack() as locks:
             if (self._root / "index.lock").exists():
                 locks.enter_context(self._locked("index.lock"))
-            aside = _write_aside(path, data)
+            temporary = _write_temporary(path, data)
             try:
-                os.link(aside, path)  # unlike a rename, this fails if the name exists
+                os.link(temporary, path)  # unlike a rename, this fails if the name exists
             finally:
-                os.unlink(aside)
+                os.unlink(temporary)
             _sync_directory(self._objects)
 
     def read(self, name: str, offset: int = 0, size: int | None = None) -> bytes:
-        with self._told():
+        with self._translate_errors():
             try:
                 with (self._objects / name).open("rb") as file:
                     file.seek(offset)
@@ -86,20 +88,20 @@ class DirectoryBucket:
                 raise SnapshotMissing(f"there is no {name!r} in {self.url}") from error
 
     def remove(self, names: Iterable[str]) -> None:
-        with self._told():
+        with self._translate_errors():
             for name in names:
-                for each in (name, f"{name}.tmp"):
-                    (self._objects / each).unlink(missing_ok=True)
+                for file_name in (name, f"{name}.tmp"):
+                    (self._objects / file_name).unlink(missing_ok=True)
             if self._objects.is_dir():
                 _sync_directory(self._objects)
 
     def names(self, prefix: str) -> list[str]:
-        with self._told():
+        with self._translate_errors():
             try:
-                found = os.listdir(self._objects)
+                entries = os.listdir(self._objects)
             except FileNotFoundError:
                 return []
-        return sorted(name for name in found if name.startswith(prefix) and not name.endswith(".tmp"))
+        return sorted(name for name in entries if name.startswith(prefix) and not name.endswith(".tmp"))
 
     # --- registers ---------------------------------------------------------------------------------
 
@@ -111,7 +113,7 @@ class DirectoryBucket:
         return Register(version_of(data), data)
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
-        with self._told(), self._locked():
+        with self._translate_errors(), self._locked():
             now = self.load(name)
             if (None if now is None else now.version) != version:
                 return None
@@ -123,7 +125,7 @@ class DirectoryBucket:
     def _locked(self, name: str = "lock") -> Iterator[None]:
         descriptor = os.open(self._root / name, os.O_RDWR | os.O_CREAT, 0o600)
         try:
-            _give_to_owner(self._root / name)
+            _chown_to_parent(self._root / name)
             until = time.monotonic() + LOCK_WAIT_S
             while True:
                 try:
@@ -147,9 +149,9 @@ class DirectoryBucket:
         return self._read_format_1()[1]
 
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
-        with self._told(), self._locked("index.lock"):
-            generation, found = self._read_format_1()
-            if found != expected:
+        with self._translate_errors(), self._locked("index.lock"):
+            generation, old_index = self._read_format_1()
+            if old_index != expected:
                 return False
             entries = {key: data.decode() for key, data in index.items()}
             _replace(
@@ -160,7 +162,7 @@ class DirectoryBucket:
 
     def _read_format_1(self) -> tuple[int, Mapping[str, bytes]]:
         path = self._root / "index"
-        with self._told():
+        with self._translate_errors():
             try:
                 data = path.read_bytes()
             except FileNotFoundError:
@@ -176,7 +178,7 @@ class DirectoryBucket:
     # --- inside ------------------------------------------------------------------------------------
 
     @contextlib.contextmanager
-    def _told(self) -> Iterator[None]:
+    def _translate_errors(self) -> Iterator[None]:
         """Converts OSError to StoreUnavailable, with advice. FileExistsError is a result, and propagates."""
         try:
             yield
@@ -193,26 +195,26 @@ class DirectoryBucket:
             ) from error
 
 
-def _write_aside(path: Path, data: bytes) -> Path:
-    aside = path.with_name(f"{path.name}.tmp")
+def _write_temporary(path: Path, data: bytes) -> Path:
+    temporary = path.with_name(f"{path.name}.tmp")
     try:
-        with open(os.open(aside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
-            _give_to_owner(aside)
+        with open(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600), "wb") as file:
+            _chown_to_parent(temporary)
             file.write(data)
             file.flush()
             os.fsync(file.fileno())
     except OSError:
         with contextlib.suppress(OSError):  # a partial file would waste space on a full disk
-            aside.unlink()
+            temporary.unlink()
         raise
-    return aside
+    return temporary
 
 
 def _replace(path: Path, data: bytes) -> None:
-    os.replace(_write_aside(path, data), path)
+    os.replace(_write_temporary(path, data), path)
 
 
-def _give_to_owner(path: Path) -> None:
+def _chown_to_parent(path: Path) -> None:
     """When running as root, gives the path to the owner of its parent directory."""
     if os.geteuid() == 0:
         above = path.parent.stat()

@@ -28,7 +28,7 @@ from raftkv.encryption import (
 from raftkv.errors import SnapshotDamaged, SnapshotMissing, StoreUnavailable
 
 REKEYS_MAX: Final = 20  # attempts; each retry means that another writer changed the register
-_WHAT_TO_SET: Final = "--backup-key-file FILE or RAFTKV_BACKUP_KEY"
+_KEY_SETTINGS: Final = "--backup-key-file FILE or RAFTKV_BACKUP_KEY"
 
 
 class UnencryptedBucket:
@@ -63,10 +63,10 @@ class UnencryptedBucket:
         return self._bucket.names(prefix)
 
     def load(self, name: str) -> Register | None:
-        found = self._bucket.load(name)
-        if found is not None:
-            self._refuse_encrypted(found.data)
-        return found
+        register = self._bucket.load(name)
+        if register is not None:
+            self._refuse_encrypted(register.data)
+        return register
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
         return self._bucket.swap(name, data, version)
@@ -83,7 +83,7 @@ class UnencryptedBucket:
     def _refuse_encrypted(self, data: bytes) -> None:
         if data.startswith(MAGIC):
             raise StoreUnavailable(
-                f"the store {self.url} is encrypted: give its key with {_WHAT_TO_SET}", reason="no_key"
+                f"the store {self.url} is encrypted: give its key with {_KEY_SETTINGS}", reason="no_key"
             )
 
 
@@ -126,15 +126,15 @@ class EncryptedBucket(UnencryptedBucket):
     # --- registers ---------------------------------------------------------------------------------
 
     def load(self, name: str) -> Register | None:
-        found = self._bucket.load(name)
-        if found is None:
+        register = self._bucket.load(name)
+        if register is None:
             return None
-        if found.data.startswith(b"{"):  # JSON, which the first registers of an unencrypted store hold
+        if register.data.startswith(b"{"):  # JSON, which the first registers of an unencrypted store hold
             self._refuse_unencrypted()
         try:
-            return Register(found.version, self._decrypted(name, found.data))
+            return Register(register.version, self._decrypted(name, register.data))
         except SnapshotDamaged:
-            return Register(found.version, b"")
+            return Register(register.version, b"")
 
     def swap(self, name: str, data: bytes, version: str | None) -> str | None:
         return self._bucket.swap(name, self._encrypted(name, data), version)
@@ -160,12 +160,12 @@ class EncryptedBucket(UnencryptedBucket):
                 return False
             if key_id_of_file(header) == self._first:
                 return False
-            found = self._bucket.load(name)
-            if found is None:
+            register = self._bucket.load(name)
+            if register is None:
                 return False
             # Unlike `write`, `swap` can't recreate an object that was removed meanwhile.
-            again = self._encrypted(name, self._decrypted(name, found.data))
-            if self._bucket.swap(name, again, found.version) is not None:
+            reencrypted = self._encrypted(name, self._decrypted(name, register.data))
+            if self._bucket.swap(name, reencrypted, register.version) is not None:
                 return True
         raise StoreUnavailable(f"{name} in {self.url} keeps changing", reason="contended")
 
@@ -193,7 +193,7 @@ class EncryptedBucket(UnencryptedBucket):
         key = self._keys.get(key_id_of_file(header))
         if key is None:
             raise StoreUnavailable(
-                f"{name} in {self.url} is encrypted with another backup key: add that one to {_WHAT_TO_SET}",
+                f"{name} in {self.url} is encrypted with another backup key: add that one to {_KEY_SETTINGS}",
                 reason="other_key",
             )
         return FileContent(key, header, name)
@@ -209,6 +209,6 @@ class EncryptedBucket(UnencryptedBucket):
     def _refuse_unencrypted(self) -> NoReturn:
         raise StoreUnavailable(
             f"the store {self.url} is not encrypted, but a backup key is set: send encrypted backups to "
-            f"another, empty store. To read this store, omit {_WHAT_TO_SET}",
+            f"another, empty store. To read this store, omit {_KEY_SETTINGS}",
             reason="not_encrypted",
         )

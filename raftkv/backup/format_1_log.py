@@ -36,7 +36,7 @@ class CompatibleLog(StoredLog):
             return super().begin(newest, index, term)
 
         def add_chain(entries: Index) -> Index:
-            known = any(each.first == index + 1 for each in format_1.chains(entries, self.cluster))
+            known = any(chain.first == index + 1 for chain in format_1.chains(entries, self.cluster))
             chain = Chain(self.cluster, index + 1, (index + 1,))
             return entries if known else format_1.with_chain(entries, chain)
 
@@ -83,15 +83,15 @@ class CompatibleLog(StoredLog):
 
     def _times(self, added: Range) -> tuple[tuple[int, int], ...]:
         """Returns (index, time by which the entries up to that index were made), ascending in both."""
-        found: list[tuple[int, int]] = []
+        times: list[tuple[int, int]] = []
         time_ms = self._store.now_ms()
         for index, (_, latest_ms) in reversed(list(enumerate(added.times(), added.head.first))):
             # Only commands carry a time. Other entries count as made with the next command.
             if added.entries[index - added.head.first][1][:1] == ranges.COMMANDS:
                 time_ms = min(time_ms, latest_ms - latest_ms % -TIME_STEP_MS)
-            if not found or found[-1][1] != time_ms:
-                found.append((index, time_ms))
-        return tuple(reversed(found))
+            if not times or times[-1][1] != time_ms:
+                times.append((index, time_ms))
+        return tuple(reversed(times))
 
     def _with_mark(self, entries: Index, first: int) -> Index:
         chains = format_1.chains(entries, self.cluster)

@@ -7,7 +7,8 @@ store has them, up to a limit. Beyond that limit the archive has a gap, which ra
 snapshot is in the store.
 
 A new leader reads where the stored log ends, and continues from there. Two concurrent leaders do no harm
-(`stored_log.py`). Followers poll every `LOOK_S`, because they must not drop unarchived entries either.
+(`stored_log.py`). Followers poll every `FOLLOWER_POLL_S`, because they must not drop unarchived entries
+either.
 
 Each job also records a time up to which the stored log is complete. That time is one election timeout ago:
 before it, no other leader can have committed anything that this one doesn't know.
@@ -36,7 +37,7 @@ SLICE_BYTES_MAX: Final = 8 << 20  # payload bytes per job; a larger entry gets a
 SLICE_ENTRIES_MAX: Final = 4_000  # so that collecting them blocks any thread for at most 2 ms
 RETRY_S: Final = (0.5, 10.0)  # the initial and the maximum backoff
 STATEMENT_S: Final = 10.0  # how often an idle leader confirms that the stored log is complete
-LOOK_S: Final = 10.0  # how often a follower reads the end of the stored log
+FOLLOWER_POLL_S: Final = 10.0  # how often a follower reads the end of the stored log
 CLOCK_STEP_MS: Final = 20  # a larger step of the wall clock relative to log time is recorded
 UNKNOWN_MS: Final = -(1 << 52)  # the lower bound of an unknown clock
 NOTED_MAX: Final = 10_000
@@ -92,13 +93,13 @@ class LogShipper:
         self._clocks: list[Clock] = []  # for this node's current term as leader
         self._leaders: dict[int, tuple[int, int]] = {}  # by term: the bounds of `Head.leaders`
         self._term: int | None = None
-        self._looked_term: int | None = None  # the term in which `_newest` was read from the store
+        self._checked_term: int | None = None  # the term in which `_newest` was read from the store
         self._newest: Newest | None = None
         self._applied = 0
         self._behind_since: float | None = None  # tracked on followers too: one may be elected mid-outage
         self._due_at = float("-inf")
         self._stated_at = float("-inf")
-        self._began_at: float | None = None  # when the running job began
+        self._job_started_at: float | None = None  # when the running job began
         self._stopped = False
         self.archived = 0  # the store has the log up to this index, as far as this node knows
         self.gap = 0  # a snapshot at or after this index is needed to cover a gap; 0 if there is none
@@ -115,13 +116,13 @@ class LogShipper:
     def advance(self, now: Position, *, may_send: bool = True) -> None:
         """Starts any job that is due, if `may_send`. Call this on every tick."""
         self._note(now)
-        if not may_send or self._began_at is not None or self._stopped or self._clock() < self._due_at:
+        if not may_send or self._job_started_at is not None or self._stopped or self._clock() < self._due_at:
             return
         if now.term is None:
-            self._look_as_follower()
-        elif self._looked_term != now.term:
+            self._poll_as_follower()
+        elif self._checked_term != now.term:
             term = now.term
-            self._start(lambda: (self._log.newest(), self._log.begins()), partial(self._looked, term))
+            self._start(lambda: (self._log.newest(), self._log.begins()), partial(self._on_fetched, term))
         elif self._newest is None or self._newest.last < now.journal[0][1]:
             self._begin(self._newest, now)
         elif now.applied > self._newest.last or self._clock() - self._stated_at >= STATEMENT_S:
@@ -135,7 +136,7 @@ class LogShipper:
         if now.term is None:
             if self._term is not None:
                 self.failures_in_row, self.error = 0, None  # the next leader sends now
-            self._looked_term = self._newest = None
+            self._checked_term = self._newest = None
         else:
             if self._term is None:
                 self._due_at = float("-inf")  # a new leader sends at once
@@ -157,33 +158,33 @@ class LogShipper:
             # times while it is in flight, so its bounds widen each time.
             first, end = self._applied + 1, now.journal[-1][1] + 1
             in_flight = [
-                Clock(each.index, min(each.earliest_ms, distance_ms), max(each.latest_ms, distance_ms))
-                for each in clocks_from(self._clocks, first)
-                if each.index < end
+                Clock(clock.index, min(clock.earliest_ms, distance_ms), max(clock.latest_ms, distance_ms))
+                for clock in clocks_from(self._clocks, first)
+                if clock.index < end
             ]
-            before = [each for each in self._clocks if each.index < first]
+            before = [clock for clock in self._clocks if clock.index < first]
             self._clocks = [*before, *in_flight, Clock(end, distance_ms, distance_ms)]
 
     # --- steps -------------------------------------------------------------------------------------
 
-    def _look_as_follower(self) -> None:
+    def _poll_as_follower(self) -> None:
         if self._applied <= self.archived:
             return
-        looked_at = self._clock()
-        self._due_at = looked_at + LOOK_S
+        polled_at = self._clock()
+        self._due_at = polled_at + FOLLOWER_POLL_S
 
-        def looked(newest: Newest | None) -> None:
+        def on_fetched(newest: Newest | None) -> None:
             self.failures_in_row, self.error = 0, None
             if newest is not None and newest.last > self.archived:
-                self.archived, self._behind_since = newest.last, looked_at
+                self.archived, self._behind_since = newest.last, polled_at
 
-        self._start(self._log.newest, looked)
+        self._start(self._log.newest, on_fetched)
 
-    def _looked(self, term: int, found: tuple[Newest | None, int]) -> None:
-        newest, begins = found
+    def _on_fetched(self, term: int, result: tuple[Newest | None, int]) -> None:
+        newest, begins = result
         if self._term == term:
             self.gap = begins - 1 if begins > FOUNDED_INDEX + 1 else 0
-            self._looked_term, self._newest = term, newest
+            self._checked_term, self._newest = term, newest
             if newest is not None:
                 self._leaders = {**_bounds(newest.range.head.leaders), **self._leaders}
             self.archived = max(self.archived, 0 if newest is None else newest.last)
@@ -193,7 +194,7 @@ class LogShipper:
         term, (_, index, index_term) = now.term or 0, now.journal[0]
         archived = self.archived if newest is None else newest.last
 
-        def begun(began: Newest) -> None:
+        def on_begun(first_range: Newest) -> None:
             if archived:
                 self.gaps += 1
                 log.error(
@@ -207,33 +208,33 @@ class LogShipper:
                 )
             log.info("log_archive_begins node=%s after_index=%d", self._node, index)
             self.failures_in_row, self.error = 0, None
-            self._looked(term, (began, index + 1))
+            self._on_fetched(term, (first_range, index + 1))
 
-        self._start(lambda: self._log.begin(newest, index, index_term), begun)
+        self._start(lambda: self._log.begin(newest, index, index_term), on_begun)
 
     def _send(self, newest: Newest, now: Position) -> None:
         journal = now.journal
         at = newest.last - journal[0][1]
         if at >= len(journal):  # a leader has every committed entry
-            what = f"has entries up to {newest.last}, and this cluster's log ends at {journal[-1][1]}"
-            self._failed(other_history(self._log.url, what))
+            detail = f"has entries up to {newest.last}, and this cluster's log ends at {journal[-1][1]}"
+            self._failed(other_history(self._log.url, detail))
             return
         if not _is_own(newest, journal[at], payload_too=at > 0):
-            what = f"has a different entry {newest.last} than this cluster's log"
-            self._failed(other_history(self._log.url, what))
+            detail = f"has a different entry {newest.last} than this cluster's log"
+            self._failed(other_history(self._log.url, detail))
             return
         entries, last = self._slice(journal, at + 1, newest.last, now.applied)
-        whole = last >= now.applied
+        complete = last >= now.applied
         cut_at = self._stated_at = self._clock()
         as_of_s = self._wall_clock() - self._lease_s
         addition = Addition(
             entries,
             self._clocks_of(newest, entries),
             self._leaders_now(now.term or 0, last),
-            revision=dict(self._revisions).get(last, 0) if not whole else now.revision,
-            as_of_ms=int(as_of_s * 1000) if whole else 0,
+            revision=dict(self._revisions).get(last, 0) if not complete else now.revision,
+            as_of_ms=int(as_of_s * 1000) if complete else 0,
         )
-        self._due_at = cut_at + self._interval_s if whole else cut_at
+        self._due_at = cut_at + self._interval_s if complete else cut_at
         self._start(lambda: self._log.add(newest, addition), lambda sent: self._sent(sent, cut_at))
 
     def _slice(self, journal: Journal, at: int, after: int, applied: int) -> tuple[list[Entry], int]:
@@ -247,15 +248,18 @@ class LogShipper:
         last = after + len(entries)
         if last < applied:  # prefer to end at an entry whose revision is known
             noted = [index for index, _ in self._revisions]
-            place = bisect_right(noted, last)
-            if place and noted[place - 1] > after:
-                last = noted[place - 1]
+            position = bisect_right(noted, last)
+            if position and noted[position - 1] > after:
+                last = noted[position - 1]
         return entries[: last - after], last
 
     def _leaders_now(self, term: int, last: int) -> tuple[tuple[int, int], ...]:
         """Returns `Head.leaders` for the case that this leader sends nothing after `last`."""
         clocks = clocks_from(self._clocks, last + 1)
-        self._leaders[term] = min(each.earliest_ms for each in clocks), max(each.latest_ms for each in clocks)
+        self._leaders[term] = (
+            min(clock.earliest_ms for clock in clocks),
+            max(clock.latest_ms for clock in clocks),
+        )
         known = sorted(self._leaders.items())[-LEADERS_MAX:]
         return tuple((term, offset) for term, bounds in known for offset in sorted(set(bounds)))
 
@@ -264,15 +268,19 @@ class LogShipper:
         first = newest.last + 1
         terms = [term for term, _ in entries]
         earlier = bisect_left(terms, self._term or 0)  # terms never decrease in a log
-        found = [self._clock_of(term, first + terms.index(term)) for term in dict.fromkeys(terms[:earlier])]
+        term_clocks = [
+            self._clock_of(term, first + terms.index(term)) for term in dict.fromkeys(terms[:earlier])
+        ]
         own = clocks_from(self._clocks, first + earlier) if earlier < len(entries) else ()
-        return (*found, *(each for each in own if each.index < first + len(entries)))
+        return (*term_clocks, *(clock for clock in own if clock.index < first + len(entries)))
 
     def _clock_of(self, term: int, index: int) -> Clock:
         """Returns the clock of an earlier term. If its leader never wrote to the store, it is assumed to lie
         between those of the leaders before and after it."""
-        before = max((each for each in self._leaders if each <= term), default=None)
-        after = min(each for each in (*self._leaders, self._term or term) if each >= term)
+        before = max((leader_term for leader_term in self._leaders if leader_term <= term), default=None)
+        after = min(
+            leader_term for leader_term in (*self._leaders, self._term or term) if leader_term >= term
+        )
         bounds = (
             *((UNKNOWN_MS,) if before is None else self._leaders[before]),
             *self._leaders.get(after, (self._clocks[0].latest_ms,)),
@@ -286,21 +294,21 @@ class LogShipper:
         self.archived = max(self.archived, sent.last)
         while self._revisions and self._revisions[0][0] <= sent.last:
             self._revisions.popleft()
-        if self._looked_term is not None and self._looked_term == self._term:
+        if self._checked_term is not None and self._checked_term == self._term:
             self._newest = sent
             self._behind_since = cut_at if self._applied > sent.last else None
 
     # --- jobs --------------------------------------------------------------------------------------
 
-    def _start(self, job: Callable[[], Any], then: Callable[[Any], None]) -> None:
-        self._began_at = self._clock()
+    def _start(self, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
+        self._job_started_at = self._clock()
 
         def done(result: Any) -> None:
-            self._began_at = None
+            self._job_started_at = None
             if isinstance(result, BaseException):
                 self._failed(result)
             else:
-                then(result)
+                on_done(result)
 
         self._run(job, done)
 
@@ -308,7 +316,7 @@ class LogShipper:
         """Counts the failure, and logs it if it is new. The store's state is then read again, because a write
         that timed out may have succeeded. A full store is still readable, so only a write clears the error.
         """
-        self._looked_term, self._stated_at = None, float("-inf")
+        self._checked_term, self._stated_at = None, float("-inf")
         if isinstance(error, StoreFenced):  # another leader has written, so we may be deposed
             self._due_at = self._clock() + self._interval_s
             return
@@ -329,14 +337,14 @@ class LogShipper:
         leads = self._term is not None
         now = self._clock()
         behind_s = 0.0 if self._behind_since is None else now - self._behind_since
-        hangs_s = 0.0 if self._began_at is None else now - self._began_at
+        stalled_s = 0.0 if self._job_started_at is None else now - self._job_started_at
         error = "" if self.error is None else str(self.error)
-        if hangs_s > HANGING_S:
-            error = f"{self._log.url} has not responded for {hangs_s:.0f} s"
+        if stalled_s > HANGING_S:
+            error = f"{self._log.url} has not responded for {stalled_s:.0f} s"
         lagging = behind_s > LAGGING_INTERVALS * max(self._interval_s, 1.0)
         return LogArchiveStatus(
             state="failing"
-            if hangs_s > HANGING_S or (leads and self.failures_in_row)
+            if stalled_s > HANGING_S or (leads and self.failures_in_row)
             else "standby"
             if not leads
             else "lagging"
@@ -355,11 +363,11 @@ class LogShipper:
 
 
 def _bounds(leaders: Sequence[tuple[int, int]]) -> dict[int, tuple[int, int]]:
-    found: dict[int, tuple[int, int]] = {}
+    bounds: dict[int, tuple[int, int]] = {}
     for term, offset in leaders:
-        lowest, highest = found.get(term, (offset, offset))
-        found[term] = min(lowest, offset), max(highest, offset)
-    return found
+        lowest, highest = bounds.get(term, (offset, offset))
+        bounds[term] = min(lowest, offset), max(highest, offset)
+    return bounds
 
 
 def _is_own(newest: Newest, entry: tuple[bytes, int, int], *, payload_too: bool) -> bool:

@@ -83,16 +83,16 @@ class BackupMirror:
         if register is not None:
             with contextlib.suppress(SnapshotDamaged):
                 remembered = checked(register.data, _Remembered).mirror
-        found = self._mirror.identify(self._cluster, remembered)
-        if found.id == store.id:
+        identity = self._mirror.identify(self._cluster, remembered)
+        if identity.id == store.id:
             raise StoreUnavailable(
-                f"--mirror {found.url} is the same store as --snapshots {store.url}, or a copy of its "
+                f"--mirror {identity.url} is the same store as --snapshots {store.url}, or a copy of its "
                 "files: give the mirror an empty location",
                 reason="other_store",
             )
-        if found != remembered:
+        if identity != remembered:
             self._store.bucket.swap(
-                name, encode(_Remembered(found)), None if register is None else register.version
+                name, encode(_Remembered(identity)), None if register is None else register.version
             )
         self._mirror.allows_sharing(SHARING_LEVEL)
 
@@ -100,16 +100,16 @@ class BackupMirror:
         """Returns the catalogue to publish. Raises SnapshotDamaged if the newest snapshot can't be copied,
         because the mirror's older ones must not be given up for it."""
         self._copy_log(point)
-        sound = [each for each in point.catalogue.snapshots if not each.damage]
+        intact = [snapshot for snapshot in point.catalogue.snapshots if not snapshot.damage]
         damaged = []
-        for upload in reversed(sound):
+        for upload in reversed(intact):
             try:
                 self._copy_snapshot(upload)
             except (SnapshotDamaged, SnapshotMissing) as error:
-                if upload is sound[-1]:
+                if upload is intact[-1]:
                     raise SnapshotDamaged(f"snapshot {upload.snapshot} can't be mirrored: {error}") from error
                 damaged.append(replace(upload, damage=str(error)))
-        finished = tuple(each for each in point.catalogue.uploads if each.state != "uploading")
+        finished = tuple(upload for upload in point.catalogue.uploads if upload.state != "uploading")
         return replace(point.catalogue, uploads=finished).with_uploads(*damaged)
 
     def _copy_snapshot(self, upload: Upload) -> None:
@@ -150,8 +150,8 @@ class BackupMirror:
         if point.newest is None or point.mirrored_newest is None:
             return 0
         mirrored, newest = point.mirrored_newest.range.head, point.newest.range.head
-        found = newest if newest.first == mirrored.first else self._head(self._store, mirrored.first)
-        return mirrored.first if found is not None and found.previous == mirrored.previous != "" else 0
+        head = newest if newest.first == mirrored.first else self._head(self._store, mirrored.first)
+        return mirrored.first if head is not None and head.previous == mirrored.previous != "" else 0
 
     def _head(self, store: BackupStore, first: int) -> ranges.Head | None:
         try:
@@ -167,8 +167,8 @@ class BackupMirror:
     def publish(self, point: Point, catalogue: Catalogue) -> None:
         fenced = StoreFenced(f"another leader has written to the mirror {self._mirror.url}")
 
-        def decide(found: Catalogue) -> Catalogue:
-            if found != point.mirrored:
+        def decide(current: Catalogue) -> Catalogue:
+            if current != point.mirrored:
                 raise fenced
             return catalogue
 
@@ -183,8 +183,8 @@ class BackupMirror:
         """`catalogue` must be the published one."""
         if not catalogue.snapshots:
             return
-        kept = {name for each in catalogue.snapshots for name in each.objects()}
-        kept -= {each.pin_object for each in catalogue.snapshots if not each.pinned}
+        kept = {name for snapshot in catalogue.snapshots for name in snapshot.objects()}
+        kept -= {snapshot.pin_object for snapshot in catalogue.snapshots if not snapshot.pinned}
         newest_index, log_start = (
             catalogue.snapshots[-1].index,
             catalogue.log[0].first if catalogue.log else 0,

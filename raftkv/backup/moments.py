@@ -35,8 +35,10 @@ class NotRestorable(BadRequest):
     def __init__(self, reason: str, nearest: Sequence[Moment]) -> None:
         self.reason = reason
         self.nearest = tuple(dict.fromkeys(nearest))
-        there = "; ".join(map(str, self.nearest))
-        super().__init__(f"{reason}. " + (f"Restorable: {there}" if there else "Nothing can be restored"))
+        alternatives = "; ".join(map(str, self.nearest))
+        super().__init__(
+            f"{reason}. " + (f"Restorable: {alternatives}" if alternatives else "Nothing can be restored")
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,22 +69,24 @@ def spans(blocks: Sequence[Block], snapshots: Sequence[Moment], founded: int, fl
     the log's first entry, and isolated snapshots. Before the index `floor`, only snapshots count.
     """
     runs: list[list[Block]] = []
-    for each in blocks:
-        if runs and runs[-1][-1].last == each.first - 1:
-            runs[-1].append(each)
+    for block in blocks:
+        if runs and runs[-1][-1].last == block.first - 1:
+            runs[-1].append(block)
         else:
-            runs.append([each])
-    found = []
-    alone = list(snapshots)
+            runs.append([block])
+    result = []
+    uncovered = list(snapshots)
     for run in runs:
         first, last = run[0], run[-1]
-        bases = [each for each in snapshots if max(first.first - 1, floor) <= each.index <= last.last]
-        alone = [each for each in alone if each not in bases]
+        bases = [moment for moment in snapshots if max(first.first - 1, floor) <= moment.index <= last.last]
+        uncovered = [moment for moment in uncovered if moment not in bases]
         if first.first == founded + 1 and floor <= founded:
             bases.insert(0, Moment(founded, 0, max(0, first.earliest_ms)))
         if bases:
-            found.append(Span(bases[0], Moment(last.last, last.revision, last.latest_ms)))
-    return sorted((*found, *(Span(each, each) for each in alone)), key=lambda span: span.begin.index)
+            result.append(Span(bases[0], Moment(last.last, last.revision, last.latest_ms)))
+    return sorted(
+        (*result, *(Span(moment, moment) for moment in uncovered)), key=lambda span: span.begin.index
+    )
 
 
 # Yields (index, (earliest_ms, latest_ms)) for each entry of a block.
@@ -96,17 +100,17 @@ def index_at(
 
     `blocks` has everything committed by `as_of_ms`. `snapshots` maps each snapshot's index to its time.
     """
-    at = max((place for place, each in enumerate(blocks) if each.earliest_ms <= time_ms), default=-1)
+    at = max((position for position, block in enumerate(blocks) if block.earliest_ms <= time_ms), default=-1)
     following = blocks[at + 1] if at + 1 < len(blocks) else None
     last = 0
     if at >= 0:
-        last = _place_in(time_ms, blocks, at, times)
+        last = _last_entry_by(time_ms, blocks, at, times)
         if last < blocks[at].last or (following is not None and following.after == following.first - 1):
             return last
     if following is not None:
         if snapshots.get(following.first - 1, time_ms + 1) <= time_ms:
             return following.first - 1  # this was the state until the log continued
-        if at < 0 and not any(made_ms <= time_ms for made_ms in snapshots.values()):
+        if at < 0 and not any(created_ms <= time_ms for created_ms in snapshots.values()):
             raise NotRestorable(
                 f"{text_of(time_ms)} is before everything in the store: its log begins at "
                 f"{text_of(following.earliest_ms)}",
@@ -128,24 +132,24 @@ def index_at(
     return last
 
 
-def _place_in(time_ms: int, blocks: Sequence[Block], at: int, times: Times) -> int:
+def _last_entry_by(time_ms: int, blocks: Sequence[Block], at: int, times: Times) -> int:
     """Returns the last entry written by `time_ms`, which is in block `at`. Raises NotRestorable if an earlier
     entry may have been written after that time.
     """
-    last = sure = blocks[at].first - 1
+    last = certain = blocks[at].first - 1
     for index, (earliest_ms, latest_ms) in times(blocks[at]):
         if earliest_ms <= time_ms:
             last = index
-        if latest_ms <= time_ms and sure == index - 1:
-            sure = index
-    passed = next((each for each in blocks[:at] if each.latest_ms > time_ms), None)
+        if latest_ms <= time_ms and certain == index - 1:
+            certain = index
+    passed = next((block for block in blocks[:at] if block.latest_ms > time_ms), None)
     if passed is not None:
-        sure = _last_before(time_ms, passed, times)
-    if sure < last:
+        certain = _last_before(time_ms, passed, times)
+    if certain < last:
         raise NotRestorable(
             f"{text_of(time_ms)} matches more than one position in the log: a leader's clock was set back, "
             "or it is not known exactly when the entries were written",
-            (Moment(sure), Moment(last)),
+            (Moment(certain), Moment(last)),
         )
     return last
 
@@ -156,5 +160,5 @@ def _last_before(time_ms: int, block: Block, times: Times) -> int:
 
 
 def text_of(time_ms: int) -> str:
-    made = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
-    return made.replace("+00:00", "Z")
+    text = datetime.fromtimestamp(time_ms / 1000, UTC).isoformat(timespec="milliseconds")
+    return text.replace("+00:00", "Z")

@@ -67,7 +67,7 @@ CONNECT_S: Final = 12.0  # the sum of the first two timeouts above, plus a margi
 
 # The handle survives these errors. After any other, including a timeout, it is replaced: if all monitors and
 # OSDs have new addresses, as containers may after a restart, an old handle retries the old ones forever.
-_HANDLE_IS_WELL = frozenset({errno.ENOENT, errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.ECANCELED})
+_HARMLESS_ERRNOS = frozenset({errno.ENOENT, errno.EEXIST, errno.ENOSPC, errno.EDQUOT, errno.ECANCELED})
 
 Job = tuple[str, int, Callable[..., Any], tuple[Any, ...]]  # object, bytes, method, arguments
 
@@ -94,13 +94,13 @@ class Location:
             raise ConfigError(f"{url}: not of the form rados://POOL/NAMESPACE?conf=…&keyring=…&user=…")
         if unknown := query.keys() - {"conf", "keyring", "user"}:
             raise ConfigError(f"{url}: unknown option {sorted(unknown)[0]!r}; allowed: conf, keyring, user")
-        given = {name: query[name][0] for name in ("conf", "keyring", "user") if name in query}
+        options = {name: query[name][0] for name in ("conf", "keyring", "user") if name in query}
         for name in ("conf", "keyring", "user"):
-            value = given.get(name) or environment.get(f"RAFTKV_CEPH_{name.upper()}")
+            value = options.get(name) or environment.get(f"RAFTKV_CEPH_{name.upper()}")
             if value:
-                given[name] = value
-        given["user"] = given.get("user", "raftkv").removeprefix("client.")
-        return cls(unquote(parts.netloc), namespace, **given)
+                options[name] = value
+        options["user"] = options.get("user", "raftkv").removeprefix("client.")
+        return cls(unquote(parts.netloc), namespace, **options)
 
     @property
     def url(self) -> str:
@@ -179,39 +179,39 @@ class RadosBucket:
 
     def remove(self, names: Iterable[str]) -> None:
         with self._io() as io:
-            self._pipelined(((name, 0, io.aio_remove, (name,)) for name in names), well=(errno.ENOENT,))
+            self._pipelined(((name, 0, io.aio_remove, (name,)) for name in names), ignored=(errno.ENOENT,))
 
-    def _pipelined(self, jobs: Iterable[Job], *, well: tuple[int, ...] = ()) -> None:
+    def _pipelined(self, jobs: Iterable[Job], *, ignored: tuple[int, ...] = ()) -> None:
         """Submits the jobs, a few in flight at a time, and checks the result of each."""
-        on_way: deque[tuple[str, int, Any]] = deque()
+        pending: deque[tuple[str, int, Any]] = deque()
         in_flight = 0
 
         def settle() -> None:
             nonlocal in_flight
-            name, size, completion = on_way.popleft()
+            name, size, completion = pending.popleft()
             completion.wait_for_complete()
             in_flight -= size
             code = completion.get_return_value()
-            if code < 0 and -code not in well:
+            if code < 0 and -code not in ignored:
                 raise _Failed(-code, name)
 
         try:
             for name, size, submit, arguments in jobs:
-                while on_way and (len(on_way) >= IN_FLIGHT_MAX or in_flight + size > IN_FLIGHT_BYTES_MAX):
+                while pending and (len(pending) >= IN_FLIGHT_MAX or in_flight + size > IN_FLIGHT_BYTES_MAX):
                     settle()
-                on_way.append((name, size, submit(*arguments)))
+                pending.append((name, size, submit(*arguments)))
                 in_flight += size
-            while on_way:
+            while pending:
                 settle()
         finally:
             # Wait even after a failure: shutting a handle down drops its operations in flight.
-            for _, _, completion in on_way:
+            for _, _, completion in pending:
                 completion.wait_for_complete()
 
     def names(self, prefix: str) -> list[str]:
         """If an OSD has trouble, the binding silently returns a shorter listing."""
         with self._io() as io:
-            return sorted(each.key for each in io.list_objects() if each.key.startswith(prefix))
+            return sorted(entry.key for entry in io.list_objects() if entry.key.startswith(prefix))
 
     # --- registers ---------------------------------------------------------------------------------
 
@@ -279,8 +279,8 @@ class RadosBucket:
         return int(self._omap_page(io, INDEX_OBJECT_OF_FORMAT_1, after="g").get("generation", b"0"))
 
     def swap_format_1(self, index: Mapping[str, bytes], expected: Mapping[str, bytes]) -> bool:
-        generation, found = self._read_format_1()
-        if found != expected:
+        generation, old_index = self._read_format_1()
+        if old_index != expected:
             return False
         with self._io() as io, self._write_op(io) as operation:
             if generation:
@@ -289,7 +289,7 @@ class RadosBucket:
                 operation.new(self._rados.LIBRADOS_CREATE_EXCLUSIVE)
             entries = {**index, "generation": str(generation + 1).encode()}
             io.set_omap(operation, tuple(entries), tuple(entries.values()))
-            if removed := tuple(found.keys() - index.keys()):
+            if removed := tuple(old_index.keys() - index.keys()):
                 io.remove_omap_keys(operation, removed)
             try:
                 io.operate_write_op(operation, INDEX_OBJECT_OF_FORMAT_1)
@@ -305,15 +305,15 @@ class RadosBucket:
     def _io(self) -> Iterator[Any]:
         """Yields the ioctx, and converts the binding's errors to StoreUnavailable."""
         assert self._process == os.getpid(), "a rados handle hangs in a child of fork"
-        handle = self._take()
+        handle = self._acquire()
         try:
             yield handle.io
         except (self._rados.Error, _Failed) as error:
-            if getattr(error, "errno", None) not in _HANDLE_IS_WELL:
+            if getattr(error, "errno", None) not in _HARMLESS_ERRNOS:
                 self._drop(handle)
             self._refuse(error, "")
         finally:
-            self._give_back(handle)
+            self._release(handle)
 
     @contextlib.contextmanager
     def _write_op(self, io: Any) -> Iterator[Any]:
@@ -323,14 +323,14 @@ class RadosBucket:
         finally:
             io.release_write_op(operation)
 
-    def _take(self) -> _Handle:
+    def _acquire(self) -> _Handle:
         with self._lock:
             if self._handle is None:
                 self._handle = self._connect()
             self._handle.users += 1
             return self._handle
 
-    def _give_back(self, handle: _Handle) -> None:
+    def _release(self, handle: _Handle) -> None:
         """Releases the handle. The last user of a dropped handle closes it in a thread, as that may block."""
         with self._lock:
             handle.users -= 1
@@ -346,7 +346,7 @@ class RadosBucket:
                 reason="timed_out",
             )
         result: list[_Handle | BaseException] = []
-        given_up = threading.Event()
+        abandoned = threading.Event()
 
         def work() -> None:
             try:
@@ -355,14 +355,14 @@ class RadosBucket:
                 result.append(error)
                 return
             result.append(handle)
-            if given_up.is_set():
+            if abandoned.is_set():
                 handle.close()
 
         self._connecting = threading.Thread(target=work, name="raftkv-rados-connect", daemon=True)
         self._connecting.start()
         self._connecting.join(CONNECT_S)
         if not result:
-            given_up.set()
+            abandoned.set()
             raise StoreUnavailable(
                 f"{self.url}: no connection within {CONNECT_S:g} s: is the Ceph monitor up?",
                 reason="timed_out",
@@ -378,9 +378,9 @@ class RadosBucket:
             if self._handle is handle:
                 self._handle = None
 
-    def _refuse(self, error: Exception, doing: str) -> NoReturn:
+    def _refuse(self, error: Exception, action: str) -> NoReturn:
         reason, advice = explain(error, self._location)
-        raise StoreUnavailable(f"{self.url}: {doing}{advice} [{error}]", reason=reason) from error
+        raise StoreUnavailable(f"{self.url}: {action}{advice} [{error}]", reason=reason) from error
 
 
 class _Failed(Exception):

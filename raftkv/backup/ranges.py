@@ -204,16 +204,16 @@ class _Format(msgspec.Struct, frozen=True):
 
 
 def _entries(raw: bytes) -> list[Entry]:
-    found: list[Entry] = []
+    decoded: list[Entry] = []
     at = 0
     while at < len(raw):
         term, length = _ENTRY.unpack_from(raw, at)
         at += _ENTRY.size
         if at + length > len(raw):
             raise SnapshotDamaged(f"an entry is truncated at byte {at}")
-        found.append((term, raw[at : at + length]))
+        decoded.append((term, raw[at : at + length]))
         at += length
-    return found
+    return decoded
 
 
 # --- from a store ------------------------------------------------------------------------------------------
@@ -223,12 +223,12 @@ def read_range(bucket: Bucket, cluster: str, first: int) -> Range:
     """Reads a sealed range. Raises SnapshotMissing, SnapshotDamaged."""
     name = object_name(cluster, first)
     try:
-        found = decode_range(bucket.read(name))
+        log_range = decode_range(bucket.read(name))
     except SnapshotDamaged as error:
         raise SnapshotDamaged(f"{name} in {bucket.url}: {error}") from error
-    if (found.head.cluster, found.head.first) != (cluster, first):
+    if (log_range.head.cluster, log_range.head.first) != (cluster, first):
         raise SnapshotDamaged(f"{name} in {bucket.url}: the range belongs to another position")
-    return found
+    return log_range
 
 
 def read_head(bucket: Bucket, cluster: str, first: int) -> Head:

@@ -73,7 +73,7 @@ class Recovered:
 
 Reporter = Callable[[str], None]
 Progress = Callable[[str, int, int], None]  # (current step, amount done, total)
-_Found = TypeVar("_Found")
+_Result = TypeVar("_Result")
 
 
 def recover(
@@ -86,43 +86,47 @@ def recover(
 def read_history(
     store: BackupStore,
     cluster: str,
-    read: Callable[[History], _Found],
+    read: Callable[[History], _Result],
     say: Reporter = lambda _: None,
     progress: Progress = lambda *_: None,
-) -> _Found:
+) -> _Result:
     """Calls `read` with the cluster's history, and retries if retention removed data meanwhile. Raises
     whatever `read` and `choose_cluster` raise.
     """
     cluster = choose_cluster(store, cluster)
-    for left in reversed(range(READS_MAX)):
+    for retries_left in reversed(range(READS_MAX)):
         history = History(store, cluster, say, progress)
         try:
             return read(history)
         except (NotRestorable, SnapshotDamaged, SnapshotMissing):
-            if not left or history.is_current():
+            if not retries_left or history.is_current():
                 raise
             say("retention has removed some of what was being read: starting again")
     raise AssertionError("unreachable")
 
 
-def choose_cluster(store: BackupStore, wanted: str) -> str:
-    """Returns the one cluster whose id starts with `wanted`. Raises SnapshotMissing or BadRequest."""
-    there = store.clusters()
-    matching = [cluster for cluster in there if cluster.startswith(wanted)]
-    if not there:
+def choose_cluster(store: BackupStore, prefix: str) -> str:
+    """Returns the one cluster whose id starts with `prefix`. Raises SnapshotMissing or BadRequest."""
+    clusters = store.clusters()
+    matching = [cluster for cluster in clusters if cluster.startswith(prefix)]
+    if not clusters:
         raise SnapshotMissing(
             f"there is no snapshot and no log in {store.url}: is that the store, and is it mounted?"
         )
     if not matching:
-        raise SnapshotMissing(f"{store.url} holds nothing of a cluster {wanted}; it has {', '.join(there)}")
+        raise SnapshotMissing(
+            f"{store.url} holds nothing of a cluster {prefix}; it has {', '.join(clusters)}"
+        )
     if len(matching) > 1:
-        newest_first = sorted(((_last_time_ms(store, each), each) for each in matching), reverse=True)
-        told = ", ".join(
-            f"{each} (until {text_of(time_ms)})" if time_ms else f"{each} (empty)"
-            for time_ms, each in newest_first
+        newest_first = sorted(
+            ((_last_time_ms(store, cluster_id), cluster_id) for cluster_id in matching), reverse=True
+        )
+        listing = ", ".join(
+            f"{cluster_id} (until {text_of(time_ms)})" if time_ms else f"{cluster_id} (empty)"
+            for time_ms, cluster_id in newest_first
         )
         raise BadRequest(
-            f"{store.url} holds {len(matching)} clusters: {told}. Choose one with --cluster ID. `raftkv "
+            f"{store.url} holds {len(matching)} clusters: {listing}. Choose one with --cluster ID. `raftkv "
             f"backup status --from {store.url}` shows what each has"
         )
     return matching[0]
@@ -132,8 +136,8 @@ def _last_time_ms(store: BackupStore, cluster: str) -> int:
     """Returns the approximate time of the cluster's latest data in the store."""
     history = History(store, cluster)
     in_log = 0 if history.newest is None else history.newest.range.head.bounds_ms[1]
-    made = (time_of(each.snapshot) for each in history.catalogue.snapshots)
-    return max([history.as_of_ms, in_log, *made])
+    snapshot_times = (time_of(snapshot.snapshot) for snapshot in history.catalogue.snapshots)
+    return max([history.as_of_ms, in_log, *snapshot_times])
 
 
 class History:
@@ -146,7 +150,7 @@ class History:
         say: Reporter = lambda _: None,
         progress: Progress = lambda *_: None,
     ) -> None:
-        self._say = say
+        self._report = say
         self._progress = progress
         self._changes: Changes | None = None  # collects the replayed changes
         self._earlier: Recovered | None = None  # a state to continue from
@@ -166,10 +170,10 @@ class History:
     def is_current(self) -> bool:
         """Whether the store still lists everything that it had when this object was created."""
         now = self.snapshots.catalogue()
-        begins = [each.first for each in self.catalogue.log]
-        return {each.name for each in self.catalogue.snapshots} <= {each.name for each in now.snapshots} and (
-            begins == [each.first for each in now.log][: len(begins)]
-        )
+        begins = [stretch.first for stretch in self.catalogue.log]
+        return {snapshot.name for snapshot in self.catalogue.snapshots} <= {
+            snapshot.name for snapshot in now.snapshots
+        } and (begins == [stretch.first for stretch in now.log][: len(begins)])
 
     # --- which state -------------------------------------------------------------------------------
 
@@ -188,22 +192,22 @@ class History:
         try:
             return self._recover(target)
         except NotRestorable as error:
-            self._say("this state can't be restored: looking for the nearest ones that can")
+            self._report("this state can't be restored: looking for the nearest ones that can")
             raise NotRestorable(error.reason, self._confirmed(error.nearest)) from error
 
     def _confirmed(self, nearest: Sequence[Moment]) -> list[Moment]:
         """Returns the moments that really can be restored. The log before a candidate may have a gap or be
         damaged, and the failed attempt then yields further candidates.
         """
-        found, indexes = [], [each.index for each in nearest] or [self._last_index]
+        confirmed, indexes = [], [moment.index for moment in nearest] or [self._last_index]
         for index in indexes:  # the list grows during the loop
             try:
-                found.append(_moment(self._at_index(index)))
+                confirmed.append(_moment(self._at_index(index)))
             except NotRestorable as error:
-                indexes += [each.index for each in error.nearest if each.index not in indexes]
+                indexes += [moment.index for moment in error.nearest if moment.index not in indexes]
             except (SnapshotDamaged, SnapshotMissing):
                 continue
-        return found
+        return confirmed
 
     def _recover(self, target: Target) -> Recovered:
         ends = [end for end in (target.to_revision, target.to_time_ms, target.to_index) if end is not None]
@@ -212,7 +216,7 @@ class History:
                 "specify the state in only one way: a snapshot, a revision, a time or a log entry"
             )
         if target.snapshot != LATEST:
-            return self._of_snapshot(target.snapshot)
+            return self._from_snapshot(target.snapshot)
         if target.to_revision is not None:
             return self._at_revision(target.to_revision)
         if target.to_time_ms is not None:
@@ -221,13 +225,13 @@ class History:
             return self._at_index(target.to_index)
         return self._latest()
 
-    def _of_snapshot(self, name: str) -> Recovered:
+    def _from_snapshot(self, name: str) -> Recovered:
         upload = self.catalogue.snapshot(name)
         machine, manifest = self._load(upload)
-        later = max((each.revision for each in self.catalogue.snapshots), default=0)
+        later = max((snapshot.revision for snapshot in self.catalogue.snapshots), default=0)
         later = max(later, self.newest.range.head.revision if self.newest is not None else 0)
         if later > machine.revision:
-            self._say(f"the store has {later - machine.revision} revisions after this snapshot")
+            self._report(f"the store has {later - machine.revision} revisions after this snapshot")
         return self._recovered(_Replay(machine, manifest.term), manifest)
 
     @property
@@ -246,24 +250,28 @@ class History:
         last = self._last_index
         if not last:
             raise SnapshotMissing("the store holds no snapshot and no log of this cluster")
-        found = self._at_index(last)
+        recovered = self._at_index(last)
         if self._end_is_unknown:
             if self.catalogue.written_by_format > 1:
                 raise NotRestorable(
                     f"{self.cluster}.log is gone, which says where the log ends: newer entries may have been "
                     "there",
-                    (Moment(found.machine.applied_index, found.machine.revision, found.time_ms),),
+                    (Moment(recovered.machine.applied_index, recovered.machine.revision, recovered.time_ms),),
                 )
-            self._say("the release that wrote this store did not say where the log ends: it ends here")
-        return found
+            self._report("the release that wrote this store did not say where the log ends: it ends here")
+        return recovered
 
     def index_at(self, time_ms: int) -> int:
         """Returns the last log index of the state at `time_ms`. Raises NotRestorable."""
-        made = {each.index: time_of(each.snapshot) for each in self.catalogue.snapshots if not each.damage}
+        snapshot_times = {
+            snapshot.index: time_of(snapshot.snapshot)
+            for snapshot in self.catalogue.snapshots
+            if not snapshot.damage
+        }
         blocks, newest = list(self.blocks()), self.newest
-        end_is_there = newest is not None and blocks and blocks[-1].last >= newest.last
+        has_end = newest is not None and blocks and blocks[-1].last >= newest.last
         try:
-            last = index_at(time_ms, blocks, self.as_of_ms if end_is_there else 0, self._times, made)
+            last = index_at(time_ms, blocks, self.as_of_ms if has_end else 0, self._times, snapshot_times)
             self._check_gaps(time_ms, blocks, last)
             return last
         except NotRestorable as error:
@@ -287,38 +295,39 @@ class History:
                 )
 
     def _snapshots_around(self, time_ms: int) -> list[Moment]:
-        good = [each for each in self.catalogue.snapshots if not each.damage]
-        before = [each for each in good if time_of(each.snapshot) <= time_ms]
-        after = [each for each in good if time_of(each.snapshot) > time_ms]
+        intact = [snapshot for snapshot in self.catalogue.snapshots if not snapshot.damage]
+        before = [snapshot for snapshot in intact if time_of(snapshot.snapshot) <= time_ms]
+        after = [snapshot for snapshot in intact if time_of(snapshot.snapshot) > time_ms]
         return [
-            Moment(each.index, each.revision, time_of(each.snapshot)) for each in (*before[-1:], *after[:1])
+            Moment(snapshot.index, snapshot.revision, time_of(snapshot.snapshot))
+            for snapshot in (*before[-1:], *after[:1])
         ]
 
     def blocks(self) -> Iterator[Block]:
         """Yields the whole log in order: sections, then the ranges that are in no section yet."""
         ended = 0
         for stretch in self.catalogue.log:
-            for each in stretch.sections:
+            for section in stretch.sections:
                 yield Block(
-                    each.first,
-                    each.last,
-                    each.earliest_ms,
-                    each.latest_ms,
-                    each.revision,
+                    section.first,
+                    section.last,
+                    section.earliest_ms,
+                    section.latest_ms,
+                    section.revision,
                     ended,
-                    each.raw_bytes,
+                    section.raw_bytes,
                 )
-                ended = each.last
+                ended = section.last
             for head in self.log.heads(stretch, self.newest):
                 yield Block(head.first, head.last, *head.bounds_ms, head.revision, ended, head.raw_bytes)
                 ended = head.last
 
     def spans(self, blocks: Sequence[Block]) -> list[Span]:
         """Returns the restorable spans, considering only damage that the catalogue has recorded."""
-        good = [each for each in self.catalogue.snapshots if not each.damage]
+        intact = [snapshot for snapshot in self.catalogue.snapshots if not snapshot.damage]
         return spans(
             blocks,
-            [Moment(each.index, each.revision, time_of(each.snapshot)) for each in good],
+            [Moment(snapshot.index, snapshot.revision, time_of(snapshot.snapshot)) for snapshot in intact],
             FOUNDED_INDEX,
             self.catalogue.values_floor,
         )
@@ -326,8 +335,8 @@ class History:
     def _times(self, block: Block) -> Iterator[tuple[int, tuple[int, int]]]:
         stretch = self._stretch(block.first)
         assert stretch is not None
-        for each in self.log.walk(stretch, block.first - 1, self.newest):
-            for index, times in enumerate(each.times(), each.head.first):
+        for log_range in self.log.walk(stretch, block.first - 1, self.newest):
+            for index, times in enumerate(log_range.times(), log_range.head.first):
                 if index > block.last:
                     return
                 if index >= block.first:
@@ -337,9 +346,9 @@ class History:
         """Returns the stretch that has this entry, or will have it next."""
         return next(
             (
-                each
-                for each in reversed(self.catalogue.log)
-                if each.first <= index and (not each.last or index <= each.last)
+                stretch
+                for stretch in reversed(self.catalogue.log)
+                if stretch.first <= index and (not stretch.last or index <= stretch.last)
             ),
             None,
         )
@@ -353,27 +362,27 @@ class History:
         NotRestorable says why older ones can't be searched.
         """
         self._changes = changes
-        found = self.state(target)
-        yield found
-        while found.snapshot is not None:
-            index = found.snapshot.index
-            bases = [each for each in self.catalogue.snapshots if each.index < index]
-            found = self._replayed(bases, _Replay(to_index=index), f"log entry {index}")
-            yield found
+        recovered = self.state(target)
+        yield recovered
+        while recovered.snapshot is not None:
+            index = recovered.snapshot.index
+            bases = [snapshot for snapshot in self.catalogue.snapshots if snapshot.index < index]
+            recovered = self._replayed(bases, _Replay(to_index=index), f"log entry {index}")
+            yield recovered
 
     # --- tokens ------------------------------------------------------------------------------------
 
-    def _with_newest_tokens(self, found: Recovered, index: int | None) -> Recovered:
-        machine, last = found.machine, index or self._last_index
-        revoked = machine.tokens.replace(self._tokens_at(last, found).tokens)
+    def _with_newest_tokens(self, recovered: Recovered, index: int | None) -> Recovered:
+        machine, last = recovered.machine, index or self._last_index
+        revoked = machine.tokens.replace(self._tokens_at(last, recovered).tokens)
         if revoked:
-            self._say(f"tokens: {revoked} that were revoked since stay revoked")
-        return replace(found, target=replace(found.target, tokens_index=last))
+            self._report(f"tokens: {revoked} that were revoked since stay revoked")
+        return replace(recovered, target=replace(recovered.target, tokens_index=last))
 
-    def _tokens_at(self, last: int, found: Recovered) -> Machine:
+    def _tokens_at(self, last: int, recovered: Recovered) -> Machine:
         """Returns a machine that has only the tokens and roles as of log index `last`."""
-        made, index = Machine(), found.machine.applied_index
-        made.tokens.replace(found.machine.tokens)
+        machine, index = Machine(), recovered.machine.applied_index
+        machine.tokens.replace(recovered.machine.tokens)
         for upload in reversed(self.catalogue.snapshots):
             if not index < upload.index <= last:
                 continue
@@ -381,20 +390,21 @@ class History:
                 manifest = self.snapshots.manifest(upload.snapshot)
                 pages = read_section(self.snapshots, manifest, Section.TOKENS)
             except (SnapshotDamaged, SnapshotMissing) as error:
-                self._say(f"DAMAGED: {error}")
+                self._report(f"DAMAGED: {error}")
                 continue
-            made, index = Machine(), upload.index
+            machine, index = Machine(), upload.index
             for page in pages:
-                made.tokens.table.extend(page.keys, page.records)
+                machine.tokens.table.extend(page.keys, page.records)
             break
-        doubt = self._replay_tokens(made, index, last)
-        if not doubt and self._end_is_unknown:
-            doubt = f"{self.cluster}.log, the newest part of the log, is lost or damaged"
-        if doubt and list(made.tokens):
-            self._say(
-                f"WARNING: recently revoked tokens may be valid again, so check `raftkv token list`: {doubt}"
+        problem = self._replay_tokens(machine, index, last)
+        if not problem and self._end_is_unknown:
+            problem = f"{self.cluster}.log, the newest part of the log, is lost or damaged"
+        if problem and list(machine.tokens):
+            self._report(
+                "WARNING: recently revoked tokens may be valid again, so check `raftkv token list`: "
+                f"{problem}"
             )
-        return made
+        return machine
 
     def _replay_tokens(self, machine: Machine, index: int, last: int) -> str:
         """Applies every token command that the store has from entry `index` to entry `last`. Returns why
@@ -407,12 +417,12 @@ class History:
             if index >= last or stretch.first > last or 0 < stretch.last < index:
                 continue
             try:
-                for each in self.log.walk(stretch, index - 1, self.newest):
-                    for at, (_, payload) in enumerate(each.entries, each.head.first):
+                for log_range in self.log.walk(stretch, index - 1, self.newest):
+                    for at, (_, payload) in enumerate(log_range.entries, log_range.head.first):
                         if index <= at <= last:
                             _apply_token_commands(machine, payload)
-                    if each.head.first <= reached + 1:
-                        reached = max(reached, each.head.last)
+                    if log_range.head.first <= reached + 1:
+                        reached = max(reached, log_range.head.last)
             except (SnapshotDamaged, ValueError) as error:
                 problem = str(error)
         return "" if reached >= last else problem or f"log entry {reached + 1} is not in the store"
@@ -420,7 +430,7 @@ class History:
     # --- replaying ---------------------------------------------------------------------------------
 
     def _at_index(self, index: int) -> Recovered:
-        bases = [each for each in self.catalogue.snapshots if each.index <= index]
+        bases = [snapshot for snapshot in self.catalogue.snapshots if snapshot.index <= index]
         return self._replayed(bases, _Replay(to_index=index), f"log entry {index}")
 
     def _at_revision(self, revision: int) -> Recovered:
@@ -428,22 +438,22 @@ class History:
         snapshot, so that the result doesn't depend on which snapshots exist.
         """
         snapshots = self.catalogue.snapshots
-        bases = [each for each in snapshots if each.revision < revision]
+        bases = [snapshot for snapshot in snapshots if snapshot.revision < revision]
         try:
             return self._replayed(bases, _Replay(to_revision=revision), f"revision {revision}")
         except NotRestorable:
-            exact = [each for each in snapshots if each.revision == revision]
+            exact = [snapshot for snapshot in snapshots if snapshot.revision == revision]
             if not exact:
                 raise
             return self._replayed(exact, _Replay(to_index=exact[0].index), f"revision {revision}")
 
-    def _replayed(self, bases: list[Upload], replay: _Replay, what: str) -> Recovered:
+    def _replayed(self, bases: list[Upload], replay: _Replay, description: str) -> Recovered:
         """Starts from the newest readable snapshot of `bases`, which are in order. If none is readable,
         replays the log from its first entry."""
         earlier, self._earlier = self._earlier, None
         if earlier is not None and _leads_to(earlier, bases, replay):
             replay.start(earlier.machine, earlier.term)
-            return self._replay(replay, earlier.snapshot, what)
+            return self._replay(replay, earlier.snapshot, description)
         damage = ""
         for upload in [*reversed(bases), None]:
             if upload is None and (
@@ -452,7 +462,7 @@ class History:
                 break
             manifest = None
             if upload is None:
-                self._say("replaying the log from its first entry")
+                self._report("replaying the log from its first entry")
                 replay.start(Machine(), 0)
                 replay.machine.advance(FOUNDED_INDEX)
             else:
@@ -460,61 +470,68 @@ class History:
                     machine, manifest = self._load(upload)
                 except SnapshotDamaged as error:
                     damage = f" ({error})"
-                    self._say(f"DAMAGED: {error}")
+                    self._report(f"DAMAGED: {error}")
                     continue
                 replay.start(machine, manifest.term)
-            return self._replay(replay, manifest, what + damage)
+            return self._replay(replay, manifest, description + damage)
         raise NotRestorable(
-            f"{what} can't be restored: no snapshot at or before it can be read{damage}", self._after(replay)
+            f"{description} can't be restored: no snapshot at or before it can be read{damage}",
+            self._after(replay),
         )
 
-    def _replay(self, replay: _Replay, manifest: Manifest | None, what: str) -> Recovered:
+    def _replay(self, replay: _Replay, manifest: Manifest | None, description: str) -> Recovered:
         machine = replay.machine
         if self._changes is not None:
             self._changes.begin(machine)
         stretch = self._stretch(machine.applied_index + 1)
         reason = "the store has no log after it"
-        if not replay.is_there() and stretch is not None:
+        if not replay.reached_target() and stretch is not None:
             reason = "later entries never reached the store" if stretch.last else "the log ends there"
             try:
-                for each in self.log.walk(stretch, machine.applied_index, self.newest):
-                    ended = replay.run(each, self._changes)
+                for log_range in self.log.walk(stretch, machine.applied_index, self.newest):
+                    ended = replay.run(log_range, self._changes)
                     self._progress("reading the log", *replay.progress)
                     if ended:
                         break
             except SnapshotDamaged as error:
                 reason = str(error)
-        if not replay.is_there():
-            here = Moment(machine.applied_index, machine.revision, replay.time_ms)
+        if not replay.reached_target():
+            position = Moment(machine.applied_index, machine.revision, replay.time_ms)
             raise NotRestorable(
-                f"{what} can't be restored: what is in the store leads to entry {machine.applied_index}; "
-                f"{reason}",
-                (here, *self._after(replay)),
+                f"{description} can't be restored: what is in the store leads to entry "
+                f"{machine.applied_index}; {reason}",
+                (position, *self._after(replay)),
             )
         return self._recovered(replay, manifest)
 
     def _after(self, replay: _Replay) -> list[Moment]:
         """Returns the first snapshot after the requested state, if there is one."""
         later = [
-            each
-            for each in self.catalogue.snapshots
-            if not each.damage
-            and (each.revision > replay.to_revision if replay.to_revision else each.index > replay.to_index)
+            snapshot
+            for snapshot in self.catalogue.snapshots
+            if not snapshot.damage
+            and (
+                snapshot.revision > replay.to_revision
+                if replay.to_revision
+                else snapshot.index > replay.to_index
+            )
         ]
-        return [Moment(each.index, each.revision, time_of(each.snapshot)) for each in later[:1]]
+        return [
+            Moment(snapshot.index, snapshot.revision, time_of(snapshot.snapshot)) for snapshot in later[:1]
+        ]
 
     def _load(self, upload: Upload) -> tuple[Machine, Manifest]:
         manifest = self.snapshots.manifest(upload.snapshot)
-        self._say(f"snapshot {manifest.id}: {manifest.keys} keys, {manifest.bytes} bytes")
+        self._report(f"snapshot {manifest.id}: {manifest.keys} keys, {manifest.bytes} bytes")
         progress = partial(self._progress, "reading the snapshot")
         return load_machine(self.snapshots, manifest.id, progress), manifest
 
     def _recovered(self, replay: _Replay, manifest: Manifest | None) -> Recovered:
-        again = Target(cluster=self.cluster)
+        latest = Target(cluster=self.cluster)
         if replay.partly:
-            again = replace(again, to_revision=replay.machine.revision)
+            latest = replace(latest, to_revision=replay.machine.revision)
         else:
-            again = replace(again, to_index=replay.machine.applied_index)
+            latest = replace(latest, to_index=replay.machine.applied_index)
         return Recovered(
             replay.machine,
             replay.term,
@@ -523,7 +540,7 @@ class History:
             replay.entries,
             replay.ranges,
             replay.time_ms,
-            again,
+            latest,
         )
 
 
@@ -534,9 +551,9 @@ def _apply_token_commands(machine: Machine, payload: bytes) -> None:
                 command.apply(machine, machine.revision + 1)
 
 
-def _moment(found: Recovered) -> Moment:
-    made_ms = found.time_ms or (0 if found.snapshot is None else time_of(found.snapshot.id))
-    return Moment(found.machine.applied_index, found.machine.revision, made_ms)
+def _moment(recovered: Recovered) -> Moment:
+    created_ms = recovered.time_ms or (0 if recovered.snapshot is None else time_of(recovered.snapshot.id))
+    return Moment(recovered.machine.applied_index, recovered.machine.revision, created_ms)
 
 
 def _leads_to(earlier: Recovered, bases: list[Upload], replay: _Replay) -> bool:
@@ -563,7 +580,7 @@ class _Replay:
 
     def start(self, machine: Machine, term: int) -> None:
         self.machine = machine
-        self._from = self._place
+        self._from = self._position
         self.term = term
         self.entries = 0
         self.ranges = 0
@@ -571,7 +588,7 @@ class _Replay:
         self.partly = False  # only some commands of the last entry were applied
 
     @property
-    def _place(self) -> int:
+    def _position(self) -> int:
         return self.machine.revision if self.to_revision else self.machine.applied_index
 
     @property
@@ -581,43 +598,43 @@ class _Replay:
     @property
     def progress(self) -> tuple[int, int]:
         """The amount done and the total, in revisions or entries."""
-        return self._place - self._from, self._end - self._from
+        return self._position - self._from, self._end - self._from
 
-    def is_there(self) -> bool:
-        return self._place >= self._end
+    def reached_target(self) -> bool:
+        return self._position >= self._end
 
-    def run(self, each: Range, changes: Changes | None = None) -> bool:
+    def run(self, log_range: Range, changes: Changes | None = None) -> bool:
         """Applies the range, and returns True if the target is reached. Raises SnapshotDamaged."""
         machine = self.machine
-        if each.head.first <= machine.applied_index + 1 and machine.applied_index > FOUNDED_INDEX:
-            self._check_same_history(each)
+        if log_range.head.first <= machine.applied_index + 1 and machine.applied_index > FOUNDED_INDEX:
+            self._check_same_history(log_range)
         self.ranges += 1
         for (index, (term, payload)), (_, latest_ms) in zip(
-            enumerate(each.entries, each.head.first), each.times(), strict=True
+            enumerate(log_range.entries, log_range.head.first), log_range.times(), strict=True
         ):
             if index <= machine.applied_index:
                 continue
             try:
-                self.partly = not apply_entry(machine, index, payload, self._enough)
+                self.partly = not apply_entry(machine, index, payload, self._reached_revision)
             except ValueError as error:
                 raise SnapshotDamaged(f"the archived log entry {index} can't be read: {error}") from error
             self.term, self.time_ms = term, latest_ms
             self.entries += 1
             if changes is not None:
                 changes.add(machine, latest_ms)
-            if self.is_there():
+            if self.reached_target():
                 return True
         return False
 
-    def _check_same_history(self, each: Range) -> None:
+    def _check_same_history(self, log_range: Range) -> None:
         index = self.machine.applied_index
-        if each.term_at(index) != self.term:
+        if log_range.term_at(index) != self.term:
             raise SnapshotDamaged(
-                f"the log has term {each.term_at(index)} at entry {index}, and the snapshot {self.term}: "
-                "they belong to different histories"
+                f"the log has term {log_range.term_at(index)} at entry {index}, and the snapshot "
+                f"{self.term}: they belong to different histories"
             )
 
-    def _enough(self) -> bool:
+    def _reached_revision(self) -> bool:
         return self.to_revision > 0 and self.machine.revision >= self.to_revision
 
 

@@ -33,7 +33,7 @@ class Restorable:
 
     @classmethod
     def of(cls, catalogue: Catalogue) -> Restorable:
-        indexes = (each.index for each in catalogue.uploads if each.state != "gone")
+        indexes = (upload.index for upload in catalogue.uploads if upload.state != "gone")
         return cls(
             catalogue.values_floor, tuple(index for index in indexes if index < catalogue.values_floor)
         )
@@ -52,4 +52,4 @@ def raise_floor(catalogue: Catalogue, index: int) -> Catalogue:
 def oldest_index(catalogue: Catalogue) -> int:
     """Returns the log index before which the store has no state. Without any state, it is very large."""
     starts = [stretch.first - 1 for stretch in catalogue.log]
-    return min([*starts, *(each.index for each in catalogue.snapshots)], default=1 << 62)
+    return min([*starts, *(snapshot.index for snapshot in catalogue.snapshots)], default=1 << 62)

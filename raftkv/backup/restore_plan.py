@@ -46,37 +46,37 @@ class Claim(msgspec.Struct, frozen=True):
     directory: str
 
 
-def read_plan(bucket: Bucket, membership: Membership, asked: Target) -> Plan | None:
+def read_plan(bucket: Bucket, membership: Membership, target: Target) -> Plan | None:
     """Returns the new cluster's plan, or None. Raises BadRequest if it was made for a different request."""
     try:
         plan = _decode(bucket, f"{membership.cluster}.restore", Plan)
     except SnapshotMissing:
         return None
-    for what, planned, wanted in (
+    for label, planned, requested in (
         ("members", plan.membership, membership),
-        ("state", plan.asked, asked),
+        ("state", plan.asked, target),
     ):
-        if planned != wanted:
+        if planned != requested:
             raise BadRequest(
-                f"cluster {membership.cluster} is being restored with other {what}: give the same --member "
+                f"cluster {membership.cluster} is being restored with other {label}: give the same --member "
                 "list and the same options for the state on each machine, or another --new-cluster-id on all"
             )
     return plan
 
 
-def make_plan(bucket: Bucket, membership: Membership, asked: Target, found: Recovered) -> Plan:
-    """Stores and returns a plan for `found`, or returns the plan that another machine stored first."""
-    plan = Plan(membership, asked, found.target, found.machine.state_hash.hex())
+def make_plan(bucket: Bucket, membership: Membership, target: Target, recovered: Recovered) -> Plan:
+    """Stores and returns a plan for `recovered`, or returns the plan that another machine stored first."""
+    plan = Plan(membership, target, recovered.target, recovered.machine.state_hash.hex())
     try:
         bucket.create(f"{membership.cluster}.restore", msgspec.json.encode(plan))
     except FileExistsError:
-        return read_plan(bucket, membership, asked) or plan
+        return read_plan(bucket, membership, target) or plan
     return plan
 
 
-def check_carried_out(plan: Plan, found: Recovered) -> None:
+def check_matches_plan(plan: Plan, recovered: Recovered) -> None:
     """Raises SnapshotDamaged if this machine restored a different state than the one that made the plan."""
-    state_hash = found.machine.state_hash.hex()
+    state_hash = recovered.machine.state_hash.hex()
     if plan.state_hash != state_hash:
         raise SnapshotDamaged(
             f"cluster {plan.membership.cluster} is being restored with state hash {plan.state_hash}, and the "

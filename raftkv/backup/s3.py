@@ -67,7 +67,9 @@ _CONFIG: Final = Config(
 )
 
 _URL = re.compile(r"s3://(?P<bucket>[a-z0-9][a-z0-9.-]{1,61}[a-z0-9])(?P<prefix>(/[\w.-]+)*)/?", re.ASCII)
-_NOT_MET: Final = frozenset({"PreconditionFailed", "NoSuchKey"})  # the second: If-Match without an object
+_PRECONDITION_CODES: Final = frozenset(
+    {"PreconditionFailed", "NoSuchKey"}
+)  # the second: If-Match without an object
 _WRONG_KEY: Final = frozenset(
     {"ExpiredToken", "InvalidAccessKeyId", "InvalidToken", "SignatureDoesNotMatch", "TokenRefreshRequired"}
 )
@@ -129,7 +131,7 @@ class S3Bucket:
         try:
             if put(b"", other) is not None:
                 raise self._unsafe_conditions()
-            self._at_once(partial(create, b"%d" % number) for number in range(AT_ONCE))
+            self._run_concurrently(partial(create, b"%d" % number) for number in range(AT_ONCE))
             current = self.load(name)
             if current is None or created.count(None) != AT_ONCE - 1 or put(b"", other) is not None:
                 raise self._unsafe_conditions()
@@ -147,7 +149,7 @@ class S3Bucket:
     # --- objects -----------------------------------------------------------------------------------
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        self._at_once(partial(self._put, name, data) for name, data in objects)
+        self._run_concurrently(partial(self._put, name, data) for name, data in objects)
 
     def create(self, name: str, data: bytes) -> None:
         if self.swap(name, data, None) is None:
@@ -157,30 +159,30 @@ class S3Bucket:
         if size == 0:
             return b""
         last = "" if size is None else offset + size - 1
-        wanted = {"Range": f"bytes={offset}-{last}"} if offset or size else {}
-        found = self._get(name, **wanted)
-        if found is None:
+        options = {"Range": f"bytes={offset}-{last}"} if offset or size else {}
+        register = self._get(name, **options)
+        if register is None:
             raise SnapshotMissing(f"there is no {name!r} in {self.url}")
-        return found.data
+        return register.data
 
     def remove(self, names: Iterable[str]) -> None:
         def delete(name: str) -> None:
             self._request(lambda s3: s3.delete_object(Bucket=self._bucket, Key=self._prefix + name))
 
-        self._at_once(partial(delete, name) for name in names)
+        self._run_concurrently(partial(delete, name) for name in names)
 
     def names(self, prefix: str) -> list[str]:
         """The delimiter leaves out other stores whose prefix begins with this one's."""
 
         def pages(s3: Any) -> list[str]:
-            found = s3.get_paginator("list_objects_v2").paginate(
+            listing = s3.get_paginator("list_objects_v2").paginate(
                 Bucket=self._bucket, Prefix=self._prefix + prefix, Delimiter="/"
             )
-            return [each["Key"] for page in found for each in page.get("Contents", ())]
+            return [entry["Key"] for page in listing for entry in page.get("Contents", ())]
 
         return sorted(key.removeprefix(self._prefix) for key in self._request(pages))
 
-    def _at_once(self, jobs: Iterable[Callable[[], object]]) -> None:
+    def _run_concurrently(self, jobs: Iterable[Callable[[], object]]) -> None:
         """Runs the jobs with bounded concurrency. After a failure, waits for those that have started."""
         in_flight: deque[Future[object]] = deque()
         with ThreadPoolExecutor(AT_ONCE, "raftkv-s3") as pool:
@@ -188,8 +190,8 @@ class S3Bucket:
                 if len(in_flight) == AT_ONCE:
                     in_flight.popleft().result()
                 in_flight.append(pool.submit(job))
-            for each in in_flight:
-                each.result()
+            for future in in_flight:
+                future.result()
 
     # --- registers ---------------------------------------------------------------------------------
 
@@ -219,10 +221,10 @@ class S3Bucket:
 
     # --- requests ----------------------------------------------------------------------------------
 
-    def _get(self, name: str, **wanted: str) -> Register | None:
+    def _get(self, name: str, **options: str) -> Register | None:
         def get(s3: Any) -> Register | None:
             try:
-                response = s3.get_object(Bucket=self._bucket, Key=self._prefix + name, **wanted)
+                response = s3.get_object(Bucket=self._bucket, Key=self._prefix + name, **options)
                 return Register(response["ETag"], response["Body"].read())
             except ClientError as error:
                 match _code(error):
@@ -250,7 +252,7 @@ class S3Bucket:
                 )
                 return str(response["ETag"])
             except ClientError as error:
-                if condition and _code(error) in _NOT_MET:
+                if condition and _code(error) in _PRECONDITION_CODES:
                     return None
                 raise
 

@@ -67,7 +67,7 @@ class _Outcome:
     published: Upload | None  # the newest in the store
     result: Manifest | None  # the result for callers of `request`
     uploaded: Manifest | None
-    judged: bool  # a new snapshot was uploaded or deliberately skipped
+    decided: bool  # a new snapshot was uploaded or deliberately skipped
     seconds: float
     pruned: Pruned | None
     since_ms: int  # see `restorable_since_ms`
@@ -102,12 +102,12 @@ class SnapshotShipper:
         self._clock = clock
         self._waiting: list[tuple[Manifest, Done]] = []
         self._stopped = False
-        self._look_due = False
+        self._check_due = False
         self._term: int | None = None  # None unless this node is the leader
-        self._looked_term: int | None = None  # the term in which the catalogue was last read
-        self._looked_at = float("-inf")
-        self._looked_first = float("-inf")  # the first time in this term
-        self._judged_at = float("-inf")  # when a new snapshot was last uploaded or skipped
+        self._checked_term: int | None = None  # the term in which the catalogue was last read
+        self._checked_at = float("-inf")
+        self._first_checked_at = float("-inf")  # the first time in this term
+        self._decided_at = float("-inf")  # when a new snapshot was last uploaded or skipped
         self._not_before = float("-inf")
         self._progress_at: float | None = None  # when the running job last made progress; None if none runs
         self._log_time_ms = 0
@@ -146,7 +146,7 @@ class SnapshotShipper:
     @property
     def has_checked(self) -> bool:
         """Whether this node knows which snapshots the store has."""
-        return self._looked_at > float("-inf")
+        return self._checked_at > float("-inf")
 
     def request(self, manifest: Manifest, done: Done) -> None:
         """Publishes `manifest` or a newer snapshot once the running job has ended. `done` receives the
@@ -155,26 +155,28 @@ class SnapshotShipper:
         self._waiting.append((manifest, done))
         self._not_before = float("-inf")
 
-    def check_again(self) -> None:
+    def recheck_store(self) -> None:
         """Reads the store as soon as the running job has ended, as a new leader does."""
-        self._look_due = True
+        self._check_due = True
 
     def stop(self) -> None:
         self._stopped = True
-        self._answer(StoreFenced("the node is stopping"))
+        self._fail_waiters(StoreFenced("the node is stopping"))
 
     def advance(self, now: ShipperInput) -> bool:
         """Starts any job that is due. Returns True if a new local snapshot is needed."""
         if now.gap != self._gap:
-            self._gap, self.published, self._looked_at = now.gap, None, float("-inf")
+            self._gap, self.published, self._checked_at = now.gap, None, float("-inf")
         self._term, self._log_time_ms = now.term, now.log_time_ms
         self._retired_index = now.retired_index
         if self._stopped or self.running:
             return False
         if now.term is None:
-            self._looked_term = None
+            self._checked_term = None
             if self._waiting:
-                self._answer(StoreFenced("this node is no longer the leader; send the request to the leader"))
+                self._fail_waiters(
+                    StoreFenced("this node is no longer the leader; send the request to the leader")
+                )
             return False
         if self._clock() >= self._not_before and self._is_due(now):
             self._start(now.term, now.newest)
@@ -184,9 +186,9 @@ class SnapshotShipper:
     # --- what is due: decisions ------------------------------------------------------------------------
 
     def _is_due(self, now: ShipperInput) -> bool:
-        if self._waiting or self._look_due or self._looked_term != now.term or self.failures_in_row:
+        if self._waiting or self._check_due or self._checked_term != now.term or self.failures_in_row:
             return True
-        if self._clock() - self._looked_at >= self._housekeeping_s:
+        if self._clock() - self._checked_at >= self._housekeeping_s:
             return True
         newer = now.newest is not None and (self.published is None or now.newest.index > self.published.index)
         if newer and self.open_gap:
@@ -194,7 +196,7 @@ class SnapshotShipper:
         pause_s = self._policy.spacing_s
         if self._policy.interval_s:
             pause_s = min(pause_s, self._policy.interval_s)
-        return newer and self._clock() - self._judged_at >= pause_s
+        return newer and self._clock() - self._decided_at >= pause_s
 
     @property
     def _housekeeping_s(self) -> float:
@@ -203,15 +205,15 @@ class SnapshotShipper:
         return HOUSEKEEPING_S
 
     def _wants_snapshot(self, now: ShipperInput) -> bool:
-        if self._looked_term != now.term or self.failures_in_row:
+        if self._checked_term != now.term or self.failures_in_row:
             return False
         if self.open_gap:
             return now.newest is None or now.newest.index < self._gap
         if not self._policy.interval_s:
             return False
         age_s = self.age_s
-        since = self._looked_first if age_s is None else self._clock() - age_s
-        if self._clock() - max(since, self._judged_at) < self._policy.interval_s:
+        since = self._first_checked_at if age_s is None else self._clock() - age_s
+        if self._clock() - max(since, self._decided_at) < self._policy.interval_s:
             return False
         if self.published is None:
             return bool(now.revision or now.retired_index)
@@ -220,33 +222,33 @@ class SnapshotShipper:
     # --- the job -----------------------------------------------------------------------------------
 
     def _start(self, term: int, newest: Manifest | None) -> None:
-        asked = [manifest for manifest, _ in self._waiting]
-        target = max([*asked, *([newest] if newest is not None else [])], key=_place, default=None)
-        self._progress_at, self._look_due = self._clock(), False
-        self._run(lambda: self._work(target, term, bool(asked)), lambda result: self._ended(term, result))
+        requested = [manifest for manifest, _ in self._waiting]
+        target = max([*requested, *([newest] if newest is not None else [])], key=_sort_key, default=None)
+        self._progress_at, self._check_due = self._clock(), False
+        self._run(lambda: self._work(target, term, bool(requested)), lambda result: self._ended(term, result))
 
-    def _work(self, target: Manifest | None, term: int, asked: bool) -> _Outcome | None:
+    def _work(self, target: Manifest | None, term: int, requested: bool) -> _Outcome | None:
         """Runs on an executor thread."""
         if not self._prepare():
             return None
-        began = self._clock()
-        there = self._newest()
+        started_at = self._clock()
+        stored = self._newest()
         uploaded = result = None
-        newer = target is not None and (there is None or there.index < target.index)
-        if target is not None and newer and (asked or self._is_worth_sending(target)):
+        newer = target is not None and (stored is None or stored.index < target.index)
+        if target is not None and newer and (requested or self._is_worth_sending(target)):
             # Hold the snapshot, because compaction may supersede it during the upload.
             with self._local.hold(target.id):
-                there = self._snapshots.publish(
+                stored = self._snapshots.publish(
                     self._local,
                     target.id,
                     term=term,
                     publisher=self._node,
-                    going_on=lambda: self._going_on(term),
+                    should_continue=lambda: self._going_on(term),
                 )
             result = uploaded = target
-        elif there is not None and asked:
-            result = self._snapshots.manifest(there.snapshot)
-        seconds = self._clock() - began
+        elif stored is not None and requested:
+            result = self._snapshots.manifest(stored.snapshot)
+        seconds = self._clock() - started_at
         pruned, error, since_ms, restorable = None, None, self._since_ms, self.restorable
         try:
             pruned = self._snapshots.prune(self._policy.keep, term=term, now_log_ms=self._log_time_ms)
@@ -255,7 +257,7 @@ class SnapshotShipper:
             since_ms = restorable_since_ms(self._log.enter_sections())
         except RaftkvError as problem:
             error = problem
-        return _Outcome(there, result, uploaded, newer, seconds, pruned, since_ms, error, restorable)
+        return _Outcome(stored, result, uploaded, newer, seconds, pruned, since_ms, error, restorable)
 
     def _is_worth_sending(self, target: Manifest) -> bool:
         log = self._log.newest()
@@ -264,7 +266,8 @@ class SnapshotShipper:
     def _newest(self) -> Upload | None:
         """Returns the newest stored snapshot that is not known to be damaged."""
         return next(
-            (each for each in reversed(self._snapshots.catalogue().snapshots) if not each.damage), None
+            (snapshot for snapshot in reversed(self._snapshots.catalogue().snapshots) if not snapshot.damage),
+            None,
         )
 
     def _going_on(self, term: int) -> bool:
@@ -274,7 +277,7 @@ class SnapshotShipper:
     def _ended(self, term: int, result: _Outcome | BaseException | None) -> None:
         self._progress_at = None
         if result is None:
-            self._look_due = True
+            self._check_due = True
             self._not_before = self._clock() + RETRY_S[0] / 4
             return
         if isinstance(result, _Outcome):
@@ -286,18 +289,18 @@ class SnapshotShipper:
             return
         if isinstance(result, StoreFenced) and (self._term != term or self._stopped):
             log.info("snapshot_publish_broken_off node=%s reason=%s", self._node, result)
-            self._answer(result)
+            self._fail_waiters(result)
             return
         self._failed(result)
 
     def _succeeded(self, term: int, outcome: _Outcome) -> None:
-        if self._looked_term != term:
-            self._looked_first = self._clock()
-        self._looked_term, self._looked_at = term, self._clock()
+        if self._checked_term != term:
+            self._first_checked_at = self._clock()
+        self._checked_term, self._checked_at = term, self._clock()
         self.published, self._since_ms = outcome.published, outcome.since_ms
         self.restorable = outcome.restorable
-        if outcome.judged:
-            self._judged_at = self._clock()
+        if outcome.decided:
+            self._decided_at = self._clock()
         if outcome.uploaded is not None:
             manifest = outcome.uploaded
             self.uploads += 1
@@ -335,7 +338,7 @@ class SnapshotShipper:
         if not isinstance(error, RaftkvError):
             error = StoreUnavailable(f"{self.url}: {type(error).__name__}: {error}", reason="error")
         self._note(error)
-        self._answer(error)
+        self._fail_waiters(error)
 
     def _note(self, error: RaftkvError) -> None:
         """Counts the failure, and logs it if it is new."""
@@ -348,7 +351,7 @@ class SnapshotShipper:
             log.error("snapshot_publish_failed node=%s retry_s=%g error=%s", self._node, pause_s, error)
         self.error = error
 
-    def _answer(self, error: RaftkvError) -> None:
+    def _fail_waiters(self, error: RaftkvError) -> None:
         waiting, self._waiting = self._waiting, []
         for _, done in waiting:
             done(error)
@@ -358,14 +361,14 @@ class SnapshotShipper:
     def status(self) -> ArchiveStatus:
         leads = self._term is not None
         published = self.published if leads else None
-        hangs_s = 0.0 if self._progress_at is None else self._clock() - self._progress_at
+        stalled_s = 0.0 if self._progress_at is None else self._clock() - self._progress_at
         error = "" if self.error is None else str(self.error)
-        if hangs_s > HANGING_S:
-            error = f"{self.url} has not responded for {hangs_s:.0f} s"
+        if stalled_s > HANGING_S:
+            error = f"{self.url} has not responded for {stalled_s:.0f} s"
         return ArchiveStatus(
             store=self.url,
             state="failing"
-            if hangs_s > HANGING_S or (leads and self.failures_in_row > 0)
+            if stalled_s > HANGING_S or (leads and self.failures_in_row > 0)
             else "standby"
             if not leads
             else "publishing"
@@ -384,7 +387,7 @@ class SnapshotShipper:
         )
 
 
-def _place(manifest: Manifest) -> tuple[int, int, int]:
+def _sort_key(manifest: Manifest) -> tuple[int, int, int]:
     return manifest.index, manifest.term, manifest.time_ms
 
 

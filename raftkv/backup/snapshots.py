@@ -91,22 +91,26 @@ class PublishedSnapshots:
         *,
         term: int,
         publisher: str,
-        going_on: Callable[[], bool] = lambda: True,
+        should_continue: Callable[[], bool] = lambda: True,
     ) -> Upload:
         """Copies a snapshot from `source`, unless the store already has it.
 
-        `term` is the publisher's term as leader. `going_on` is polled between chunks, and False aborts the
-        copy with StoreFenced. Also raises StoreUnavailable, SnapshotMissing or SnapshotDamaged. After an
+        `term` is the publisher's term as leader. `should_continue` is polled between chunks, and False aborts
+        the copy with StoreFenced. Also raises StoreUnavailable, SnapshotMissing or SnapshotDamaged. After an
         error the snapshot is not listed, unless the commit timed out.
         """
         manifest = source.manifest(snapshot)
-        there = [each for each in self.catalogue().snapshots if each.snapshot == snapshot and not each.damage]
-        if there:
-            return there[0]
+        existing = [
+            upload
+            for upload in self.catalogue().snapshots
+            if upload.snapshot == snapshot and not upload.damage
+        ]
+        if existing:
+            return existing[0]
         upload = self._upload(manifest, term, publisher)
         try:
             upload = self._claim(manifest, upload)
-            self._bucket.write(_objects(source, manifest, upload, going_on))
+            self._bucket.write(_objects(source, manifest, upload, should_continue))
             self._create(upload.manifest_object, encode_with_locations(manifest, upload.shared))
             self._change(lambda known: decisions.commit(known, upload))
         except (StoreFenced, SnapshotDamaged, SnapshotMissing, StoreUnavailable) as error:
@@ -132,9 +136,9 @@ class PublishedSnapshots:
         """Registers the upload in the catalogue, and returns it with the chunks that it shares."""
         sharing = self._store.allows_sharing(manifest.membership.level)
         other, shared = self._to_share(manifest) if sharing else (None, {})
-        asked = replace(upload, shared=shared)
-        after = self._change(lambda known: decisions.claim(known, asked, self._store.now_ms()))
-        shared = next(each.shared for each in after.uploads if each.name == upload.name)
+        requested = replace(upload, shared=shared)
+        after = self._change(lambda known: decisions.claim(known, requested, self._store.now_ms()))
+        shared = next(other.shared for other in after.uploads if other.name == upload.name)
         if other is not None and shared:
             self._bucket.read(other.manifest_object)  # see `_discard` for the reason
         return with_locations(upload, manifest, shared)
@@ -179,7 +183,7 @@ class PublishedSnapshots:
         change = self._change if may_be_committed else self._discard
         with contextlib.suppress(StoreUnavailable, StoreFenced, SnapshotDamaged):
             change(lambda known: decisions.give_up(known, upload, self._store.now_ms()))
-            self._sweep([each for each in self.catalogue().uploads if each.name == upload.name])
+            self._sweep([other for other in self.catalogue().uploads if other.name == upload.name])
 
     # --- removing ----------------------------------------------------------------------------------
 
@@ -211,10 +215,10 @@ class PublishedSnapshots:
         removed: list[Upload] = []
         log_index = 0
         if keep is not None:
-            removed, log_index = self._doomed(keep, now_log_ms)
+            removed, log_index = self._prunable(keep, now_log_ms)
             self._remove(removed)
             StoredLog(self._store, self.cluster).prune(log_index)
-        return Pruned(tuple(each.snapshot for each in removed), tuple(unfinished), log_index)
+        return Pruned(tuple(snapshot.snapshot for snapshot in removed), tuple(unfinished), log_index)
 
     def release_values(self, index: int) -> Restorable:
         """Gives up the moments before `index`, except for snapshots, and returns what remains. A full store
@@ -226,23 +230,23 @@ class PublishedSnapshots:
     def _remove_unfinished(self, term: int | None) -> list[str]:
         now_ms = self._store.now_ms()
         self._discard(lambda known: decisions.give_up_abandoned(known, term, now_ms))
-        unfinished = [each.name for each in self.catalogue().uploads if each.state == "gone"]
+        unfinished = [upload.name for upload in self.catalogue().uploads if upload.state == "gone"]
         self._sweep(decisions.to_sweep(self.catalogue(), now_ms))
         return unfinished
 
-    def _doomed(self, keep: Window | Newest, now_log_ms: int) -> tuple[list[Upload], int]:
+    def _prunable(self, keep: Window | Newest, now_log_ms: int) -> tuple[list[Upload], int]:
         """Returns what to remove, after reading back every snapshot that replaces others."""
         damage: dict[str, str] = {}  # by snapshot id, since a full store can't record it
         while True:
             catalogue = self.catalogue()
-            for each in catalogue.snapshots:
-                if each.snapshot in damage:
-                    catalogue = _with_verdict(catalogue, each.snapshot, damage[each.snapshot])
-            now_log_ms = max([now_log_ms, *(each.log_time_ms for each in catalogue.snapshots)])
+            for snapshot in catalogue.snapshots:
+                if snapshot.snapshot in damage:
+                    catalogue = _with_verdict(catalogue, snapshot.snapshot, damage[snapshot.snapshot])
+            now_log_ms = max([now_log_ms, *(snapshot.log_time_ms for snapshot in catalogue.snapshots)])
             doomed, log_index = decisions.doomed(catalogue, keep, now_log_ms, self._store.now_ms())
-            heir = next((each.heir for each in doomed if not each.heir.verified), None)
+            heir = next((superseded.heir for superseded in doomed if not superseded.heir.verified), None)
             if heir is None:
-                return [each.upload for each in doomed], log_index
+                return [superseded.upload for superseded in doomed], log_index
             damage[heir.snapshot] = self.verify(heir.snapshot)
 
     def verify(self, snapshot: str) -> str:
@@ -258,10 +262,10 @@ class PublishedSnapshots:
         return damage
 
     def _remove(self, gone: Sequence[Upload]) -> None:
-        names = [each.snapshot for each in gone]
+        names = [upload.snapshot for upload in gone]
         if names:
             self._discard(lambda known: decisions.delete(known, names, self._store.now_ms()))
-            self._sweep([each for each in self.catalogue().uploads if each.snapshot in names])
+            self._sweep([upload for upload in self.catalogue().uploads if upload.snapshot in names])
 
     def _discard(self, decide: Callable[[Catalogue], Catalogue]) -> Catalogue:
         """Stores a decision that marks uploads as gone.
@@ -273,13 +277,13 @@ class PublishedSnapshots:
         """
         with _unless_full():
             return self._change(decide)
-        gone = [each for each in decide(self.catalogue()).uploads if each.state == "gone"]
-        self._bucket.remove([each.manifest_object for each in gone])
+        gone = [upload for upload in decide(self.catalogue()).uploads if upload.state == "gone"]
+        self._bucket.remove([upload.manifest_object for upload in gone])
         self._remove_objects(decide(self.catalogue()), gone)
         return self._change(decide)
 
     def _sweep(self, uploads: Sequence[Upload]) -> None:
-        gone = [each for each in uploads if each.state == "gone"]
+        gone = [upload for upload in uploads if upload.state == "gone"]
         if gone:
             lent = self._remove_objects(self.catalogue(), gone)
             self._change(lambda known: decisions.swept(known, lent, self._store.now_ms()))
@@ -288,16 +292,16 @@ class PublishedSnapshots:
         """Returns how many chunks of each upload stay, because others in `catalogue` share them."""
         needed = decisions.named_chunks(catalogue)
         lent = {}
-        for each in gone:
-            kept = needed.get(each.name, set())
-            self._bucket.remove([each.manifest_object, each.pin_object])
+        for upload in gone:
+            kept = needed.get(upload.name, set())
+            self._bucket.remove([upload.manifest_object, upload.pin_object])
             self._bucket.remove(
                 name
-                for number in each.own_chunks()
+                for number in upload.own_chunks()
                 if number not in kept
-                for name in each.chunk_objects(number)
+                for name in upload.chunk_objects(number)
             )
-            lent[each.name] = len(kept)
+            lent[upload.name] = len(kept)
         return lent
 
     # --- reading -----------------------------------------------------------------------------------
@@ -307,13 +311,13 @@ class PublishedSnapshots:
 
     def list(self) -> list[Listed]:
         """Lists the snapshots, oldest first."""
-        found = []
+        listed = []
         for upload in self.catalogue().snapshots:
             try:
-                found.append(Listed(self._manifest(upload), upload.damage))
+                listed.append(Listed(self._manifest(upload), upload.damage))
             except SnapshotDamaged as error:
-                found.append(Listed(_outline(upload, self.cluster), str(error)))
-        return found
+                listed.append(Listed(_outline(upload, self.cluster), str(error)))
+        return listed
 
     def manifest(self, snapshot: str) -> Manifest:
         return self._manifest(self._upload_of(snapshot))
@@ -355,8 +359,8 @@ class PublishedSnapshots:
 
     def _change(self, decide: Callable[[Catalogue], Catalogue]) -> Catalogue:
         after = self._store.change(self.cluster, decide)
-        listed = {each.name for each in after.snapshots}
-        self._known = {name: each for name, each in self._known.items() if each.name in listed}
+        listed = {snapshot.name for snapshot in after.snapshots}
+        self._known = {name: manifest for name, manifest in self._known.items() if manifest.name in listed}
         return after
 
 
@@ -401,23 +405,23 @@ def _outline(upload: Upload, cluster: str) -> Manifest:
 
 
 def _objects(
-    source: Reader, manifest: Manifest, upload: Upload, going_on: Callable[[], bool]
+    source: Reader, manifest: Manifest, upload: Upload, should_continue: Callable[[], bool]
 ) -> Iterator[tuple[str, bytes]]:
     """Yields the objects of the unshared chunks. Raises SnapshotDamaged before the last part of a chunk that
     does not match the manifest, so that local corruption never reaches the backup.
     """
     for number in upload.own_chunks():
         chunk, names = manifest.chunks[number], upload.chunk_objects(number)
-        whole, size = hashlib.sha256(), 0
+        digest, size = hashlib.sha256(), 0
         for part, name in enumerate(names):
-            if not going_on():
+            if not should_continue():
                 raise StoreFenced(f"publishing {manifest.id} was interrupted")
             try:
                 data = source.read_chunk(manifest.id, number, part * OBJECT_BYTES_MAX, OBJECT_BYTES_MAX)
             except OSError as error:  # an error of the local disk, not of the store
                 raise damaged(source, chunk.name, f"it can't be read: {error.strerror}") from error
-            whole.update(data)
+            digest.update(data)
             size += len(data)
-            if part == len(names) - 1 and (size, whole.hexdigest()) != (chunk.bytes, chunk.sha256):
+            if part == len(names) - 1 and (size, digest.hexdigest()) != (chunk.bytes, chunk.sha256):
                 raise damaged(source, chunk.name, "it doesn't match its manifest")
             yield name, data

@@ -55,12 +55,12 @@ FORMAT_WITHOUT_SHARING: Final = 2
 SHARING_LEVEL: Final = 4  # the protocol level (`raft/protocol.py`) whose releases all support format 3
 OBJECT_BYTES_MAX: Final = 8 << 20  # a larger chunk is stored in parts; part of the format
 
-_OF_UPLOAD = re.compile(
+_UPLOAD_OBJECT = re.compile(
     rf"(?P<upload>(?:(?P<cluster>[0-9a-f]{{32}})\.)?(?P<snapshot>{SNAPSHOT_ID.pattern})\.[0-9a-f]{{8}})"
     r"\.(?:manifest|(?P<chunk>[0-9]{5,})\.[0-9]+)",
     re.ASCII,
 )
-_OF_CLUSTER = re.compile(r"([0-9a-f]{32})\.(?:.*\.(?:manifest|range)|catalogue|log)", re.ASCII)
+_CLUSTER_OBJECT = re.compile(r"([0-9a-f]{32})\.(?:.*\.(?:manifest|range)|catalogue|log)", re.ASCII)
 
 
 class StoreRecord(msgspec.Struct, frozen=True):
@@ -93,19 +93,19 @@ class BackupStore:
         if remembered is not None and remembered.url == self.url:
             self.check(cluster, remembered)
             return remembered
-        found, _ = self._record()
-        return StoreIdentity(self.url, (found or self.create(secrets.token_hex(16))).id)
+        record, _ = self._record()
+        return StoreIdentity(self.url, (record or self.create(secrets.token_hex(16))).id)
 
     def check(self, cluster: str, remembered: StoreIdentity) -> None:
         """Raises StoreUnavailable with the reason "other_store" unless this is the remembered store."""
-        found, _ = self._record()
-        if found is None and self.bucket.load(f"{cluster}.catalogue") is not None:
-            found = self.create(remembered.id)  # only the record was lost
-        if found is None or found.id != remembered.id:
-            there = "no store" if found is None else f"another store, {found.id}"
+        record, _ = self._record()
+        if record is None and self.bucket.load(f"{cluster}.catalogue") is not None:
+            record = self.create(remembered.id)  # only the record was lost
+        if record is None or record.id != remembered.id:
+            actual = "no store" if record is None else f"another store, {record.id}"
             key = " --backup-key-file FILE" if isinstance(self.bucket, EncryptedBucket) else ""
             raise StoreUnavailable(
-                f"{self.url}: there is {there} where this cluster's store {remembered.id} was: is the right "
+                f"{self.url}: there is {actual} where this cluster's store {remembered.id} was: is the right "
                 "file system mounted? Nothing is sent there. If that store is lost for good, create an "
                 f"empty one in its place: raftkv backup create --from {self.url} --store-id "
                 f"{remembered.id}{key}",
@@ -123,10 +123,12 @@ class BackupStore:
             if catalogue.snapshots or catalogue.log:
                 return
         if not self.has_copied_values(cluster):
-            where = "the store that `raftkv restore` copied them to" if remembered is None else remembered.url
+            location = (
+                "the store that `raftkv restore` copied them to" if remembered is None else remembered.url
+            )
             raise StoreUnavailable(
                 f"{self.url} does not have this cluster's values, so nothing is sent there. They are in "
-                f"{where}: set --snapshots to that store or to its mirror",
+                f"{location}: set --snapshots to that store or to its mirror",
                 reason="other_store",
             )
 
@@ -139,25 +141,25 @@ class BackupStore:
     def create(self, store: str) -> StoreRecord:
         """Creates a store with the id `store`, or returns the existing one."""
         self.bucket.prepare()
-        found, version = self._record()
-        if found is not None:
-            return found
+        record, version = self._record()
+        if record is not None:
+            return record
         # Lock out writers of format 1 before reading its index for the last time.
         self.change_format_1(lambda index: {**index, **format_1.CONVERTED})
         index = self.bucket.index_of_format_1()
-        old = self._of_format_1(index)
-        for each in old.values():
-            self.bucket.swap(f"{each.cluster}.catalogue", encode(each), None)
+        old = self._format_1_catalogues(index)
+        for old_catalogue in old.values():
+            self.bucket.swap(f"{old_catalogue.cluster}.catalogue", encode(old_catalogue), None)
         # If there are clusters, only the record is lost. Their snapshots may share chunks.
         clusters = tuple(self.clusters())
-        made = StoreRecord(store, clusters, FORMAT if clusters else FORMAT_WITHOUT_SHARING)
+        created = StoreRecord(store, clusters, FORMAT if clusters else FORMAT_WITHOUT_SHARING)
         for cluster in clusters:  # reject a store that needs another backup key
             self.bucket.load(f"{cluster}.catalogue")
-        if self.bucket.swap(RECORD, encode(made), version) is None:
+        if self.bucket.swap(RECORD, encode(created), version) is None:
             return self.create(store)  # another process won the race
         if old:
             self.bucket.swap_format_1(format_1.CONVERTED, index)
-        return made
+        return created
 
     def allows_sharing(self, level: int) -> bool:
         """Whether snapshots may share chunks at this protocol level. The call that converts a store from
@@ -177,15 +179,15 @@ class BackupStore:
         if register is None:
             return None, None
         try:
-            found = checked(register.data, StoreRecord)
+            record = checked(register.data, StoreRecord)
         except SnapshotDamaged:
             return None, register.version
-        if found.format not in (FORMAT_WITHOUT_SHARING, FORMAT):
+        if record.format not in (FORMAT_WITHOUT_SHARING, FORMAT):
             raise SnapshotDamaged(
-                f"the store {self.url} has format {found.format}, this release reads format {FORMAT} and "
+                f"the store {self.url} has format {record.format}, this release reads format {FORMAT} and "
                 "older ones: start the release that wrote it, or a newer one"
             )
-        return found, register.version
+        return record, register.version
 
     # --- catalogues --------------------------------------------------------------------------------
 
@@ -194,8 +196,8 @@ class BackupStore:
         record, _ = self._record()
         if record is not None:
             return sorted(record.clusters)
-        named = (_OF_CLUSTER.fullmatch(name) for name in self.bucket.names(""))
-        return sorted({*self._of_format_1(), *(match[1] for match in named if match)})
+        named = (_CLUSTER_OBJECT.fullmatch(name) for name in self.bucket.names(""))
+        return sorted({*self._format_1_catalogues(), *(match[1] for match in named if match)})
 
     def catalogue(self, cluster: str) -> Catalogue:
         """If the catalogue is lost or damaged, returns one rebuilt from the objects, without storing it."""
@@ -205,7 +207,7 @@ class BackupStore:
         """Returns the catalogue and its version."""
         register = self.bucket.load(f"{cluster}.catalogue")
         if register is None:
-            old = {} if self.bucket.load(RECORD) else self._of_format_1()
+            old = {} if self.bucket.load(RECORD) else self._format_1_catalogues()
             return old.get(cluster) or self.rebuilt(cluster), None
         try:
             return decode(register.data), register.version
@@ -219,7 +221,7 @@ class BackupStore:
             after = decide(before)
             if version is None and self.has_format_1():
                 index = self.bucket.index_of_format_1()
-                after = decide(self._of_format_1(index).get(cluster) or Catalogue(cluster=cluster))
+                after = decide(self._format_1_catalogues(index).get(cluster) or Catalogue(cluster=cluster))
                 changed = format_1.with_catalogue(index, after)
                 if format_1.is_in_use(index) and (
                     changed == index or self.bucket.swap_format_1(changed, index)
@@ -248,7 +250,7 @@ class BackupStore:
         catalogue = f"{cluster}.catalogue"
         self.bucket.remove(name for name in names if name != catalogue)
         self.bucket.remove([f"{cluster}.copied", catalogue])
-        self._list(lambda clusters: tuple(each for each in clusters if each != cluster))
+        self._list(lambda clusters: tuple(cluster_id for cluster_id in clusters if cluster_id != cluster))
 
     def _list(self, decide: Callable[[tuple[str, ...]], tuple[str, ...]]) -> bool:
         """Changes the record's list of clusters. Returns False if there is no record."""
@@ -268,10 +270,10 @@ class BackupStore:
     def rebuilt(self, cluster: str) -> Catalogue:
         """Rebuilds the catalogue from the objects."""
         names = self.bucket.names("")
-        uploads = [each for each in self._uploads(cluster, names) if each is not None]
+        uploads = [upload for upload in self._uploads(cluster, names) if upload is not None]
         return Catalogue(
             cluster=cluster,
-            term=max((each.term for each in uploads), default=0),
+            term=max((upload.term for upload in uploads), default=0),
             log=tuple(self._stretches(cluster, names)),
             rebuilt=True,
         ).with_uploads(*uploads)
@@ -279,7 +281,7 @@ class BackupStore:
     def _uploads(self, cluster: str, names: list[str]) -> Iterator[Upload | None]:
         by_upload: dict[str, list[re.Match[str]]] = {}
         for name in names:
-            match = _OF_UPLOAD.fullmatch(name)
+            match = _UPLOAD_OBJECT.fullmatch(name)
             if match and match["cluster"] in (cluster, None) and match["snapshot"].endswith(cluster[:8]):
                 by_upload.setdefault(match["upload"], []).append(match)
         for name, objects in by_upload.items():
@@ -297,11 +299,11 @@ class BackupStore:
     def _upload(self, cluster: str, name: str, objects: list[re.Match[str]]) -> Upload | None:
         """Returns None if the upload belongs to another cluster with the same id prefix."""
         parts: dict[str, int] = {}
-        for each in objects:
-            if each["chunk"]:
-                number = str(int(each["chunk"]))
+        for match in objects:
+            if match["chunk"]:
+                number = str(int(match["chunk"]))
                 parts[number] = parts.get(number, 0) + 1
-        found = Upload(
+        rebuilt = Upload(
             name=name,
             snapshot=objects[0]["snapshot"],
             term=0,
@@ -312,15 +314,15 @@ class BackupStore:
             manifest_sha256="",
         )
         try:
-            data = self.bucket.read(found.manifest_object)
+            data = self.bucket.read(rebuilt.manifest_object)
         except SnapshotMissing:  # cut short, or being removed
-            return replace(found, state="gone", since_ms=self.now_ms())
+            return replace(rebuilt, state="gone", since_ms=self.now_ms())
         except SnapshotDamaged as error:
-            return replace(found, state="whole", damage=str(error))
+            return replace(rebuilt, state="whole", damage=str(error))
         with contextlib.suppress(SnapshotDamaged):
             if decode_with_locations(data)[0].cluster != cluster:
                 return None
-        return described(replace(found, state="whole"), data)
+        return described(replace(rebuilt, state="whole"), data)
 
     def _stretches(self, cluster: str, names: list[str]) -> Iterator[Stretch]:
         """Yields the contiguous stretches of the stored log."""
@@ -374,12 +376,12 @@ class BackupStore:
                 return True
         raise StoreUnavailable(f"the index of {self.url} keeps changing", reason="contended")
 
-    def _of_format_1(self, index: format_1.Index | None = None) -> Mapping[str, Catalogue]:
+    def _format_1_catalogues(self, index: format_1.Index | None = None) -> Mapping[str, Catalogue]:
         """Returns each cluster's catalogue, with details from the manifests that the old index lacked."""
-        found = format_1.catalogues(self.bucket.index_of_format_1() if index is None else index)
+        catalogues = format_1.catalogues(self.bucket.index_of_format_1() if index is None else index)
         return {
-            cluster: catalogue.with_uploads(*(self._described(each) for each in catalogue.snapshots))
-            for cluster, catalogue in found.items()
+            cluster: catalogue.with_uploads(*(self._described(snapshot) for snapshot in catalogue.snapshots))
+            for cluster, catalogue in catalogues.items()
         }
 
     def _described(self, upload: Upload) -> Upload:
@@ -393,7 +395,7 @@ class BackupStore:
 
 def snapshot_of_object(name: str) -> str | None:
     """Returns the id of the snapshot that uploaded this chunk, manifest or pin, or None for other names."""
-    match = _OF_UPLOAD.fullmatch(re.sub(r"\.pin$", ".manifest", name))
+    match = _UPLOAD_OBJECT.fullmatch(re.sub(r"\.pin$", ".manifest", name))
     return None if match is None else match["snapshot"]
 
 

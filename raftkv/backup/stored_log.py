@@ -123,14 +123,14 @@ class StoredLog:
         try:
             self._bucket.create(name, data)
         except FileExistsError:
-            there = ranges.read_range(self._bucket, self.cluster, head.first)
-            both = min(len(there.entries), len(entries))
-            same = list(there.entries[:both]) == list(entries[:both])
-            if not same or there.head.previous != head.previous:
+            existing = ranges.read_range(self._bucket, self.cluster, head.first)
+            overlap = min(len(existing.entries), len(entries))
+            same = list(existing.entries[:overlap]) == list(entries[:overlap])
+            if not same or existing.head.previous != head.previous:
                 raise other_history(
                     self.url, f"has different entries in {name} than this cluster's log"
                 ) from None
-            return there
+            return existing
         return sealed
 
     def _write(self, head: Head, entries: Sequence[Entry], version: str | None) -> Newest:
@@ -172,8 +172,8 @@ class StoredLog:
         last: Range | None = None
         for stretch in reversed(catalogue.log):
             first = stretch.sections[-1].first if stretch.sections else stretch.first
-            while (found := self._try_read(first)) is not None:
-                last, first = found, found.head.last + 1
+            while (log_range := self._try_read(first)) is not None:
+                last, first = log_range, log_range.head.last + 1
             if last is not None:
                 break
         return last
@@ -248,15 +248,15 @@ class StoredLog:
         """Yields the ranges of a stretch after `index`, and verifies their hash chain. Raises SnapshotDamaged
         if one is missing or does not follow its predecessor.
         """
-        places = (stretch.first, *(section.first for section in stretch.sections), stretch.unsectioned)
-        first = max((place for place in places if place <= index + 1), default=stretch.first)
+        starts = (stretch.first, *(section.first for section in stretch.sections), stretch.unsectioned)
+        first = max((start for start in starts if start <= index + 1), default=stretch.first)
         before: Range | None = None
-        while (found := self._at(stretch, first, newest)) is not None:
+        while (log_range := self._at(stretch, first, newest)) is not None:
             if before is not None:
-                self._check_follows(before, found)
-            if found.head.last > index:
-                yield found
-            before, first = found, found.head.last + 1
+                self._check_follows(before, log_range)
+            if log_range.head.last > index:
+                yield log_range
+            before, first = log_range, log_range.head.last + 1
 
     def _at(self, stretch: Stretch, first: int, newest: Newest | None) -> Range | None:
         """Returns the range that begins at `first`, or None past the end of the log."""
@@ -315,8 +315,8 @@ class StoredLog:
         names = (name for name in self._bucket.names(f"{self.cluster}.") if name.endswith(".range"))
         return next((int(name.split(".")[1]) for name in names if name > own), None)
 
-    def _check_follows(self, before: Range, found: Range) -> None:
-        head = found.head
+    def _check_follows(self, before: Range, log_range: Range) -> None:
+        head = log_range.head
         expected = (before.head.last + 1, before.last_term, before.sha256)
         if (head.first, head.base_term, head.previous) != expected:
             raise SnapshotDamaged(
@@ -327,10 +327,10 @@ class StoredLog:
             )
 
 
-def other_history(url: str, what: str) -> StoreUnavailable:
+def other_history(url: str, detail: str) -> StoreUnavailable:
     """Returns the error for a stored log that has diverged from this cluster's log."""
     return StoreUnavailable(
-        f"the log in {url} {what}. Either another cluster runs under the same id, perhaps from copied "
+        f"the log in {url} {detail}. Either another cluster runs under the same id, perhaps from copied "
         "disks: stop it. Or the disks were rolled back to an older copy: restore the newer state from the "
         "store, or give --snapshots another, empty store. Nothing is sent until then",
         reason=OTHER_HISTORY,
@@ -359,14 +359,17 @@ def head_after(sealed: Range, head: Head) -> Head:
 
 def _joined(known: tuple[Clock, ...], added: tuple[Clock, ...]) -> tuple[Clock, ...]:
     """Concatenates the clocks, dropping any that repeats its predecessor."""
-    found = list(known)
-    for each in added:
-        if not found or (found[-1].earliest_ms, found[-1].latest_ms) != (each.earliest_ms, each.latest_ms):
-            found.append(each)
-    return tuple(found)
+    joined = list(known)
+    for clock in added:
+        if not joined or (joined[-1].earliest_ms, joined[-1].latest_ms) != (
+            clock.earliest_ms,
+            clock.latest_ms,
+        ):
+            joined.append(clock)
+    return tuple(joined)
 
 
 def clocks_from(clocks: Sequence[Clock], first: int) -> tuple[Clock, ...]:
     """Returns the clock in effect at `first`, and the later ones."""
-    before = [replace(each, index=first) for each in clocks if each.index <= first]
-    return (*before[-1:], *(each for each in clocks if each.index > first))
+    before = [replace(clock, index=first) for clock in clocks if clock.index <= first]
+    return (*before[-1:], *(clock for clock in clocks if clock.index > first))

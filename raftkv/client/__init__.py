@@ -121,7 +121,7 @@ __all__ = [
 
 # These names need aiohttp, so they are imported lazily. A node uses only the rest of this package, and
 # importing aiohttp would add 50% to its startup CPU time.
-_LATER = {
+_LAZY_IMPORTS = {
     "Client": "asynchronous",
     "LineResult": "batch",
     **dict.fromkeys(("HeldLock", "Lock"), "coordination"),
@@ -135,6 +135,6 @@ _LATER = {
 
 
 def __getattr__(name: str) -> Any:
-    if name not in _LATER:
+    if name not in _LAZY_IMPORTS:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module(f"{__name__}.{_LATER[name]}"), name)
+    return getattr(import_module(f"{__name__}.{_LAZY_IMPORTS[name]}"), name)

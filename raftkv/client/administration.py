@@ -44,7 +44,7 @@ class Administration:
     async def limits(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
         """Returns each limit and the flag that sets it, in the format of `GET /v1/limits`.
 
-        >>> {each["name"]: each["value"] for each in (await client.limits())["limits"]}["value_bytes_max"]
+        >>> {limit["name"]: limit["value"] for limit in (await client.limits())["limits"]}["value_bytes_max"]
         1048576
         """
         return await self._describe("/v1/limits", endpoint, timeout_s)
@@ -331,7 +331,8 @@ _MEMBERS: Final = "/v1/cluster/members"
 
 def _grants(grants: Iterable[tuple[str, str] | str]) -> list[dict[str, str]]:
     return [
-        {"role": each} if isinstance(each, str) else {"role": each[0], "prefix": each[1]} for each in grants
+        {"role": grant} if isinstance(grant, str) else {"role": grant[0], "prefix": grant[1]}
+        for grant in grants
     ]
 
 

@@ -74,7 +74,7 @@ class Batch:
     _keys: set[object] = field(default_factory=set)  # of all lines without a result
     _bytes: int = 0
     _exhausted: bool = False
-    _answered: bool = False  # a response has proved the endpoints right, so longer waits are worthwhile
+    _has_responded: bool = False  # a response has proved the endpoints right, so longer waits are worthwhile
     _source_error: Exception | None = None
     _to_send: asyncio.Event = field(default_factory=asyncio.Event)
     _capacity_freed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -97,7 +97,7 @@ class Batch:
     async def _read(self, operations: AsyncIterable[Operation] | Iterable[Operation]) -> None:
         """Runs in its own task, so that a broken stream doesn't end the source, which may be a generator."""
         try:
-            async for operation in _each(operations):
+            async for operation in _iterate(operations):
                 while not self._has_capacity(operation):
                     self._capacity_freed.clear()
                     await self._capacity_freed.wait()
@@ -126,7 +126,7 @@ class Batch:
         self._keys.add(_key_of(operation))
         attempts = Attempts(write=writes, keyed=writes, random=self.requests.random)
         deadline = asyncio.get_running_loop().time() + LINE_SECONDS_MAX
-        if not self._answered:
+        if not self._has_responded:
             deadline = min(deadline, self.requests.deadline(None))
         return _Line(number, _key_of(operation), body, attempts, deadline)
 
@@ -144,7 +144,7 @@ class Batch:
             if response is not None and isinstance(step, Accept):
                 with contextlib.suppress(aiohttp.ClientError):  # raised if the response ends before the body
                     async with response:
-                        step = await self._match_answers(response, attempts)
+                        step = await self._match_responses(response, attempts)
             self._requeue(refused=attempts.last_outcome == "not_applied")
             if self._numbers.settled > settled_before:
                 attempts = Attempts(write=True, keyed=True, random=self.requests.random)
@@ -177,23 +177,23 @@ class Batch:
                 chunk += line.body
             yield bytes(chunk)
 
-    async def _match_answers(
+    async def _match_responses(
         self, response: aiohttp.ClientResponse, attempts: Attempts
     ) -> Accept | Again | Fail:
         """Matches each response to its line. Returns Accept if the stream ended cleanly."""
-        again: Again | None = None
+        retry: Again | None = None
         try:
-            async for text in self._answers(response):
+            async for text in self._response_lines(response):
                 if not self._sent:  # the node is aborting the stream, for example after a timeout
                     return _lost(attempts, f"batch on {response.url.origin()}: {text[:200]!r}")
-                again = self._handle_answer(self._sent.popleft(), text) or again
+                retry = self._handle_response(self._sent.popleft(), text) or retry
         except (aiohttp.ClientError, TimeoutError, OSError) as error:
             return _lost(attempts, f"batch on {response.url.origin()}: {str(error) or 'no answer'}")
         if self._sent:
             return _lost(attempts, f"batch on {response.url.origin()}: it ended early")
-        return again or Accept()
+        return retry or Accept()
 
-    async def _answers(self, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
+    async def _response_lines(self, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
         """Yields the response lines. Raises TimeoutError if the node is silent, unless it is waiting for the
         source."""
         rest = b""
@@ -215,14 +215,14 @@ class Batch:
             if len(rest) > LINE_BYTES_MAX:
                 raise aiohttp.ClientPayloadError(f"a line of more than {LINE_BYTES_MAX} bytes")
 
-    def _handle_answer(self, line: _Line, text: bytes) -> Again | None:
+    def _handle_response(self, line: _Line, text: bytes) -> Again | None:
         """Finishes the line, or marks it for a retry and returns the backoff."""
         try:
             document = msgspec.json.decode(text)
             status = document["status"]
         except (msgspec.MsgspecError, KeyError, TypeError):
             raise not_a_raftkv("a batch's response without a status") from None
-        self._answered = True
+        self._has_responded = True
         step = line.attempts.responded(Response(status, _PROBLEM, text))
         if isinstance(step, Again) and document.get("retryable") is False:
             step = Fail(line.attempts.out_of_time())  # retries would stall the other lines until its deadline
@@ -243,10 +243,10 @@ class Batch:
         if not refused:
             for line in self._sent:
                 line.attempts.lost("the stream of its batch broke")
-        back = sorted([*self._to_repeat, *self._sent], key=lambda line: line.number)
+        pending = sorted([*self._to_repeat, *self._sent], key=lambda line: line.number)
         self._to_repeat.clear()
         self._sent.clear()
-        self._unsent.extendleft(reversed(back))
+        self._unsent.extendleft(reversed(pending))
 
     def _end_late_lines(self) -> None:
         now = asyncio.get_running_loop().time()
@@ -273,7 +273,7 @@ def _lost(attempts: Attempts, detail: str) -> Again | Fail:
     return step
 
 
-async def _each(operations: AsyncIterable[Operation] | Iterable[Operation]) -> AsyncIterator[Operation]:
+async def _iterate(operations: AsyncIterable[Operation] | Iterable[Operation]) -> AsyncIterator[Operation]:
     if isinstance(operations, AsyncIterable):
         async for operation in operations:
             yield operation

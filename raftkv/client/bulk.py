@@ -113,11 +113,13 @@ async def _next_chunk(response: aiohttp.ClientResponse) -> bytes:
 def _check_end(line: bytes, count: int, checksum: str) -> None:
     try:
         end = msgspec.json.decode(line)
-        told = end["count"], end["sha256"]
+        expected = end["count"], end["sha256"]
     except (msgspec.MsgspecError, KeyError, TypeError):
         raise _cut(f"its last line is unreadable: {line[:200]!r}") from None
-    if told != (count, checksum):
-        raise _cut(f"{count} items of sha256 {checksum} arrived; its last line says {told[0]} of {told[1]}")
+    if expected != (count, checksum):
+        raise _cut(
+            f"{count} items of sha256 {checksum} arrived; its last line says {expected[0]} of {expected[1]}"
+        )
 
 
 def _cut(detail: str) -> StreamCut:

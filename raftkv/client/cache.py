@@ -39,7 +39,7 @@ class Read:
     key: str
     sent_at: float
     known: Value | None
-    void: bool = field(default=False)
+    invalidated: bool = field(default=False)
 
 
 class Cache:
@@ -110,7 +110,7 @@ class Cache:
 
     def _store(self, read: Read, entry: Entry) -> None:
         other = self._entries.get(read.key)
-        if read.void or self._is_written(read.key) or (other and other.current_at > read.sent_at):
+        if read.invalidated or self._is_written(read.key) or (other and other.current_at > read.sent_at):
             return
         self._drop(read.key)
         if _size(read.key, entry.value) > self._bytes_max:
@@ -126,7 +126,7 @@ class Cache:
     def _forget(self, key: str | None) -> None:
         for read in self._reads:
             if key is None or read.key == key:
-                read.void = True
+                read.invalidated = True
         if key is not None:
             self._drop(key)
         else:

@@ -85,7 +85,7 @@ class Connections:
                 if "Repr-Digest" in response.headers and "Accept-Ranges" in response.headers:
                     return Response(response.status, _headers_of(response), b"", response)
                 async with response:
-                    return await _answer_of(response)
+                    return await _read_response(response)
 
     async def open(
         self,
@@ -114,7 +114,7 @@ class Connections:
                 if response.status < 300:
                     return response
                 async with response:
-                    return await _answer_of(response)
+                    return await _read_response(response)
 
     def with_token(self, headers: Mapping[str, str]) -> Mapping[str, str]:
         """Returns the headers with the Authorization header added."""
@@ -157,7 +157,7 @@ class Connections:
                 await connector.abort()
 
 
-async def _answer_of(response: aiohttp.ClientResponse) -> Response:
+async def _read_response(response: aiohttp.ClientResponse) -> Response:
     return Response(response.status, _headers_of(response), await response.read())
 
 
@@ -172,7 +172,7 @@ class _Link:
     """Records whether an attempt got a connection. Until then, no node can have received the request."""
 
     def __init__(self) -> None:
-        self.made = False
+        self.established = False
 
 
 @contextmanager
@@ -181,7 +181,7 @@ def _attempt(method: str, url: URL) -> Iterator[_Link]:
     try:
         yield link
     except (aiohttp.ClientError, TimeoutError, OSError) as error:
-        raise NoResponse(f"{method} {url.origin()}: {_reason(error)}", connected=link.made) from error
+        raise NoResponse(f"{method} {url.origin()}: {_reason(error)}", connected=link.established) from error
 
 
 def _reason(error: Exception) -> str:
@@ -195,14 +195,16 @@ def _reason(error: Exception) -> str:
 
 
 def _link_tracing() -> aiohttp.TraceConfig:
-    async def made(session: aiohttp.ClientSession, context: SimpleNamespace, parameters: object) -> None:
+    async def established(
+        session: aiohttp.ClientSession, context: SimpleNamespace, parameters: object
+    ) -> None:
         link = context.trace_request_ctx
         if isinstance(link, _Link):
-            link.made = True
+            link.established = True
 
     tracing = aiohttp.TraceConfig()
-    tracing.on_connection_create_end.append(made)
-    tracing.on_connection_reuseconn.append(made)
+    tracing.on_connection_create_end.append(established)
+    tracing.on_connection_reuseconn.append(established)
     return tracing
 
 

@@ -86,29 +86,29 @@ class Coordination:
             with suppress(Exception):  # the lease, if it exists, will expire anyway
                 await self.end_lease(lease, timeout_s=min(ttl_s, TIMEOUT_SECONDS_MAX))
 
-        ending = asyncio.create_task(end())
+        ending_task = asyncio.create_task(end())
         task = asyncio.current_task()
         assert task is not None
         try:
-            await asyncio.wait((ending,), timeout=CANCELLED_S if task.cancelling() else None)
+            await asyncio.wait((ending_task,), timeout=CANCELLED_S if task.cancelling() else None)
         except asyncio.CancelledError:
-            await asyncio.wait((ending,), timeout=CANCELLED_S)
+            await asyncio.wait((ending_task,), timeout=CANCELLED_S)
             raise
 
     async def leases(self, *, timeout_s: float | None = None) -> Sequence[Json]:
         """Returns all leases, in order of their ids.
 
         >>> lease = await client.grant_lease(30)
-        >>> [each["ttl_ms"] for each in await client.leases()]
+        >>> [lease["ttl_ms"] for lease in await client.leases()]
         [30000]
         """
-        found: list[Json] = []
+        leases: list[Json] = []
         query: Query = {}
         while True:
-            page = await self._ask_leader("/v1/leases", timeout_s, query)
-            found += page.get("leases", ())
+            page = await self._get_from_leader("/v1/leases", timeout_s, query)
+            leases += page.get("leases", ())
             if page.get("next_cursor") is None:
-                return tuple(found)
+                return tuple(leases)
             query = {"cursor": page["next_cursor"]}
 
     async def lease(self, lease: str, *, timeout_s: float | None = None) -> Json:
@@ -118,11 +118,11 @@ class Coordination:
         >>> (await client.lease(lease))["ttl_ms"]
         30000
         """
-        found = await self._ask_leader(f"/v1/leases/{lease}", timeout_s)
-        found["keys"] += [key_of({"key_base64": each}) for each in found.pop("keys_base64", ())]
-        return found
+        document = await self._get_from_leader(f"/v1/leases/{lease}", timeout_s)
+        document["keys"] += [key_of({"key_base64": encoded}) for encoded in document.pop("keys_base64", ())]
+        return document
 
-    async def _ask_leader(self, path: str, timeout_s: float | None, query: Query | None = None) -> Json:
+    async def _get_from_leader(self, path: str, timeout_s: float | None, query: Query | None = None) -> Json:
         """Only the leader knows how much time a lease has left."""
         requests, request = self._requests, Request("GET", path, query or {})
         return (await requests.ask(request, requests.deadline(timeout_s), to_leader=True)).json()
@@ -216,7 +216,7 @@ class Lock:
         self._ended = False
         self._in_use = False  # also true while waiting
         self._until = 0.0  # the lock is certainly held until then, by `now_s`
-        self._keeping: asyncio.Task[None] | None = None
+        self._keepalive_task: asyncio.Task[None] | None = None
         self._holder: asyncio.Task[Any] | None = None
         self._cancelled = 0  # the holder's `cancelling()` count on entry
 
@@ -231,31 +231,35 @@ class Lock:
         self._in_use = True
         self.lease = f"{secrets.randbits(62) + 1:x}"
         self.token, self.lost, self._ended = 0, False, False
-        give_up = None if self._wait_s is None else now_s() + self._wait_s
+        deadline = None if self._wait_s is None else now_s() + self._wait_s
         # The lease's TTL counts from the request, so a late response leaves less of it.
-        patience_s = min(WAIT_S, self._ttl_s / KEEPS_A_TTL)
+        attempt_timeout_s = min(WAIT_S, self._ttl_s / KEEPS_A_TTL)
         try:
             while not self.held:
-                asked = now_s()
-                left_s = patience_s if give_up is None else max(0.0, min(patience_s, give_up - asked))
+                sent_at = now_s()
+                remaining_s = (
+                    attempt_timeout_s
+                    if deadline is None
+                    else max(0.0, min(attempt_timeout_s, deadline - sent_at))
+                )
                 try:
-                    response = await self._ask(left_s)
+                    response = await self._try_acquire(remaining_s)
                 except (LockHeld, NotFound):  # NotFound: the lease expired while this process was paused
-                    if give_up is not None and now_s() >= give_up:
+                    if deadline is not None and now_s() >= deadline:
                         raise
                     continue
                 self.token = int(response["token"])
-                self._until = asked + self._ttl_s
+                self._until = sent_at + self._ttl_s
         except BaseException:
             await self._end()
             raise
         self._holder = asyncio.current_task()
         assert self._holder is not None
         self._cancelled = self._holder.cancelling()
-        self._keeping = asyncio.create_task(self._keep())
+        self._keepalive_task = asyncio.create_task(self._keep())
         return self
 
-    async def _ask(self, wait_s: float) -> Json:
+    async def _try_acquire(self, wait_s: float) -> Json:
         body = {
             "ttl": f"{self._ttl_s:.3f}s",
             "wait": f"{wait_s:.3f}s" if wait_s >= 0.001 else 0,
@@ -270,10 +274,10 @@ class Lock:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        assert self._keeping is not None
+        assert self._keepalive_task is not None
         assert self._holder is not None
         was_held = self.held
-        self._keeping.cancel()
+        self._keepalive_task.cancel()
         if was_held:
             await self._end()
             return
@@ -296,15 +300,15 @@ class Lock:
 
     async def _keep(self) -> None:
         pause_s = self._ttl_s / KEEPS_A_TTL
-        while (left_s := self._until - now_s()) > 0:
-            await asyncio.sleep(min(pause_s, left_s))
-            asked = now_s()
+        while (remaining_s := self._until - now_s()) > 0:
+            await asyncio.sleep(min(pause_s, remaining_s))
+            sent_at = now_s()
             # A paused or unreachable node may use up half of the remaining time, leaving the rest for others.
-            patience_s = max(0.001, min((self._until - asked) / 2, TIMEOUT_SECONDS_MAX))
-            pause_s = min(RETRY_S, patience_s)
+            attempt_timeout_s = max(0.001, min((self._until - sent_at) / 2, TIMEOUT_SECONDS_MAX))
+            pause_s = min(RETRY_S, attempt_timeout_s)
             try:
-                await self._client.keep_lease(self.lease, timeout_s=patience_s)
-                self._until = asked + self._ttl_s
+                await self._client.keep_lease(self.lease, timeout_s=attempt_timeout_s)
+                self._until = sent_at + self._ttl_s
                 pause_s = self._ttl_s / KEEPS_A_TTL
             except NotFound:
                 break

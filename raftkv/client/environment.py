@@ -83,7 +83,7 @@ def in_context(variables: Mapping[str, str]) -> Mapping[str, str]:
         known = ", ".join(contexts.by_name) or "none"
         raise ValueError(f"there is no context {name!r}; stored contexts: {known}. See `raftkv context list`")
     replaced = {*CONTEXT_VARIABLES, "RAFTKV_TOKEN", "RAFTKV_CONTEXT"}
-    others = {each: value for each, value in variables.items() if each not in replaced}
+    others = {variable: value for variable, value in variables.items() if variable not in replaced}
     return {**others, **contexts.by_name[name]}
 
 
@@ -157,17 +157,17 @@ def endpoints_of(variables: Mapping[str, str], scheme: str) -> tuple[str, ...]:
 def parse_endpoints(endpoints: str | Iterable[str], scheme: str = "http") -> tuple[str, ...]:
     """Parses a list or comma-separated string of URLs. A bare HOST:PORT gets `scheme`. Raises ValueError."""
     texts = endpoints.split(",") if isinstance(endpoints, str) else endpoints
-    found = []
+    parsed = []
     for text in (text.strip() for text in texts):
         url = text if "://" in text else f"{scheme}://{text}"
         if not _can_be_dialed(url):
             raise ValueError(
                 f"{text!r} is not an endpoint; expected http(s)://HOST:PORT, or several separated by commas"
             )
-        found.append(url.rstrip("/"))
-    if not found:
+        parsed.append(url.rstrip("/"))
+    if not parsed:
         raise ValueError("no endpoint; example: http://127.0.0.1:8400")
-    return tuple(found)
+    return tuple(parsed)
 
 
 def _can_be_dialed(url: str) -> bool:

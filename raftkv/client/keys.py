@@ -175,7 +175,7 @@ class Keys:
         >>> await client.get_json("nothing", {})
         {}
         """
-        found = await self.get(
+        stored = await self.get(
             key,
             default,
             stale=stale,
@@ -184,7 +184,7 @@ class Keys:
             revision=revision,
             timeout_s=timeout_s,
         )
-        return json.loads(found.value) if isinstance(found, Value) else found
+        return json.loads(stored.value) if isinstance(stored, Value) else stored
 
     async def get_item(
         self,
@@ -439,14 +439,14 @@ class Keys:
         The items are loaded page by page, so later pages can include later writes. `export` has all items at
         one revision.
         """
-        left, cursor = limit, None
+        remaining, cursor = limit, None
         query: dict[str, str | int] = _freshness(stale, None, None, None)
         for name, value in (("prefix", prefix), ("start", start), ("end", end)):
             query |= {} if value is None else fields_of_key(value, name)
         if keys_only:
             query["keys_only"] = "true"
-        while left is None or left > 0:
-            query["limit"] = PAGE_ITEMS if left is None else min(left, PAGE_ITEMS)
+        while remaining is None or remaining > 0:
+            query["limit"] = PAGE_ITEMS if remaining is None else min(remaining, PAGE_ITEMS)
             if cursor is not None:
                 query["cursor"] = cursor
             page = (await self._requests.read("/v1/kv", query, timeout_s=timeout_s)).json()
@@ -454,7 +454,7 @@ class Keys:
             for item in items:
                 yield item
             cursor = page.get("next_cursor")
-            left = None if left is None else left - len(items)
+            remaining = None if remaining is None else remaining - len(items)
             if not cursor:
                 return
 

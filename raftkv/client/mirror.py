@@ -101,9 +101,9 @@ class Mirror:
         self._requests = requests
         self._wait = wait
         self._current: Snapshot | None = None
-        self._heard_at = -math.inf
+        self._last_contact_at = -math.inf
         self._task: asyncio.Task[None] | None = None
-        self._news = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
+        self._updated = asyncio.Event()  # set, and replaced, whenever there is something for waiters to check
 
     @property
     def ready(self) -> bool:
@@ -120,7 +120,7 @@ class Mirror:
     @property
     def age_s(self) -> float:
         """Seconds since a node last reported to the mirror. A healthy node does so at least every 10 s."""
-        return now_s() - self._heard_at
+        return now_s() - self._last_contact_at
 
     async def __aenter__(self) -> Self:
         if self._task is not None:
@@ -131,7 +131,7 @@ class Mirror:
             while self._wait and not self.ready:
                 if self.error is not None:
                     raise self.error
-                await self._next_news()
+                await self._wait_for_update()
         except BaseException:
             await self._stop()
             raise
@@ -149,7 +149,7 @@ class Mirror:
         try:
             async with asyncio.timeout_at(self._requests.deadline(timeout_s)):
                 while self._current is None or self._current.revision < revision:
-                    await self._next_news()
+                    await self._wait_for_update()
         except TimeoutError:
             late = f"has not reached revision {revision}" if self.ready else "has not been loaded"
             raise self._unavailable(f"{late} in time") from self.error
@@ -162,7 +162,7 @@ class Mirror:
         while self._task is not None and not self._task.done():
             current = self._current
             if current is None or (last is not None and current._values is last._values):
-                await self._news.wait()
+                await self._updated.wait()
             else:
                 last = current
                 yield current
@@ -197,23 +197,23 @@ class Mirror:
                 values[key] = change.value or b""
         unchanged = values is before or values == before
         self._current = Snapshot(update.revision, before if unchanged else values)
-        self._heard_at, self.error = now_s(), None
+        self._last_contact_at, self.error = now_s(), None
         self._notify()
 
     def _notify(self) -> None:
-        self._news.set()
-        self._news = asyncio.Event()
+        self._updated.set()
+        self._updated = asyncio.Event()
 
-    async def _next_news(self) -> None:
+    async def _wait_for_update(self) -> None:
         if self._task is None or self._task.done():
             raise RuntimeError("this Mirror is not running; use it inside its block") from self.error
-        await self._news.wait()
+        await self._updated.wait()
 
     async def _stop(self) -> None:
         assert self._task is not None
         self._task.cancel()
         await asyncio.wait([self._task])
 
-    def _unavailable(self, what: str) -> Unavailable:
-        detail = f"the mirror of {self.prefix!r} {what}" + (f": {self.error}" if self.error else "")
+    def _unavailable(self, reason: str) -> Unavailable:
+        detail = f"the mirror of {self.prefix!r} {reason}" + (f": {self.error}" if self.error else "")
         return Unavailable(Problem(0, "not_ready", detail, "not_applied", retryable=True))

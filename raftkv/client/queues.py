@@ -128,9 +128,9 @@ class Queue:
     ) -> None:
         if attempts_max is not None and attempts_max < 1:
             raise ValueError(f"attempts_max must be at least 1, or None, not {attempts_max}")
-        for what, seconds in (("backoff_s", backoff_s), ("backoff_s_max", backoff_s_max)):
+        for parameter, seconds in (("backoff_s", backoff_s), ("backoff_s_max", backoff_s_max)):
             if not 0 <= seconds <= _TTL_S_MAX:
-                raise ValueError(f"{what} must be between 0 and {_TTL_S_MAX}, not {seconds}")
+                raise ValueError(f"{parameter} must be between 0 and {_TTL_S_MAX}, not {seconds}")
         self._client = client
         self._name = f"{name}/"
         self._ttl_s = ttl_s
@@ -156,7 +156,7 @@ class Queue:
         """
         while True:
             lease = await self._client.grant_lease(self._ttl_s)
-            keeping = asyncio.create_task(self._keep(lease))
+            keepalive_task = asyncio.create_task(self._keep(lease))
             try:
                 try:
                     job, keys = await self._claim(lease)
@@ -171,7 +171,7 @@ class Queue:
                 await self._finish(job, keys, lease)
                 return
             finally:
-                keeping.cancel()
+                keepalive_task.cancel()
                 await self._client._leave(lease, self._ttl_s)
 
     async def jobs(self, state: JobState | None = None) -> AsyncIterator[JobStatus]:
@@ -182,10 +182,10 @@ class Queue:
         errors = {number: item.value async for number, item in self._list("errors")}
         for folder in ("jobs", "dead") if state is None else ("dead",) if state == "dead" else ("jobs",):
             async for number, item in self._list(folder):
-                found = "dead" if folder == "dead" else _state_of(claims.get(number))
-                if state in (None, found) and number.isdecimal():
+                job_state = "dead" if folder == "dead" else _state_of(claims.get(number))
+                if state in (None, job_state) and number.isdecimal():
                     error = (errors.get(number) or b"").decode(errors="replace")
-                    yield JobStatus(int(number), found, attempts.get(number, 0), error, item.value or b"")
+                    yield JobStatus(int(number), job_state, attempts.get(number, 0), error, item.value or b"")
 
     async def retry(self, id: int) -> None:
         """Moves a dead letter back into the queue, with all of its attempts ahead. Raises NotFound."""
@@ -200,8 +200,8 @@ class Queue:
     async def delete(self, id: int) -> None:
         """Deletes a job or a dead letter. A worker that is running it gets LockLost. Raises NotFound."""
         keys = self._keys(id)
-        everything = (keys.job, keys.dead, keys.claim, keys.attempts, keys.error)
-        job, dead, *_ = (await self._client.txn([], list(map(Delete, everything)))).responses
+        job_keys = (keys.job, keys.dead, keys.claim, keys.attempts, keys.error)
+        job, dead, *_ = (await self._client.txn([], list(map(Delete, job_keys)))).responses
         if not job["deleted"] and not dead["deleted"]:
             raise self._not_found(f"job {id}")
 
@@ -227,12 +227,14 @@ class Queue:
             if not done.succeeded:
                 self.races_lost += 1
                 continue
-            found, counted, error, _ = done.responses
-            job = Job(keys.job, found["value"], counted["value"])
+            stored, counted, error, _ = done.responses
+            job = Job(keys.job, stored["value"], counted["value"])
             if not self._is_last(job.attempt - 1):
                 return job, keys
             reason = error["prev"]["value"] if error.get("prev") else _ABANDONED
-            await self._if_claimed(keys, lease, [Increment(keys.attempts, -1), *_bury(job, keys, reason)])
+            await self._if_claimed(
+                keys, lease, [Increment(keys.attempts, -1), *_dead_letter(job, keys, reason)]
+            )
 
     async def _free_jobs(self) -> list[str]:
         """Ignores claims without a lease, which an import leaves behind and which would never expire."""
@@ -241,15 +243,15 @@ class Queue:
         return [number async for number, _ in first if number not in taken][:FIRST_JOBS]
 
     async def _finish(self, job: Job, keys: _JobKeys, lease: str) -> None:
-        everything = (keys.job, keys.claim, keys.attempts)
-        if not await self._if_claimed(keys, lease, list(map(Delete, everything))):
+        job_keys = (keys.job, keys.claim, keys.attempts)
+        if not await self._if_claimed(keys, lease, list(map(Delete, job_keys))):
             detail = f"the job {job.key} was given to another worker, or deleted"
             raise LockLost(Problem(0, "lock_lost", detail, "not_applied", False))
 
     async def _fail(self, job: Job, keys: _JobKeys, lease: str, error: str) -> None:
         reason = error[:ERROR_CHARACTERS_MAX].encode(errors="backslashreplace")
         if self._is_last(job.attempt):
-            await self._if_claimed(keys, lease, _bury(job, keys, reason))
+            await self._if_claimed(keys, lease, _dead_letter(job, keys, reason))
             return
         delay_s = min(self._backoff_s * 2 ** min(job.attempt - 1, 64), self._backoff_s_max)
         # The jitter keeps jobs that failed together from being retried together.
@@ -281,8 +283,8 @@ class Queue:
         folders = ("jobs", "taken", "attempts", "errors", "dead")
         return _JobKeys(*(f"{self._name}{folder}/{number}" for folder in folders))
 
-    def _not_found(self, what: str) -> NotFound:
-        detail = f"the queue {self._name[:-1]} has no {what}"
+    def _not_found(self, subject: str) -> NotFound:
+        detail = f"the queue {self._name[:-1]} has no {subject}"
         return NotFound(Problem(404, "key_not_found", detail, "not_applied", retryable=False))
 
 
@@ -292,7 +294,7 @@ def _state_of(claim: Item | None) -> JobState:
     return "delayed" if claim.value == _BACKING_OFF else "running"
 
 
-def _bury(job: Job, keys: _JobKeys, reason: bytes | str) -> list[Operation | Json]:
+def _dead_letter(job: Job, keys: _JobKeys, reason: bytes | str) -> list[Operation | Json]:
     return [_put(keys.dead, job.value), Put(keys.error, reason), Delete(keys.job), Delete(keys.claim)]
 
 

@@ -179,13 +179,15 @@ class Requests:
     ) -> Response:
         """Makes one attempt after another until `attempts` says to stop, or the deadline passes."""
         loop = asyncio.get_running_loop()
-        patience_s = ATTEMPT_SECONDS_FIRST if attempts.repeatable else TIMEOUT_SECONDS_MAX
+        attempt_timeout_s = ATTEMPT_SECONDS_FIRST if attempts.repeatable else TIMEOUT_SECONDS_MAX
         origin = only or self.nodes.choose(to_leader=to_leader)
         while True:
-            left_s = deadline - loop.time()
-            if left_s <= 0:
+            remaining_s = deadline - loop.time()
+            if remaining_s <= 0:
                 raise attempts.out_of_time()
-            response, step = await self._attempt(attempts, request, origin, min(left_s, patience_s))
+            response, step = await self._attempt(
+                attempts, request, origin, min(remaining_s, attempt_timeout_s)
+            )
             match step:
                 case Accept():
                     assert response is not None
@@ -193,7 +195,11 @@ class Requests:
                 case Fail(error):
                     raise error
                 case Again(delay_s):
-                    patience_s = min(2 * patience_s, ATTEMPT_SECONDS_MAX) if response is None else patience_s
+                    attempt_timeout_s = (
+                        min(2 * attempt_timeout_s, ATTEMPT_SECONDS_MAX)
+                        if response is None
+                        else attempt_timeout_s
+                    )
                     self.nodes.skip_node(origin)
                     origin = only or self.nodes.current
                     await asyncio.sleep(min(delay_s, max(0.0, deadline - loop.time())))
@@ -209,10 +215,10 @@ class Requests:
             )
         except NoResponse as failure:
             return None, _failed(attempts, failure)
-        self._learn(response)
+        self._note_leader_hint(response)
         return response, attempts.responded(response)
 
-    def _learn(self, response: Response) -> None:
+    def _note_leader_hint(self, response: Response) -> None:
         leader = origin_of(response.headers.get("raftkv-leader", ""))
         if leader is not None:
             self.nodes.note_leader(leader)
@@ -227,10 +233,10 @@ class Requests:
         request = Request("GET", path, query, headers={} if accept is None else {"Accept": accept})
         origin = self.nodes.current
         while True:
-            left_s = math.inf if deadline is None else deadline - asyncio.get_running_loop().time()
-            if left_s <= 0:
+            remaining_s = math.inf if deadline is None else deadline - asyncio.get_running_loop().time()
+            if remaining_s <= 0:
                 raise attempts.out_of_time()
-            response, step = await self.open_stream(attempts, request, None, origin, timeout_s=left_s)
+            response, step = await self.open_stream(attempts, request, None, origin, timeout_s=remaining_s)
             match step:
                 case Accept():
                     assert response is not None
@@ -240,7 +246,7 @@ class Requests:
                 case Again(delay_s):
                     self.nodes.skip_node(origin)
                     origin = self.nodes.current
-                    await asyncio.sleep(min(delay_s, left_s))
+                    await asyncio.sleep(min(delay_s, remaining_s))
 
     async def open_stream(
         self,
@@ -262,7 +268,7 @@ class Requests:
             return None, _failed(attempts, failure)
         if isinstance(response, aiohttp.ClientResponse):
             return response, Accept()
-        self._learn(response)
+        self._note_leader_hint(response)
         return None, attempts.responded(response)
 
 

@@ -122,7 +122,7 @@ class TransactionResult:
 # --- errors --------------------------------------------------------------------------------------------
 
 
-def _also_with_settled_sixth(cls: type[_T]) -> type[_T]:
+def _accept_legacy_argument_order(cls: type[_T]) -> type[_T]:
     """Accepts positional arguments in the second release's order too: `settled` before `request_id`."""
     construct = cls.__init__
 
@@ -136,7 +136,7 @@ def _also_with_settled_sixth(cls: type[_T]) -> type[_T]:
     return cls
 
 
-@_also_with_settled_sixth
+@_accept_legacy_argument_order
 @dataclass(frozen=True, slots=True)
 class Problem:
     """Why a request failed: a node's `application/problem+json`, or the client's own description if there was
@@ -251,27 +251,27 @@ def problem_of(response: Response, *, write: bool) -> Problem:
         except NotARaftkv:
             document = {}
     if not document:
-        document = {"detail": _by_whom(response)}
-    vague = response.status >= 500
+        document = {"detail": _describe_foreign_response(response)}
+    ambiguous = response.status >= 500
     outcome = document.get("outcome")
-    default: Outcome = "unknown" if vague and write else "not_applied"
+    default: Outcome = "unknown" if ambiguous and write else "not_applied"
     return Problem(
         status=response.status,
         code=str(document.get("code", f"http_{response.status}")),
         detail=str(document.get("detail", "")),
         outcome=outcome if outcome in ("not_applied", "unknown") else default,
-        retryable=bool(document.get("retryable", vague)),
+        retryable=bool(document.get("retryable", ambiguous)),
         settled=document.get("settled") is True,
         request_id=str(document.get("request_id", response.headers.get("request-id", ""))),
         fields=document,
     )
 
 
-def _by_whom(response: Response) -> str:
+def _describe_foreign_response(response: Response) -> str:
     """Describes a response from another server, to reveal a wrong address. HTML bodies are left out."""
-    told = f"status {response.status} from a proxy or another server, not from a raftkv node"
+    description = f"status {response.status} from a proxy or another server, not from a raftkv node"
     text = response.body[:200].decode(errors="replace").strip()
-    return told if not text or text.startswith("<") else f"{told}: {text}"
+    return description if not text or text.startswith("<") else f"{description}: {text}"
 
 
 _BY_CODE = {"compacted": Compacted, "lock_held": LockHeld, "lock_lost": LockLost}
@@ -422,38 +422,38 @@ def to_json(part: Any) -> Any:
     JSON has no bytes, and an encoder would silently turn them into base64 text, which is a different value.
     """
     if isinstance(part, list | tuple):
-        return [to_json(each) for each in part]
+        return [to_json(item) for item in part]
     if isinstance(part, bytes):
         raise TypeError("only a value can be bytes: everything else is text, a number or a list")
     if not isinstance(part, Mapping):
         return part
     if not any(name in part or f"{name}_base64" in part for name in _KEYS):
-        return {name: to_json(each) for name, each in part.items()}
-    made: Json = {}
-    for name, each in part.items():
+        return {name: to_json(member) for name, member in part.items()}
+    converted: Json = {}
+    for name, member in part.items():
         if name in _KEYS:
-            if not isinstance(each, str):
-                raise TypeError(f"a key must be str, not {type(each).__name__}")
-            made |= fields_of_key(each, name)
+            if not isinstance(member, str):
+                raise TypeError(f"a key must be str, not {type(member).__name__}")
+            converted |= fields_of_key(member, name)
         elif name == "value" and part.get("target", "value") == "value":
-            made |= _shortest_fields_of_value(bytes_of(each))
+            converted |= _shortest_fields_of_value(bytes_of(member))
         else:
-            made[name] = msgspec.Raw(json_bytes(each)) if name == "json" else to_json(each)
-    return made
+            converted[name] = msgspec.Raw(json_bytes(member)) if name == "json" else to_json(member)
+    return converted
 
 
 def from_json(part: Any) -> Any:
     """Decodes the result of an operation, with all values as bytes."""
     if isinstance(part, list):
-        return [from_json(each) for each in part]
+        return [from_json(item) for item in part]
     if not isinstance(part, dict):
         return part
-    made = {name: from_json(each) for name, each in part.items()}
-    if "key_base64" in made:
-        made["key"] = key_of(made)
-        del made["key_base64"]
-    value = value_of(made) if "key" in made else None
+    converted = {name: from_json(member) for name, member in part.items()}
+    if "key_base64" in converted:
+        converted["key"] = key_of(converted)
+        del converted["key_base64"]
+    value = value_of(converted) if "key" in converted else None
     if value is not None:
-        made.pop("base64", None)
-        made["value"] = value
-    return made
+        converted.pop("base64", None)
+        converted["value"] = value
+    return converted

@@ -70,7 +70,7 @@ class Attempts:
         self.repeatable = keyed or not write
         self._random = random
         self._patient = patient
-        self._doubt: Problem | None = None
+        self._ambiguous_problem: Problem | None = None
         self._last: Problem | None = None
         self._waits = 0
 
@@ -84,7 +84,7 @@ class Attempts:
 
     def refused(self, problem: Problem, headers: Mapping[str, str]) -> Step:
         """Returns the next step after a rejection."""
-        final = not problem.retryable and (self._doubt is None or problem.outcome == "unknown")
+        final = not problem.retryable and (self._ambiguous_problem is None or problem.outcome == "unknown")
         if problem.settled or final:
             return Fail(error_of(problem, headers))
         return self._retry(problem, _retry_after(problem, headers))
@@ -104,7 +104,7 @@ class Attempts:
     @property
     def in_doubt(self) -> bool:
         """Whether an attempt at a write may have been applied."""
-        return self._doubt is not None
+        return self._ambiguous_problem is not None
 
     @property
     def last_outcome(self) -> Outcome | None:
@@ -113,8 +113,8 @@ class Attempts:
 
     def out_of_time(self) -> ClientError:
         """Returns the error to raise when the deadline passes."""
-        if self._doubt is not None:
-            return OutcomeUnknown(self._doubt)
+        if self._ambiguous_problem is not None:
+            return OutcomeUnknown(self._ambiguous_problem)
         return Unavailable(
             self._last
             or Problem(0, "deadline", "no answer before the deadline", "not_applied", retryable=True)
@@ -123,7 +123,7 @@ class Attempts:
     def _retry(self, problem: Problem, least_s: float) -> Step:
         self._last = problem
         if self._write and problem.outcome == "unknown":
-            self._doubt = problem
+            self._ambiguous_problem = problem
             if not self.repeatable:
                 return Fail(OutcomeUnknown(problem))
         if not self._patient:
@@ -168,21 +168,21 @@ class KeyNumbers:
     def __init__(self) -> None:
         self.settled = 0  # how many are done
         self._next = 1
-        self._under_way: dict[int, None] = {}  # in order of number
+        self._in_flight: dict[int, None] = {}  # in order of number
 
     def free(self) -> bool:
-        if len(self._under_way) >= IN_FLIGHT_MAX:
+        if len(self._in_flight) >= IN_FLIGHT_MAX:
             return False
-        oldest = next(iter(self._under_way), self._next)
+        oldest = next(iter(self._in_flight), self._next)
         return self._next - oldest < SPAN_MAX
 
     def take(self) -> int:
         assert self.free()
         number = self._next
         self._next += 1
-        self._under_way[number] = None
+        self._in_flight[number] = None
         return number
 
     def done(self, number: int) -> None:
-        del self._under_way[number]
+        del self._in_flight[number]
         self.settled += 1

@@ -29,7 +29,7 @@ from raftkv.client.queues import Queue
 # The garbage collector may close a client in a thread that holds a lock, such as a logging lock. Without a
 # timeout, the two threads would deadlock if the client's thread needs that lock.
 CLOSE_S: Final = 5.0
-TOGETHER_S: Final = 0.005  # the batching window for listings and exports; bounds latency and memory
+BATCH_WINDOW_S: Final = 0.005  # the batching window for listings and exports; bounds latency and memory
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -55,14 +55,14 @@ class _LoopThread:
 
     def run(self, call: Coroutine[Any, Any, T]) -> T:
         """Runs the coroutine on the loop and returns its result. Interrupting the caller cancels it."""
-        begun: list[asyncio.Task[T]] = []
+        started: list[asyncio.Task[T]] = []
         # A `Future` has a lock. If a signal handler called the client while the interrupted thread held that
         # lock, the loop would wait for the lock and the handler for the loop.
         ended: SimpleQueue[None] = SimpleQueue()
 
         def begin() -> None:
-            begun.append(asyncio.get_running_loop().create_task(call))
-            begun[0].add_done_callback(lambda _: ended.put(None))
+            started.append(asyncio.get_running_loop().create_task(call))
+            started[0].add_done_callback(lambda _: ended.put(None))
 
         try:
             loop = self._call_soon(begin)
@@ -73,10 +73,10 @@ class _LoopThread:
             ended.get()
         except BaseException:
             with suppress(RuntimeError):  # the loop is closed, and all its calls have ended
-                loop.call_soon_threadsafe(lambda: begun[0].cancel())
+                loop.call_soon_threadsafe(lambda: started[0].cancel())
             raise
         try:
-            return begun.pop().result()
+            return started.pop().result()
         except asyncio.CancelledError:
             raise RuntimeError(CLOSED) from None
 
@@ -143,13 +143,13 @@ class _Synchronous:
     def run(self, call: Coroutine[Any, Any, T]) -> T:
         return self._thread.run(call)
 
-    def _iterate(self, items: AsyncIterator[T], together_s: float) -> Iterator[T]:
-        """Fetches items on demand, batching those that arrive within `together_s`. On a busy machine each
+    def _iterate(self, items: AsyncIterator[T], batch_window_s: float) -> Iterator[T]:
+        """Fetches items on demand, batching those that arrive within `batch_window_s`. On a busy machine each
         handoff between threads takes a millisecond or more."""
 
         async def fetch() -> bool:
             clock = asyncio.get_running_loop().time
-            until = clock() + together_s
+            until = clock() + batch_window_s
             async for item in items:
                 ready.append(item)
                 if clock() >= until:
@@ -169,12 +169,12 @@ class _Synchronous:
     @contextmanager
     def _enter(self, block: AbstractAsyncContextManager[T]) -> Iterator[T]:
         """Adapts an asynchronous context manager to a `with` block."""
-        around = _Block(block)
+        wrapper = _Block(block)
         try:
-            yield self.run(around.enter())
-            self.run(around.leave(None))
+            yield self.run(wrapper.enter())
+            self.run(wrapper.leave(None))
         except BaseException as error:
-            self.run(around.leave(error))
+            self.run(wrapper.leave(error))
             raise
 
 
@@ -185,13 +185,13 @@ class _Block(Generic[T]):
 
     def __init__(self, block: AbstractAsyncContextManager[T]) -> None:
         self._block = block
-        self._turn = asyncio.Lock()
+        self._mutex = asyncio.Lock()
         self._entering: asyncio.Task[Any] | None = None
         self._entered = False
 
     async def enter(self) -> T:
         self._entering = asyncio.current_task()
-        async with self._turn:
+        async with self._mutex:
             inside = await self._block.__aenter__()
             self._entered = True
             return inside
@@ -199,7 +199,7 @@ class _Block(Generic[T]):
     async def leave(self, error: BaseException | None) -> None:
         if self._entering is not None and not self._entering.cancelling():
             self._entering.cancel()
-        async with self._turn:
+        async with self._mutex:
             if self._entered:
                 self._entered = False
                 await self._block.__aexit__(
@@ -220,10 +220,10 @@ def _blocking(
 
 
 def _iterating(
-    method: Callable[Concatenate[Any, P], AsyncIterator[T]], *, together_s: float = 0.0
+    method: Callable[Concatenate[Any, P], AsyncIterator[T]], *, batch_window_s: float = 0.0
 ) -> Callable[Concatenate[_Synchronous, P], Iterator[T]]:
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
-        return self._iterate(method(self._asynchronous, *args, **kwargs), together_s)
+        return self._iterate(method(self._asynchronous, *args, **kwargs), batch_window_s)
 
     return _described_as(method, call)
 
@@ -270,7 +270,7 @@ def _described_as(method: Callable[..., Any], call: Callable[P, T]) -> Callable[
     return call
 
 
-def _taking_the_arguments_of(
+def _with_signature_of(
     method: Callable[Concatenate[Any, P], None],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
     return wraps(method)
@@ -320,7 +320,7 @@ class SyncQueue(_Synchronous):
 
     put = _blocking(Queue.put)
     take = _entering(Queue.take)
-    jobs = _iterating(Queue.jobs, together_s=TOGETHER_S)
+    jobs = _iterating(Queue.jobs, batch_window_s=BATCH_WINDOW_S)
     retry = _blocking(Queue.retry)
     delete = _blocking(Queue.delete)
 
@@ -367,7 +367,7 @@ class SyncClient(_Synchronous):
         print(client.get("hello").value)  # b'world'
     """
 
-    @_taking_the_arguments_of(Client.__init__)
+    @_with_signature_of(Client.__init__)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         client = Client(*args, **kwargs)
         super().__init__(client, _LoopThread(client))
@@ -419,12 +419,12 @@ class SyncClient(_Synchronous):
     touch = _blocking(Client.touch)
     incr = _blocking(Client.incr)
 
-    list = _iterating(Client.list, together_s=TOGETHER_S)
+    list = _iterating(Client.list, batch_window_s=BATCH_WINDOW_S)
     delete_prefix = _blocking(Client.delete_prefix)
     txn = _blocking(Client.txn)
     batch = _blocking(Client.batch)  # `on_result` is called on the client's own thread
-    export = _iterating(Client.export, together_s=TOGETHER_S)
-    export_lines = _iterating(Client.export_lines, together_s=TOGETHER_S)
+    export = _iterating(Client.export, batch_window_s=BATCH_WINDOW_S)
+    export_lines = _iterating(Client.export_lines, batch_window_s=BATCH_WINDOW_S)
 
     watch = _iterating(Client.watch)
     changed = _blocking(Client.changed)

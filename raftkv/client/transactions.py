@@ -96,7 +96,7 @@ class Transactions:
         LockLost.
         """
         parts = {"compare": compare, "success": success, "failure": failure}
-        document = {name: [to_json(_as_dict(each)) for each in part] for name, part in parts.items()}
+        document = {name: [to_json(_as_dict(item)) for item in part] for name, part in parts.items()}
         response = await self._requests.write(
             json_request("POST", "/v1/txn", document, fence(lock)),
             idempotency_key=idempotency_key,

@@ -87,9 +87,9 @@ async def upload(
     headers |= {} if idempotency_key is None else {"Idempotency-Key": idempotency_key}
     request = replace(request, headers=headers)
     attempts = Attempts(write=True, keyed=idempotency_key is not None, random=requests.random)
-    origin, patience_s, furthest = requests.nodes.choose(to_leader=True), ATTEMPT_SECONDS_FIRST, 0
-    while source.is_repeatable and (left_s := deadline - loop.time()) > 0:
-        attempt = _Attempt(source, attempts, min(patience_s, left_s), stall_s)
+    origin, attempt_timeout_s, furthest = requests.nodes.choose(to_leader=True), ATTEMPT_SECONDS_FIRST, 0
+    while source.is_repeatable and (remaining_s := deadline - loop.time()) > 0:
+        attempt = _Attempt(source, attempts, min(attempt_timeout_s, remaining_s), stall_s)
         response, step = await attempt.run(requests.connections, request, origin)
         if isinstance(step, Accept):
             assert response is not None
@@ -99,7 +99,7 @@ async def upload(
             raise step.error
         if attempt.sent > furthest:
             furthest, deadline = attempt.sent, attempt.progressed_at + stall_s
-        patience_s *= 2 if response is None else 1
+        attempt_timeout_s *= 2 if response is None else 1
         requests.nodes.skip_node(origin)
         origin = requests.nodes.current
         await asyncio.sleep(min(step.delay_s, max(0.0, deadline - loop.time())))

@@ -152,12 +152,12 @@ async def _watch(
 ) -> AsyncGenerator[Change, None]:
     listed, cut = position.listed, position.cut
     while True:
-        asked = dict(query) if position.after is None else {**query, "after": position.after}
+        parameters = dict(query) if position.after is None else {**query, "after": position.after}
         if initial and position.after is None:
-            asked["initial"] = "true"
+            parameters["initial"] = "true"
         deadline = None if timeout_s is None else requests.deadline(timeout_s)
         response, origin = await requests.open(
-            "/v1/watch", asked, accept="application/x-ndjson", deadline=deadline
+            "/v1/watch", parameters, accept="application/x-ndjson", deadline=deadline
         )
         if position.after is None and not initial:
             position.after = int(response.headers["Raftkv-Revision"])  # the watch starts at this revision
@@ -171,7 +171,7 @@ async def _watch(
                     break
                 for change in _changes(message):
                     yield change
-                listed.update(key_of(each) for each in message.get("items", ()))
+                listed.update(key_of(item) for item in message.get("items", ()))
                 if "items" in message:
                     continue  # there may be more pages
                 position.after = message["revision"]
@@ -226,20 +226,20 @@ async def _messages(response: aiohttp.ClientResponse) -> AsyncIterator[dict[str,
 
 def _changes(message: Mapping[str, Any]) -> list[Change]:
     revision = message["revision"]
-    found = [Change(revision, "put", key_of(each), item_of(each)) for each in message.get("items", ())]
-    for each in message.get("changes", ()):
-        previous = each.get("previous")
-        found.append(
+    changes = [Change(revision, "put", key_of(item), item_of(item)) for item in message.get("items", ())]
+    for change in message.get("changes", ()):
+        previous = change.get("previous")
+        changes.append(
             Change(
                 revision,
-                each["type"],
-                key_of(each),
-                item_of(each) if each["type"] == "put" else None,
-                each.get("cause", ""),
+                change["type"],
+                key_of(change),
+                item_of(change) if change["type"] == "put" else None,
+                change.get("cause", ""),
                 None if previous is None else item_of(previous),
             )
         )
-    return found
+    return changes
 
 
 def _problem(message: Mapping[str, Any]) -> Problem:

@@ -50,9 +50,11 @@ def matching(metavar: str, expected: str, example: str, pattern: str | re.Patter
     return Kind(metavar, expected, example, parse)
 
 
-def choice(*words: str) -> Kind:
-    expected = f"{', '.join(words[:-1])} or {words[-1]}"
-    return replace(matching("|".join(words), expected, words[0], "|".join(words)), schema={"enum": words})
+def choice(*choices: str) -> Kind:
+    expected = f"{', '.join(choices[:-1])} or {choices[-1]}"
+    return replace(
+        matching("|".join(choices), expected, choices[0], "|".join(choices)), schema={"enum": choices}
+    )
 
 
 # --- numbers ---------------------------------------------------------------------------------------------

@@ -25,8 +25,8 @@ class Limit:
         return "--" + self.name.replace("_", "-")
 
 
-def _limit(default: int, least: int, most: int, unit: Unit, help: str) -> Any:
-    return field(default=default, metadata={"row": (default, least, most, unit, help)})
+def _limit(default: int, minimum: int, maximum: int, unit: Unit, help: str) -> Any:
+    return field(default=default, metadata={"row": (default, minimum, maximum, unit, help)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,7 +162,7 @@ class Limits:
         return 3 << 19 if is_default else self.value_bytes_max
 
 
-LIMITS = tuple(Limit(each.name, *each.metadata["row"]) for each in fields(Limits))
+LIMITS = tuple(Limit(field.name, *field.metadata["row"]) for field in fields(Limits))
 LIMIT_BY_NAME = {limit.name: limit for limit in LIMITS}
 
 PROCESS_BYTES = 96 << 20  # a node without data or clients
@@ -209,5 +209,7 @@ def with_lasting_history(limits: Limits, workers: int, machine_bytes: int) -> Li
         "history_seconds_max": LIMIT_BY_NAME["history_seconds_max"].most,
         "history_bytes_max": max(limits.history_bytes_max, min(share, LASTING_HISTORY_BYTES_MAX)),
     }
-    unset = {name: most for name, most in raised.items() if getattr(limits, name) == getattr(defaults, name)}
+    unset = {
+        name: maximum for name, maximum in raised.items() if getattr(limits, name) == getattr(defaults, name)
+    }
     return replace(limits, **unset)

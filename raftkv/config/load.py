@@ -85,16 +85,18 @@ def load(
     """
     if config_file is None and environment.get(ENVIRONMENT_PREFIX + "CONFIG"):
         config_file = Path(environment[ENVIRONMENT_PREFIX + "CONFIG"])
-    given = _parse_sources(flags, environment, config_file)
+    explicit = _parse_sources(flags, environment, config_file)
     values = {setting.name: setting.default for setting in SETTINGS}
-    memory = given.get("memory_bytes_max", 0)
+    memory = explicit.get("memory_bytes_max", 0)
     values["workers"] = workers_for(cores(), memory or cgroups.memory_limit(Path("/")) or 0)
     values |= own_defaults or {}
-    for name, most in within_memory(without_workers(memory, given.get("workers", values["workers"]))).items():
-        values[name] = min(most, values[name] or most)  # 0: no quota
-    old = {setting.name: given.pop(setting.name, None) for setting in DEPRECATED}
-    has_window = "backup_window" in given
-    values |= given
+    for name, maximum in within_memory(
+        without_workers(memory, explicit.get("workers", values["workers"]))
+    ).items():
+        values[name] = min(maximum, values[name] or maximum)  # 0: no quota
+    old = {setting.name: explicit.pop(setting.name, None) for setting in DEPRECATED}
+    has_window = "backup_window" in explicit
+    values |= explicit
 
     raw_secret, source, warnings = _read_secret_source(values["secret_file"], environment)
     secrets = parse_secrets(raw_secret, source)
@@ -115,7 +117,7 @@ def load(
         audit_key=audit_key,
         snapshots_kept=snapshot_retention(old, has_window=has_window),
     )
-    _check_together(config)
+    _check_consistency(config)
     return replace(config, warnings=(*warnings, *_tls_warnings(config)))
 
 
@@ -138,22 +140,22 @@ def _parse_sources(
 ) -> dict[str, Any]:
     """Returns the settings that are set, each parsed from the first source that has it."""
     document = _read_toml(config_file) if config_file else {}
-    given = {}
+    explicit = {}
     for setting in (*SETTINGS, *DEPRECATED):
         name = setting.name
         if flags.get(name) not in (None, ()):
-            given[name] = setting.parse(flags[name])
+            explicit[name] = setting.parse(flags[name])
         elif text := environment.get(setting.environment):
             # Spaces separate repeated values, because members contain commas.
-            given[name] = setting.parse(text.split() if setting.repeated else text, setting.environment)
+            explicit[name] = setting.parse(text.split() if setting.repeated else text, setting.environment)
         elif name in document:
-            given[name] = setting.parse(document[name], f"{name} in {config_file}")
+            explicit[name] = setting.parse(document[name], f"{name} in {config_file}")
         elif setting.required:
             raise ConfigError(
                 f"{setting.flag} is not set. {setting.help} Pass the flag, set {setting.environment}, or add "
                 f"{name} to the TOML file. Example: {setting.flag} {setting.example}"
             )
-    return given
+    return explicit
 
 
 def _read_toml(path: Path) -> Mapping[str, object]:
@@ -169,15 +171,15 @@ def _read_toml(path: Path) -> Mapping[str, object]:
 
 def _reject_unknown(names: Iterable[str], path: Path) -> None:
     for name in names:
-        if name in SETTING_BY_NAME or any(name == each.name for each in DEPRECATED):
+        if name in SETTING_BY_NAME or any(name == setting.name for setting in DEPRECATED):
             continue
         if (secret := name.removeprefix(ENVIRONMENT_PREFIX).lower()) in SECRETS:
             raise ConfigError(
                 f"{path}: the secret does not belong in a configuration file; put it in a file of its own "
                 f"(mode 0600) and set {secret}_file to its path"
             )
-        near = difflib.get_close_matches(name, SETTING_BY_NAME, n=1)
-        hint = f"; did you mean {near[0]}?" if near else "; see `raftkv serve --help`"
+        suggestions = difflib.get_close_matches(name, SETTING_BY_NAME, n=1)
+        hint = f"; did you mean {suggestions[0]}?" if suggestions else "; see `raftkv serve --help`"
         raise ConfigError(f"{path}: there is no setting {name}{hint}")
 
 
@@ -246,7 +248,7 @@ def _without_comments(raw: bytes) -> bytes:
     return raw.strip()
 
 
-def _read_private(flag: str, what: str, path: Path) -> tuple[bytes, list[str]]:
+def _read_private(flag: str, description: str, path: Path) -> tuple[bytes, list[str]]:
     """Returns the file's bytes, and a warning if other users can read it."""
     try:
         mode = path.stat().st_mode & 0o777
@@ -255,7 +257,7 @@ def _read_private(flag: str, what: str, path: Path) -> tuple[bytes, list[str]]:
         raise ConfigError(f"{flag} {path}: cannot be read: {error.strerror}") from error
     if not mode & 0o007:  # group access is allowed, because Kubernetes mounts secrets that way
         return raw, []
-    return raw, [f"{what} file {path} can be read by others (mode {mode:04o}); run: chmod 600 {path}"]
+    return raw, [f"{description} file {path} can be read by others (mode {mode:04o}); run: chmod 600 {path}"]
 
 
 def read_secrets(path: Path | None, environment: Mapping[str, str]) -> tuple[tuple[bytes, ...], list[str]]:
@@ -277,7 +279,7 @@ def _read_secret_source(path: Path | None, environment: Mapping[str, str]) -> tu
     )
 
 
-def _check_together(config: Config) -> None:
+def _check_consistency(config: Config) -> None:
     """Validates the constraints between settings."""
     names = [member.name for member in config.members]
     if config.name not in names:
@@ -323,8 +325,8 @@ def _check_together(config: Config) -> None:
     if config.issuer and config.auth != "tokens":
         raise ConfigError("--issuer needs --auth tokens: without it, clients are not authenticated")
     _check_audit(config)
-    _check_limits_together(config.limits)
-    _check_tls_together(config)
+    _check_limits_consistency(config.limits)
+    _check_tls_consistency(config)
     listeners = [("--api", config.api), ("--raft", config.raft), ("--ops-listen", config.ops_listen)]
     for at, (flag, address) in enumerate(listeners):
         for other_flag, other in listeners[at + 1 :]:
@@ -337,15 +339,15 @@ def _check_together(config: Config) -> None:
 def _check_audit(config: Config) -> None:
     if config.audit != "admin" and config.auth == "off":
         raise ConfigError(f"--audit {config.audit} needs --auth tokens: without it, clients are anonymous")
-    for flag, given in (
+    for flag, value in (
         (f"--audit {config.audit}", config.audit != "admin"),
         ("--audit-required", config.audit_required),
     ):
-        if given and config.audit_file is None:
+        if value and config.audit_file is None:
             raise ConfigError(f"{flag} needs --audit-file")
 
 
-def _check_tls_together(config: Config) -> None:
+def _check_tls_consistency(config: Config) -> None:
     if (config.tls_cert is None) != (config.tls_key is None):
         raise ConfigError("--tls-cert and --tls-key must be set together")
     if config.tls_client_ca is not None and config.tls_cert is None:
@@ -372,7 +374,7 @@ def _tls_warnings(config: Config) -> list[str]:
     return warnings
 
 
-def _check_limits_together(limits: Limits) -> None:
+def _check_limits_consistency(limits: Limits) -> None:
     if 0 < limits.memory_bytes_max < MEMORY_BYTES_LEAST:
         raise ConfigError(
             f"--memory-bytes-max must be 0 or at least {format_size(MEMORY_BYTES_LEAST)}, not "

@@ -24,9 +24,9 @@ def parse_secrets(raw: bytes, source: str) -> tuple[bytes, ...]:
         )
     for number, secret in lines:
         if not SECRET_BYTES_MIN <= len(secret) <= SECRET_BYTES_MAX:
-            which = "the secret" if len(lines) == 1 else f"the secret in line {number}"
+            subject = "the secret" if len(lines) == 1 else f"the secret in line {number}"
             raise ConfigError(
-                f"{source}: {which} has {len(secret)} bytes, "
+                f"{source}: {subject} has {len(secret)} bytes, "
                 f"but must have {SECRET_BYTES_MIN} to {SECRET_BYTES_MAX}. {HOW_TO_GENERATE}"
             )
     if len(lines) > SECRETS_MAX:
@@ -45,10 +45,10 @@ def legacy_secret(raw: bytes) -> bytes | None:
     takes an ASCII comment line for a secret. That is never accepted, and need not be: such a member goes on
     to try its next line.
     """
-    whole = raw.strip()
+    stripped = raw.strip()
     secrets = [secret for _, secret in _secret_lines(raw)]
-    has_only_secrets = whole.isascii() and whole.split() == b" ".join(secrets).split()
-    return None if has_only_secrets or whole in secrets else whole
+    has_only_secrets = stripped.isascii() and stripped.split() == b" ".join(secrets).split()
+    return None if has_only_secrets or stripped in secrets else stripped
 
 
 def _secret_lines(raw: bytes) -> list[tuple[int, bytes]]:

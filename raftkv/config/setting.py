@@ -66,7 +66,7 @@ class Setting:
             return self._parse_one(raw, source)
         if not isinstance(raw, list | tuple) or not raw:
             raise ConfigError(f"{source} must be a list that is not empty, not {raw!r}")
-        values = [self._parse_one(each, source) for each in raw]
+        values = [self._parse_one(element, source) for element in raw]
         try:
             return self.kind.collect(values)
         except ValueError as error:

@@ -23,9 +23,9 @@ from raftkv.net.addresses import Address
 _DAY: Final = 86_400
 
 
-def _setting(kind: Kind, default: Any, help: str, **more: str) -> Any:
+def _setting(kind: Kind, default: Any, help: str, **extra: str) -> Any:
     """Declares a field as a setting. It is required if `default` is MISSING."""
-    return field(default=default, metadata={"kind": kind, "help": help, **more})
+    return field(default=default, metadata={"kind": kind, "help": help, **extra})
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -326,9 +326,9 @@ class Settings(_Cluster, _Serving, _Tls, _Access, _Backups, _Raft, _Telemetry):
 
 def _declared() -> Iterator[Setting]:
     for group in Settings.__bases__:
-        for each in fields(group):
-            declared: dict[str, Any] = {"name": each.name, **each.metadata}
-            yield Setting(default=each.default, group=group.__doc__ or "", **declared)
+        for spec in fields(group):
+            declared: dict[str, Any] = {"name": spec.name, **spec.metadata}
+            yield Setting(default=spec.default, group=group.__doc__ or "", **declared)
 
 
 def _from_limit(limit: Limit) -> Setting:

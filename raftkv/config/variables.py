@@ -29,7 +29,7 @@ _KNOWN: Final = frozenset(
     }
 )
 # Kubernetes sets these for services whose names begin with raftkv. Compose reads RAFTKV_PORT_N1 and so on.
-_OF_SERVICES: Final = re.compile(r"(\w+_)?(SERVICE_HOST|SERVICE_PORT\w*|PORT|PORT_N?\d+\w*)")
+_KUBERNETES_SERVICE_VARIABLE: Final = re.compile(r"(\w+_)?(SERVICE_HOST|SERVICE_PORT\w*|PORT|PORT_N?\d+\w*)")
 
 
 def unknown_variable_warnings(variables: Iterable[str]) -> list[str]:
@@ -37,9 +37,9 @@ def unknown_variable_warnings(variables: Iterable[str]) -> list[str]:
     warnings = []
     for variable in sorted(variables):
         name = variable.removeprefix(ENVIRONMENT_PREFIX)
-        if name == variable or name in _KNOWN or _OF_SERVICES.fullmatch(name):
+        if name == variable or name in _KNOWN or _KUBERNETES_SERVICE_VARIABLE.fullmatch(name):
             continue
-        nearest = difflib.get_close_matches(name.upper(), _KNOWN, n=1)
-        hint = f"; did you mean {ENVIRONMENT_PREFIX}{nearest[0]}?" if nearest else ""
+        suggestions = difflib.get_close_matches(name.upper(), _KNOWN, n=1)
+        hint = f"; did you mean {ENVIRONMENT_PREFIX}{suggestions[0]}?" if suggestions else ""
         warnings.append(f"unknown environment variable {variable} is ignored{hint}")
     return warnings

@@ -64,7 +64,7 @@ class Listeners:
                 connect,
                 handshake_seconds_max=limits.tls_handshake_seconds_max,
                 shutdown_seconds_max=limits.write_stall_seconds_max,
-                shaking_max=limits.connections_max,
+                handshakes_max=limits.connections_max,
                 connections_max=limits.connections_max + TLS_CONNECTIONS_SPARE,
             )
         )

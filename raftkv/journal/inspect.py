@@ -99,10 +99,10 @@ def inspect(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Inspection:
             )
         )
 
-    def frame(found: FrameFound) -> None:
-        records = tuple(describe(record) for record in found.records)
+    def frame(frame_info: FrameFound) -> None:
+        records = tuple(describe(record) for record in frame_info.records)
         inspection.segments[-1].frames.append(
-            FrameReport(found.head.sequence, found.offset, found.head.frame_bytes, records)
+            FrameReport(frame_info.head.sequence, frame_info.offset, frame_info.head.frame_bytes, records)
         )
 
     try:
@@ -110,7 +110,7 @@ def inspect(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Inspection:
     except JournalDamaged as error:
         inspection.verdict, inspection.message = "damaged", str(error)
         return inspection
-    _conclude(inspection, recovered)
+    _summarize(inspection, recovered)
     return inspection
 
 
@@ -144,7 +144,7 @@ def describe(record: Record) -> RecordReport:
             )
 
 
-def _conclude(inspection: Inspection, recovered: Recovered) -> None:
+def _summarize(inspection: Inspection, recovered: Recovered) -> None:
     inspection.term, inspection.voted_for = recovered.term, recovered.voted_for
     inspection.commit_index = recovered.commit_index
     if recovered.entries:

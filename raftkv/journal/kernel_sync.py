@@ -29,7 +29,7 @@ SYSTEM_CALLS = {"x86_64": (206, 207, 208, 209), "aarch64": (0, 1, 4, 2)}
 
 IOCB = struct.Struct("=16xHxxI32xII")
 FDSYNC = 3
-TELL_EVENTFD = 1
+IOCB_FLAG_RESFD = 1
 EVENT = struct.Struct("=16xq8x")
 
 
@@ -81,7 +81,7 @@ class KernelSync:
         """`done` gets None once the file's data is durable, or what fdatasync would have raised. False: the
         kernel can't sync such a file this way, and nothing has begun."""
         assert self._done is None, "one sync at a time"
-        IOCB.pack_into(self._iocb, 0, FDSYNC, file, TELL_EVENTFD, self._eventfd)
+        IOCB.pack_into(self._iocb, 0, FDSYNC, file, IOCB_FLAG_RESFD, self._eventfd)
         if self._system_call(self._submit, self._context, 1, self._iocbs) != 1:
             return False
         self._done = done

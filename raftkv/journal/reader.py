@@ -104,6 +104,6 @@ class Reader:
             if cipher is not None:
                 body = memoryview(cipher.decrypt(head.sequence, head.record_count, body))
             records = decode_body(body, head.record_count)
-            yield header.number, offset, [each for each in records if isinstance(each, Entry)]
+            yield header.number, offset, [record for record in records if isinstance(record, Entry)]
             at += head.frame_bytes
             offset += head.frame_bytes

@@ -83,7 +83,7 @@ FLAG_ENCRYPTED = 2
 SECTOR_BYTES = 512  # a disk writes a sector whole or not at all
 _SPACE = b"\xff"
 _SPACED_BYTES = 255
-_HALF_A_SECTOR = bytes(SECTOR_BYTES // 2)
+_ZERO_HALF_SECTOR = bytes(SECTOR_BYTES // 2)
 
 _SEGMENT_HEADER = struct.Struct("<8sII16sQQQI")
 _ENCRYPTION = struct.Struct("<8s16sI")
@@ -269,14 +269,14 @@ def encode_frame_at(
 ) -> bytes:
     """As `encode_frame`, for a frame that is appended at `offset` of its file, where a crash may tear it."""
     frame = encode_frame(seed, sequence, record_count, parts)
-    if _has_a_sector_like_none(frame, offset):
+    if _has_nearly_blank_sector(frame, offset):
         return encode_frame(seed, sequence, record_count, [_spaced(b"".join(parts))], SPACED_VERSION)
     return frame
 
 
-def _has_a_sector_like_none(frame: bytes, offset: int) -> bool:
+def _has_nearly_blank_sector(frame: bytes, offset: int) -> bool:
     """Whether any whole sector of it has fewer than two bytes that are not zero."""
-    if _HALF_A_SECTOR not in frame:  # true nearly always, and quick to check
+    if _ZERO_HALF_SECTOR not in frame:  # true nearly always, and quick to check
         return False
     starts = range(-offset % SECTOR_BYTES, len(frame) - SECTOR_BYTES + 1, SECTOR_BYTES)
     return any(frame.count(0, start, start + SECTOR_BYTES) > SECTOR_BYTES - 2 for start in starts)

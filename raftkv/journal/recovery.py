@@ -180,10 +180,10 @@ def recover(
         if on_segment is not None:
             on_segment(name, header, len(data))
         scan = _Scan(name, data, header, cipher_of(name, header, keys), last=header is chain[-1])
-        for found in scan.frames():
+        for frame_info in scan.frames():
             if on_frame is not None:
-                on_frame(found)
-            replay.frame(found, header)
+                on_frame(frame_info)
+            replay.frame(frame_info, header)
             if overflow is not None:
                 replay.evict(overflow)
         sequence = scan.sequence
@@ -264,7 +264,7 @@ class _Scan:
         self._data = data
         self._cipher = cipher
         self._last = last
-        self._used = _used_of(data)
+        self._used = _used_bytes(data)
 
     def frames(self) -> Iterator[FrameFound]:
         if len(self._data) < self.header.preallocated_bytes:
@@ -275,11 +275,11 @@ class _Scan:
             )
         at = self.header.bytes
         while True:
-            what, reason, head = self._look(at)
-            match DECISIONS[what, self._where()]:
+            what, reason, head = self._classify(at)
+            match DECISIONS[what, self._region()]:
                 case Action.TAKE:
                     assert head is not None
-                    yield self._found(at, head)
+                    yield self._decode_frame(at, head)
                     at += head.frame_bytes
                     self.sequence += 1
                 case Action.END:
@@ -288,20 +288,20 @@ class _Scan:
                     self.torn = TornTail(self.name, at, self._used - at, reason)
                     return
                 case Action.REFUSE:
-                    raise damaged(self.name, at, f"{reason}, {self._where().value}")
+                    raise damaged(self.name, at, f"{reason}, {self._region().value}")
 
-    def _look(self, at: int) -> tuple[What, str, FrameHead | None]:
+    def _classify(self, at: int) -> tuple[What, str, FrameHead | None]:
         try:
             return look(self._data, at, self._used, self.header.seed, self.sequence)
         except Unreadable as error:
             raise damaged(self.name, at, str(error), newer=error.newer) from error
 
-    def _where(self) -> Where:
+    def _region(self) -> Where:
         if self.sequence <= self.header.settled_sequence:
             return Where.SETTLED
         return Where.TAIL if self._last else Where.SEALED
 
-    def _found(self, at: int, head: FrameHead) -> FrameFound:
+    def _decode_frame(self, at: int, head: FrameHead) -> FrameFound:
         body = body_of(self._data, at, head)
         try:
             if self._cipher is not None:
@@ -311,7 +311,7 @@ class _Scan:
             raise damaged(self.name, at, str(error), newer=error.newer) from error
 
 
-def _used_of(data: bytes) -> int:
+def _used_bytes(data: bytes) -> int:
     """Up to the last byte that is not zero. In steps, since most of a new segment is empty."""
     end = len(data)
     while data.endswith(_ZEROS, 0, end):
@@ -327,7 +327,7 @@ def look(data: bytes, at: int, used: int, seed: int, expected: int) -> tuple[Wha
         return What.NOTHING, "only zeros follow", None
     head = decode_frame_head(data, at, seed)
     if head is None:
-        return *_look_without_head(data, at, used, seed), None
+        return *_classify_without_head(data, at, used, seed), None
     end = at + head.frame_bytes
     if head.sequence != expected:
         return What.JUMP, f"frame {head.sequence} is where frame {expected} must be", head
@@ -335,23 +335,23 @@ def look(data: bytes, at: int, used: int, seed: int, expected: int) -> tuple[Wha
         return What.FRAME, "", head
     if used > end:
         return What.DAMAGE, f"frame {expected} does not match its checksum and is not the last one", head
-    if end > len(data) or used < end or _lacks_a_sector(data, at, end):
+    if end > len(data) or used < end or _has_blank_sector(data, at, end):
         return What.TORN, f"frame {expected} of {end - at} bytes was not written to its end", head
     return What.DAMAGE, f"frame {expected} is all there and does not match its checksum", head
 
 
-def _look_without_head(data: bytes, at: int, used: int, seed: int) -> tuple[What, str]:
+def _classify_without_head(data: bytes, at: int, used: int, seed: int) -> tuple[What, str]:
     end = at + FRAME_HEAD_BYTES
     sectors_end = min(used, end + -end % SECTOR_BYTES)  # end of the last sector that the head touches
     blank = data.count(0, at, end) == FRAME_HEAD_BYTES
-    if used > end and not blank and not _lacks_a_sector(data, at, sectors_end):
+    if used > end and not blank and not _has_blank_sector(data, at, sectors_end):
         return What.DAMAGE, "a frame's head does not match its checksum"
     if (behind := _find_frame(data, at + 1, seed)) is not None:
         return What.DAMAGE, f"a frame's head is missing, yet a whole frame follows at byte {behind}"
     return What.TORN, "a frame's head was not written"
 
 
-def _lacks_a_sector(data: bytes, start: int, end: int) -> bool:
+def _has_blank_sector(data: bytes, start: int, end: int) -> bool:
     """Whether start..end is all zeros within any one sector: that sector may never have been written."""
     while start < end:
         stop = min(end, start - start % SECTOR_BYTES + SECTOR_BYTES)
@@ -394,9 +394,9 @@ class Replay:
         self._next_index = 0  # meaningful while there is a base
         self._blank = True  # no record yet
 
-    def frame(self, found: FrameFound, header: SegmentHeader) -> None:
-        opens = not header.anew and found.head.sequence == header.first_sequence
-        for number, record in enumerate(found.records):
+    def frame(self, frame_info: FrameFound, header: SegmentHeader) -> None:
+        opens = not header.anew and frame_info.head.sequence == header.first_sequence
+        for number, record in enumerate(frame_info.records):
             try:
                 if isinstance(record, Carry) != (opens and number == 0):
                     raise Unreadable(
@@ -404,9 +404,11 @@ class Replay:
                     )
                 self.apply(record)
             except Unreadable as error:
-                raise damaged(found.segment, found.offset, f"record {number}: {error}") from error
-        if opens and not found.records:
-            raise damaged(found.segment, found.offset, "the segment does not open with a state to carry over")
+                raise damaged(frame_info.segment, frame_info.offset, f"record {number}: {error}") from error
+        if opens and not frame_info.records:
+            raise damaged(
+                frame_info.segment, frame_info.offset, "the segment does not open with a state to carry over"
+            )
 
     def apply(self, record: Record) -> None:
         """Raises Unreadable if the record can't follow the ones before it."""

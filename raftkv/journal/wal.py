@@ -170,9 +170,9 @@ class Wal:
         self._staged_index = 0
         self._released: list[list[LogEntry]] = []
         self._before = self._carry()
-        self._on_its_way: Batch | None = None
+        self._in_flight: Batch | None = None
         self._durable_first_index = self.base_index
-        self._note_figures()
+        self._copy_statistics()
 
     # --- PySyncObj's journal ---------------------------------------------------------------------------
 
@@ -295,7 +295,9 @@ class Wal:
 
         The entry before `index` must have an `evicted_term`. `cursor` is the result of an earlier read.
         """
-        segment = next(each.number for each in self._writer.segments.copy() if each.needed_index >= index)
+        segment = next(
+            segment.number for segment in self._writer.segments.copy() if segment.needed_index >= index
+        )
         if cursor is None or (cursor.index, cursor.segment) != (index, segment):
             cursor = Cursor(index, segment)
         term_at = partial(_term_at, tuple(self._evicted_terms))
@@ -320,13 +322,13 @@ class Wal:
     def dirty(self) -> bool:
         """Whether `cut` has something to take once no batch is being written."""
         return self._record_count > 0 or (
-            self._on_its_way is None and (self._deletable or bool(self._released))
+            self._in_flight is None and (self._deletable or bool(self._released))
         )
 
     def cut(self) -> Batch | None:
         """Everything that is staged, as one frame. None if there is nothing, or while a batch is being
         written."""
-        if self._on_its_way is not None or not self.dirty:
+        if self._in_flight is not None or not self.dirty:
             return None
         group = self._cut_group() if self._record_count else None
         batch = Batch(
@@ -341,7 +343,7 @@ class Wal:
         self._parts, self._record_count, self._released = [], 0, []
         self._cut_below, self._staged_index = None, 0
         self._before = self._carry()
-        self._on_its_way = batch
+        self._in_flight = batch
         return batch
 
     def write(self, batch: Batch) -> None:
@@ -382,11 +384,11 @@ class Wal:
 
     def synced(self, batch: Batch) -> None:
         """Call it on the loop, after `write` has returned."""
-        assert batch is self._on_its_way
-        self._on_its_way = None
+        assert batch is self._in_flight
+        self._in_flight = None
         self.durable_position = batch.position
         self._durable_first_index = batch.first_index
-        self._note_figures()
+        self._copy_statistics()
         if batch.group is not None:
             self.on_sync(self._writer.sync_seconds_last, batch.group.frame_bytes)
 
@@ -465,7 +467,7 @@ class Wal:
             self._commit_index_written = hint
         return Group(self._parts, self._record_count)
 
-    def _note_figures(self) -> None:
+    def _copy_statistics(self) -> None:
         """Copies the worker's figures for the loop, while the worker doesn't write."""
         writer = self._writer
         self._deletable = writer.can_delete(self._durable_first_index)

@@ -40,7 +40,7 @@ from raftkv.journal.record import (
 )
 
 GROUP_BYTES_MAX = 1 << 31  # half of a frame's limit, which leaves room for a carried state
-WRITING_A_FRAME = "writing a frame"
+WRITING_FRAME = "writing a frame"
 
 
 class Group(msgspec.Struct, frozen=True):
@@ -112,7 +112,7 @@ class Writer:
         if frame is None:
             self._publish([Group((carry(), *group.parts), group.record_count + 1)], anew=False)
             return
-        with self._failing(WRITING_A_FRAME, len(frame)):
+        with self._failing(WRITING_FRAME, len(frame)):
             assert self._file is not None
             self._file.write(self._offset, frame)
             self._sync(self._file)
@@ -132,7 +132,7 @@ class Writer:
                 self._frame_is_on_disk(frame)
                 done(None)
             else:
-                done(self._failed(error, WRITING_A_FRAME, len(frame)))
+                done(self._failed(error, WRITING_FRAME, len(frame)))
 
         self._check_usable()
         assert self._file is not None
@@ -140,7 +140,7 @@ class Writer:
             self._file.write(self._offset, frame)
             return self._file.begin_sync(synced)
         except OSError as error:
-            raise self._failed(error, WRITING_A_FRAME, len(frame)) from error
+            raise self._failed(error, WRITING_FRAME, len(frame)) from error
 
     def cut_below(self, index: int) -> None:
         """A truncation from `index` is on disk, so entries at or above it in earlier frames are no longer
@@ -244,38 +244,38 @@ class Writer:
             raise JournalFailed(f"the journal failed before and takes nothing more: {self._failure}")
 
     @contextmanager
-    def _failing(self, doing: str, wanted_bytes: int) -> Iterator[None]:
+    def _failing(self, action: str, needed_bytes: int) -> Iterator[None]:
         self._check_usable()
         try:
             yield
         except OSError as error:
-            raise self._failed(error, doing, wanted_bytes) from error
+            raise self._failed(error, action, needed_bytes) from error
 
-    def _failed(self, error: OSError, doing: str, wanted_bytes: int) -> JournalFailed:
-        return self._fail(journal_failure(error, self._disk.directory, doing, wanted_bytes))
+    def _failed(self, error: OSError, action: str, needed_bytes: int) -> JournalFailed:
+        return self._fail(journal_failure(error, self._disk.directory, action, needed_bytes))
 
     def _fail(self, failure: JournalFailed) -> JournalFailed:
         self._failure = failure
         return failure
 
 
-def data_removed(what: str) -> JournalFailed:
+def data_removed(subject: str) -> JournalFailed:
     return JournalFailed(
-        f"{what} was deleted, moved or replaced while the node was running, so new writes would not survive "
-        "a restart. If it was moved, move it back. Otherwise empty the data directory and replace the member "
-        "(raftkv member replace), or restore a backup."
+        f"{subject} was deleted, moved or replaced while the node was running, so new writes would not "
+        "survive a restart. If it was moved, move it back. Otherwise empty the data directory and replace "
+        "the member (raftkv member replace), or restore a backup."
     )
 
 
-def journal_failure(error: OSError, directory: str, doing: str, wanted_bytes: int) -> JournalFailed:
+def journal_failure(error: OSError, directory: str, action: str, needed_bytes: int) -> JournalFailed:
     if error.errno in (errno.ENOSPC, errno.EDQUOT):
         return DiskFull(
-            f"no room left in {directory}: {doing} wanted {wanted_bytes} bytes ({error.strerror}). Free some "
-            "space and start the node again; nothing that was acknowledged is lost."
+            f"no room left in {directory}: {action} wanted {needed_bytes} bytes ({error.strerror}). Free "
+            "some space and start the node again; nothing that was acknowledged is lost."
         )
     if error.errno == errno.ENOENT:
         return data_removed(f"the journal in {directory}")
     return JournalFailed(
-        f"{doing} in {directory} failed: {error}. It is not retried, since what the disk holds is unknown "
+        f"{action} in {directory} failed: {error}. It is not retried, since what the disk holds is unknown "
         "after this. Check the disk, then start the node again: it recovers what is there."
     )

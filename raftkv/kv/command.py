@@ -45,7 +45,7 @@ def decode(data: bytes) -> Command:
 
 def meaning(command: Command) -> bytes:
     """Encodes the client's request in a form that does not depend on the node's settings."""
-    return encode(command.meant())
+    return encode(command.as_requested())
 
 
 def encode_entry(log_time_ms: int, commands: Iterable[bytes], kind: bytes = b"") -> bytes:

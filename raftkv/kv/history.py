@@ -70,7 +70,7 @@ _SLACK: Final = 64
 
 _FLOOR, _WINDOW, _CLOCK, _GAPS, _CLUSTER = b"floor", b"window", b"clock", b"gaps", b"cluster"
 _COMPACTED, _LEVEL, _COMPACTION, _LASTING = b"compacted", b"level", b"compaction", b"lasting"
-_REVISIONS_A_MS = 1_000  # more than the writes that are possible in 1 ms
+_REVISIONS_PER_MS = 1_000  # more than the writes that are possible in 1 ms
 _SKIPPED_MS = 1 << 26  # as many revisions as a month at 25,000 writes per second
 _COMPACTOR_MS = 86_400_000
 _U64 = struct.Struct("<Q")
@@ -256,7 +256,7 @@ class History:
         known_ms = max((unix_ms for _, unix_ms in self.clock), default=0)
         if clock_ms >= known_ms:
             return clock_ms
-        return max(known_ms, revision // _REVISIONS_A_MS) + _SKIPPED_MS + clock_ms % _SKIPPED_MS
+        return max(known_ms, revision // _REVISIONS_PER_MS) + _SKIPPED_MS + clock_ms % _SKIPPED_MS
 
     def adopt(self, cluster: str, revision: int, time_ms: int) -> int:
         """Assigns the state to `cluster`, and returns the revision to continue from."""
@@ -264,7 +264,7 @@ class History:
         self.bounds.set(_CLUSTER, cluster.encode())
         if before in ("", cluster):
             return revision
-        following = max(revision + 1, time_ms * _REVISIONS_A_MS)
+        following = max(revision + 1, time_ms * _REVISIONS_PER_MS)
         self.gaps = (*(gap for gap in self.gaps if gap[1] > self.floor), (revision, following))
         self.bounds.set(_GAPS, _encode(self.gaps))
         return following
@@ -298,14 +298,14 @@ class History:
     def settle(self, log_time_ms: int) -> None:
         """Ends a log entry: adds its changes, and drops those that have left the window."""
         if self.new:
-            self._take_in(log_time_ms)
+            self._absorb_new(log_time_ms)
         due = self._due(log_time_ms)
         if due > self.floor:
             self._set_floor(due)
         if self._cut < self.floor:
             self._drop_to(self.floor)
 
-    def _take_in(self, log_time_ms: int) -> None:
+    def _absorb_new(self, log_time_ms: int) -> None:
         """Readers work through one segment at a time, so a large revision is spread over several."""
         for at in range(0, len(self.new), SEGMENT_CHANGES):
             tail = self._segments[-1]
@@ -381,8 +381,8 @@ class History:
             end = bisect_right(segment.revisions, floor)
             if not end:
                 break
-            whole = segment.sealed and end == len(segment.keys)
-            self.overflow.append(segment if whole else segment.part(0, end))
+            entire = segment.sealed and end == len(segment.keys)
+            self.overflow.append(segment if entire else segment.part(0, end))
 
     def drop_overflow(self) -> None:
         self.overflow = []
@@ -407,16 +407,16 @@ class History:
 
     def has(self, revision: int) -> bool:
         """Whether the revision exists and is in the window."""
-        return revision >= self.floor and not self._was_taken_back(revision)
+        return revision >= self.floor and not self._was_rolled_back(revision)
 
-    def _was_taken_back(self, revision: int) -> bool:
+    def _was_rolled_back(self, revision: int) -> bool:
         return any(last < revision < first for last, first in self.gaps)
 
     def for_watchers(self, revision: int) -> Iterator[Segment] | None:
         """Like `after`, but includes the overflow. Returns None if some of the changes are gone."""
         if revision < (self._overflow_floor if self.overflow else self.floor):
             return None
-        if self._was_taken_back(revision):
+        if self._was_rolled_back(revision):
             return None
         if revision >= self.floor:
             return self.after(revision)
@@ -464,20 +464,20 @@ class History:
             raise ValueError(f"the history's bounds can't be read: {error}") from error
 
     def extend(
-        self, places: Sequence[bytes], records: Sequence[bytes], last: dict[Key, Record], items: Table
+        self, positions: Sequence[bytes], records: Sequence[bytes], last: dict[Key, Record], items: Table
     ) -> None:
         """Loads the next changes from a snapshot. `last` has each key's latest record so far, and the caller
         keeps it between calls. Records that are also in `items` are shared with it. Raises ValueError.
         """
         at = 0
-        for place, stored in zip(places, records, strict=True):
-            time, change = _loaded(place, stored, last, items)
+        for position, stored in zip(positions, records, strict=True):
+            time, change = _loaded(position, stored, last, items)
             if time != at and self.new:
-                self._take_in(at)
+                self._absorb_new(at)
             at = time
             self.new.append(change)
         if self.new:
-            self._take_in(at)
+            self._absorb_new(at)
 
     def copy_from(self, other: History) -> None:
         """Fills this empty history. Full segments are shared, since they never change."""
@@ -500,10 +500,10 @@ class HistoryView:
     stay in memory until the view is closed.
     """
 
-    __slots__ = ("_floor", "_left", "_number", "_revision")
+    __slots__ = ("_floor", "_number", "_remaining", "_revision")
 
     def __init__(self, segments: Sequence[Segment], floor: int) -> None:
-        self._left = [*segments[:-1], segments[-1].part(0)]
+        self._remaining = [*segments[:-1], segments[-1].part(0)]
         self._floor = floor
         self._revision = self._number = 0  # of the last change that was read
 
@@ -515,28 +515,28 @@ class HistoryView:
         """Returns the next changes in snapshot format, or none at the end. Stops after the change that
         reaches `bytes_max`.
         """
-        places: list[bytes] = []
+        positions: list[bytes] = []
         records: list[bytes] = []
         size = 0
-        while self._left and len(places) < count and (bytes_max is None or size < bytes_max):
-            segment = self._left[0]
-            end = min(len(segment.keys), count - len(places))
-            taken = 0
+        while self._remaining and len(positions) < count and (bytes_max is None or size < bytes_max):
+            segment = self._remaining[0]
+            end = min(len(segment.keys), count - len(positions))
+            count_read = 0
             for revision, time, key, old, new in zip(
                 segment.revisions[:end], segment.times, segment.keys, segment.olds, segment.news, strict=False
             ):
-                place, stored = self._stored(revision, time, key, old, new)
-                places.append(place)
+                position, stored = self._stored(revision, time, key, old, new)
+                positions.append(position)
                 records.append(stored)
-                taken += 1
-                size += len(place) + len(stored)
+                count_read += 1
+                size += len(position) + len(stored)
                 if bytes_max is not None and size >= bytes_max:
                     break
-            if taken < len(segment.keys):
-                self._left[0] = segment.part(taken)
+            if count_read < len(segment.keys):
+                self._remaining[0] = segment.part(count_read)
             else:
-                self._left.pop(0)
-        return places, records
+                self._remaining.pop(0)
+        return positions, records
 
     def _stored(
         self, revision: int, time: int, key: Key, old: Record | None, new: Record
@@ -544,30 +544,30 @@ class HistoryView:
         self._number = self._number + 1 if revision == self._revision else 0
         self._revision = revision
         implied = old is None or record.mod_revision(old) > self._floor
-        shown = b"" if implied or old is None else old
-        head = _RECORD.pack(time, len(key), 0 if implied else len(shown) + 1)
-        return _KEY.pack(revision, self._number), b"".join((head, key, shown, new))
+        stored_old = b"" if implied or old is None else old
+        head = _RECORD.pack(time, len(key), 0 if implied else len(stored_old) + 1)
+        return _KEY.pack(revision, self._number), b"".join((head, key, stored_old, new))
 
     def close(self) -> None:
-        self._left.clear()
+        self._remaining.clear()
 
 
 def _after(segments: list[Segment], revision: int) -> Iterator[Segment]:
-    found = segments[bisect_right(segments, revision, key=_last_revision) :]
-    if not found:
+    later = segments[bisect_right(segments, revision, key=_last_revision) :]
+    if not later:
         return iter(())
-    begin = bisect_right(found[0].revisions, revision)
-    if begin or not found[0].sealed:
-        found[0] = found[0].part(begin)
-    if len(found) > 1 and not found[-1].sealed:
-        found[-1] = found[-1].part(0)
-    return (segment for segment in found if segment.keys)
+    begin = bisect_right(later[0].revisions, revision)
+    if begin or not later[0].sealed:
+        later[0] = later[0].part(begin)
+    if len(later) > 1 and not later[-1].sealed:
+        later[-1] = later[-1].part(0)
+    return (segment for segment in later if segment.keys)
 
 
-def _loaded(place: bytes, stored: bytes, last: dict[Key, Record], items: Table) -> tuple[int, Change]:
+def _loaded(position: bytes, stored: bytes, last: dict[Key, Record], items: Table) -> tuple[int, Change]:
     """Decodes a snapshot record into `(log time, change)`."""
     try:
-        revision, _ = _KEY.unpack(place)
+        revision, _ = _KEY.unpack(position)
         time, key_length, old_length = _RECORD.unpack_from(stored)
     except struct.error as error:
         raise ValueError(f"the history contains a record that is not a change: {error}") from error

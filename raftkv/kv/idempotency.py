@@ -109,18 +109,18 @@ class IdempotencyTable:
 
     def lookup(self, key: bytes, fingerprint: bytes) -> Known | Slot:
         """Returns the result if the command must not run, or else the `Slot` for `keep`. Changes nothing."""
-        found = self._lookup(key, fingerprint)
-        if b"\0" in key and isinstance(found, Slot):
+        known = self._lookup(key, fingerprint)
+        if b"\0" in key and isinstance(known, Slot):
             unowned = self._lookup(key.partition(b"\0")[2], fingerprint)
             if isinstance(unowned, Known) and unowned.replayed:
                 return unowned
-        return found
+        return known
 
     def _lookup(self, key: bytes, fingerprint: bytes) -> Known | Slot:
         match = _CLIENT_KEY.fullmatch(key)
         if match is None:
             stored = self.plain.get(key)
-            return Slot(key) if stored is None else _answer(_decode(stored), fingerprint)
+            return Slot(key) if stored is None else _replay(_decode(stored), fingerprint)
         client, n = match[1], int(match[2])
         header = self.clients.get(client)
         if header is None:
@@ -134,7 +134,7 @@ class IdempotencyTable:
             return Slot(client, n, session, highest, queued_ms)
         if stored is None or n < lowest:
             return Known(IdempotencyExpired(lowest), False)
-        return _answer(_decode(stored), fingerprint)
+        return _replay(_decode(stored), fingerprint)
 
     def fingerprint(self, key: bytes) -> bytes | None:
         stored, match = self.plain.get(key), _CLIENT_KEY.fullmatch(key)
@@ -149,13 +149,13 @@ class IdempotencyTable:
 
     def find(self, key: bytes, fingerprint: bytes, now_ms: int) -> Known | Slot:
         """Like `lookup`, for a command from the log. Also records that its client is active."""
-        found = self.lookup(key, fingerprint)
-        if isinstance(found, Known) and (match := _CLIENT_KEY.fullmatch(key)) is not None:
+        known = self.lookup(key, fingerprint)
+        if isinstance(known, Known) and (match := _CLIENT_KEY.fullmatch(key)) is not None:
             header = self.clients.get(match[1])
             if header is not None:  # otherwise the outcome has no owner
                 session, highest, _, queued_ms = _CLIENT.unpack(header)
                 self.clients.set(match[1], _CLIENT.pack(session, highest, now_ms, queued_ms))
-        return found
+        return known
 
     def keep(self, slot: Slot, fingerprint: bytes, result: Result, now_ms: int) -> None:
         """Stores a command's outcome at the `slot` that `find` has just returned."""
@@ -202,7 +202,7 @@ class IdempotencyTable:
             self.plain.delete(name)
             self.queue.delete(slot)
         elif name[:1] == b"c":
-            self._look_at_client(slot, name[1:], now_ms)
+            self._expire_client(slot, name[1:], now_ms)
         else:
             _, session, n, highest = _DROPPING.unpack(name)
             self.outcomes.delete(_OUTCOME_KEY.pack(session, n))
@@ -211,7 +211,7 @@ class IdempotencyTable:
             else:
                 self.queue.delete(slot)
 
-    def _look_at_client(self, slot: bytes, client: bytes, now_ms: int) -> None:
+    def _expire_client(self, slot: bytes, client: bytes, now_ms: int) -> None:
         session, highest, used_ms, _ = _CLIENT.unpack(self.clients.get(client) or b"")
         if now_ms < used_ms + KEEP_MS:
             self.queue.delete(slot)
@@ -228,7 +228,7 @@ class IdempotencyTable:
         self.due_ms = min(self.due_ms, now_ms + KEEP_MS)
 
 
-def _answer(outcome: list[Any], fingerprint: bytes) -> Known:
+def _replay(outcome: list[Any], fingerprint: bytes) -> Known:
     *_, original, result = outcome
     if original != fingerprint:
         return Known(IdempotencyMismatch(), False)
@@ -295,5 +295,5 @@ def _tag_of(kind: type[Result]) -> str:
 @cache
 def _kind_of(tag: str) -> type[Result]:
     kinds = [*Result.__subclasses__(), *Refused.__subclasses__()]
-    (found,) = (kind for kind in kinds if kind.__struct_config__.tag == tag)
-    return found
+    (match,) = (kind for kind in kinds if kind.__struct_config__.tag == tag)
+    return match

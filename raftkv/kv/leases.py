@@ -66,8 +66,8 @@ class LeaseTable:
     def get(self, lease: int) -> Lease | None:
         if not is_id(lease):
             return None
-        found = self.leases.get(_ID.pack(lease))
-        return None if found is None else _lease(_ID.pack(lease), found)
+        encoded = self.leases.get(_ID.pack(lease))
+        return None if encoded is None else _lease(_ID.pack(lease), encoded)
 
     def __iter__(self) -> Iterator[Lease]:
         """Yields the leases in order of id."""
@@ -83,19 +83,19 @@ class LeaseTable:
 
     def keys_of(self, lease: int, limit: int = 1 << 62) -> list[bytes]:
         """Returns the lease's keys in order."""
-        found, _, _ = self.keys.read(*_places_of(lease), limit)
-        return [each[_ID.size :] for each in found]
+        rows, _, _ = self.keys.read(*_key_range(lease), limit)
+        return [row[_ID.size :] for row in rows]
 
     def keys_in_steps(self, lease: int, count: int) -> Generator[list[bytes], None, None]:
         """Yields the lease's keys in batches, as of the first step. The caller must close the generator."""
-        with closing(self.keys.view(*_places_of(lease))) as view:
+        with closing(self.keys.view(*_key_range(lease))) as view:
             while not view.is_over:
-                yield [each[_ID.size :] for each in view.read(count)[0]]
+                yield [row[_ID.size :] for row in view.read(count)[0]]
 
     def common_prefix(self, lease: int) -> bytes:
         """Returns what all keys of the lease begin with. It must have at least one."""
         (first,) = self.keys_of(lease, 1)
-        last = self.keys.last_below(_places_of(lease)[1])
+        last = self.keys.last_below(_key_range(lease)[1])
         pairs = zip(first, last[_ID.size :], strict=False)
         return bytes(byte for byte, _ in takewhile(lambda pair: pair[0] == pair[1], pairs))
 
@@ -116,11 +116,11 @@ class LeaseTable:
 
     def renew(self, lease: int, now_ms: int) -> int:
         """Returns the lease's time to live in ms, or 0 if it does not exist."""
-        found = self.leases.get(_ID.pack(lease)) if is_id(lease) else None
-        if found is None:
+        encoded = self.leases.get(_ID.pack(lease)) if is_id(lease) else None
+        if encoded is None:
             return 0
-        self.leases.set(_ID.pack(lease), found[: _LEASE.size] + _RENEWED.pack(now_ms))
-        ttl_ms: int = _LEASE.unpack_from(found)[0]
+        self.leases.set(_ID.pack(lease), encoded[: _LEASE.size] + _RENEWED.pack(now_ms))
+        ttl_ms: int = _LEASE.unpack_from(encoded)[0]
         self.news.append((lease, ttl_ms))
         return ttl_ms
 
@@ -135,12 +135,12 @@ class LeaseTable:
     def with_locks(self) -> list[int]:
         """Returns the leases that hold a lock or wait for one. A lock's key ends with a slash and its lease's
         id in hexadecimal, which etcd's clients print as a signed number. This reads every leased key."""
-        places, _, _ = self.keys.read(b"", None, self.keys.count)
-        ids = ((_ID.unpack_from(place)[0], place) for place in places)
+        rows, _, _ = self.keys.read(b"", None, self.keys.count)
+        ids = ((_ID.unpack_from(prefix)[0], prefix) for prefix in rows)
         locked = (
             lease
-            for lease, place in ids
-            if place.endswith((b"/%x" % lease, b"/%x" % (lease - (1 << 64))), _ID.size)
+            for lease, prefix in ids
+            if prefix.endswith((b"/%x" % lease, b"/%x" % (lease - (1 << 64))), _ID.size)
         )
         return list(dict.fromkeys(locked))
 
@@ -159,38 +159,38 @@ class LeaseTable:
 
     def move_all(self, moves: Sequence[tuple[bytes, int, int]]) -> None:
         """Like `move`, but attaches first, so that an own lease survives if its last key is replaced."""
-        moves = [each for each in moves if each[1] != each[2]]
+        moves = [move for move in moves if move[1] != move[2]]
         for key, _, after in moves:
             self.move(key, 0, after)
         for key, before, _ in moves:
             self.move(key, before, 0)
 
     def attach(self, lease: int, key: bytes) -> None:
-        place = _ID.pack(lease)
-        self.keys.set(place + key, _NO_WAITER)
-        self._count(place, 1)
+        prefix = _ID.pack(lease)
+        self.keys.set(prefix + key, _NO_WAITER)
+        self._count(prefix, 1)
 
     def detach(self, lease: int, key: bytes) -> None:
         """An own lease ends with its last key."""
-        place = _ID.pack(lease)
-        self.keys.delete(place + key)
-        if not self._count(place, -1):
+        prefix = _ID.pack(lease)
+        self.keys.delete(prefix + key)
+        if not self._count(prefix, -1):
             self.remove(lease)
 
-    def _count(self, place: bytes, more: int) -> bool:
+    def _count(self, prefix: bytes, delta: int) -> bool:
         """Adjusts the lease's key count. Returns False if an own lease has lost its last key."""
-        found = self.leases.get(place) or b""
-        ttl_ms, granted, keys, own = _LEASE.unpack_from(found)
-        self.leases.set(place, _LEASE.pack(ttl_ms, granted, keys + more, own) + found[_LEASE.size :])
-        return bool(keys + more or not own)
+        encoded = self.leases.get(prefix) or b""
+        ttl_ms, granted, keys, own = _LEASE.unpack_from(encoded)
+        self.leases.set(prefix, _LEASE.pack(ttl_ms, granted, keys + delta, own) + encoded[_LEASE.size :])
+        return bool(keys + delta or not own)
 
 
-def _places_of(lease: int) -> tuple[bytes, bytes | None]:
+def _key_range(lease: int) -> tuple[bytes, bytes | None]:
     """Returns the lease's range in the table of keys."""
     return _ID.pack(lease), _ID.pack(lease + 1) if lease + 1 < 1 << 64 else None
 
 
-def _lease(place: bytes, found: bytes) -> Lease:
-    ttl_ms, granted, keys, own = _LEASE.unpack_from(found)
-    renewed_ms = int.from_bytes(found[_LEASE.size :], "little")
-    return Lease(_ID.unpack(place)[0], ttl_ms, granted, keys, bool(own), renewed_ms)
+def _lease(prefix: bytes, encoded: bytes) -> Lease:
+    ttl_ms, granted, keys, own = _LEASE.unpack_from(encoded)
+    renewed_ms = int.from_bytes(encoded[_LEASE.size :], "little")
+    return Lease(_ID.unpack(prefix)[0], ttl_ms, granted, keys, bool(own), renewed_ms)

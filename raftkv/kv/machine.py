@@ -56,8 +56,8 @@ class Machine:
 
     __slots__ = (
         "_changes",
-        "_found_holder",
         "_hashes",
+        "_holder_cache",
         "_idempotency",
         "_own_leases",
         "_undo",
@@ -85,7 +85,7 @@ class Machine:
         self.open_history = History(self._hashes.changes)
         self._changes: list[Changed] | None = None  # `History.new`, once a history is kept
         self._undo: list[tuple[Key, Record | None]] | None = None  # while a transaction runs
-        self._found_holder = (b"", -1, 0)  # caches `holder`: (lock, revision, holder)
+        self._holder_cache = (b"", -1, 0)  # caches `holder`: (lock, revision, holder)
         self.revision = 0
         self.log_time_ms = 0
         self.applied_index = 0
@@ -95,8 +95,8 @@ class Machine:
         """Returns the result for this key if the command must not run again, or else None. Only committed
         commands are applied, so the result is final even if the leader changes.
         """
-        found = self._idempotency.lookup(keyed.key, keyed.fingerprint)
-        return Applied(self.applied_index, *found) if isinstance(found, Known) else None
+        known = self._idempotency.lookup(keyed.key, keyed.fingerprint)
+        return Applied(self.applied_index, *known) if isinstance(known, Known) else None
 
     def fingerprint(self, key: bytes) -> bytes | None:
         """Returns the fingerprint of the request whose outcome is stored under this idempotency key."""
@@ -146,8 +146,8 @@ class Machine:
         return self.items.get(key)
 
     def get(self, key: Key) -> Item | None:
-        found = self.items.get(key)
-        return None if found is None else record.item(key, found)
+        stored = self.items.get(key)
+        return None if stored is None else record.item(key, stored)
 
     def scan(self, start: Key, end: Key | None, limit: int) -> list[Item]:
         """Returns the first `limit` items in [start, end), in key order. An `end` of None is unbounded."""
@@ -197,7 +197,7 @@ class Machine:
             (section, table.view(raw=True)) for section, table in self._sections()
         ]
         views.append((Section.HISTORY, self.open_history.view()))
-        views.sort(key=lambda each: each[0])
+        views.sort(key=lambda view: view[0])
         count = sum(table.count for _, table in self._sections()) + self.open_history.count
         return Image(state, views, count)
 
@@ -243,26 +243,26 @@ class Machine:
         It may run in an executor thread, provided that `advance` was called after the last entry and nothing
         is applied meanwhile."""
         assert not self._hashes.changes
-        made = Machine(self._hashes.hash)
-        for (section, table), (_, original) in zip(made._sections(), self._sections(), strict=True):
+        clone = Machine(self._hashes.hash)
+        for (section, table), (_, original) in zip(clone._sections(), self._sections(), strict=True):
             if section is not Section.HISTORY_BOUNDS:
                 table.copy_from(original)
-        made.open_history.copy_from(self.open_history)
-        made._changes = None if self._changes is None else made.open_history.new
-        made.applied_index, made.revision = self.applied_index, self.revision
-        made.log_time_ms = self.log_time_ms
-        made._idempotency.sequence = self._idempotency.sequence
-        made._idempotency.due_ms = self._idempotency.due_ms
-        made.tokens.version = self.tokens.version
-        made.objects.load()
-        return made
+        clone.open_history.copy_from(self.open_history)
+        clone._changes = None if self._changes is None else clone.open_history.new
+        clone.applied_index, clone.revision = self.applied_index, self.revision
+        clone.log_time_ms = self.log_time_ms
+        clone._idempotency.sequence = self._idempotency.sequence
+        clone._idempotency.due_ms = self._idempotency.due_ms
+        clone.tokens.version = self.tokens.version
+        clone.objects.load()
+        return clone
 
     def swap(self, other: Machine) -> None:
         """Exchanges the states of two machines. Open views stay with the state that they were taken from."""
         for name in self.__slots__:
-            mine = getattr(self, name)
+            own = getattr(self, name)
             setattr(self, name, getattr(other, name))
-            setattr(other, name, mine)
+            setattr(other, name, own)
 
     def discard(self) -> None:
         """Frees a replaced machine. Call this on an executor thread: otherwise the thread that drops the last
@@ -311,14 +311,14 @@ class Machine:
             if self.objects.count and command.needs(self):
                 return Applied(index, Cold())
             return Applied(index, command.apply(self, self.revision + 1))
-        found = self._idempotency.find(keyed.key, keyed.fingerprint, self.log_time_ms)
-        if isinstance(found, Known):
-            return Applied(index, found.result, found.replayed)
+        known = self._idempotency.find(keyed.key, keyed.fingerprint, self.log_time_ms)
+        if isinstance(known, Known):
+            return Applied(index, known.result, known.replayed)
         if self.objects.count and command.needs(self):
             return Applied(index, Cold())
         result = command.apply(self, self.revision + 1)
         if result.final:
-            self._idempotency.keep(found, keyed.fingerprint, result, self.log_time_ms)
+            self._idempotency.keep(known, keyed.fingerprint, result, self.log_time_ms)
         return Applied(index, result)
 
     def _seal(self) -> None:
@@ -331,10 +331,10 @@ class Machine:
 
     # --- what operations do to the state ------------------------------------------------------------
 
-    def value(self, found: Record) -> Value:
+    def value(self, stored: Record) -> Value:
         """Returns a record's value. If it is in the store, the command must have named it in `needs`."""
-        reference = record.reference(found)
-        return record.value(found) if reference is None else self.attached[reference.digest]
+        reference = record.reference(stored)
+        return record.value(stored) if reference is None else self.attached[reference.digest]
 
     def store(self, block: Block, key: Key, old: Record | None, revision: int, new: Record) -> None:
         """Writes a key, where `block = items.locate(key)` and `old = block.get(key)`."""
@@ -347,13 +347,13 @@ class Machine:
         self.items.store(block, key, old, new)
         self.revision = revision
 
-    def remove(self, key: Key, revision: int, gone: Record = DELETED) -> None:
-        """Deletes a key that exists. `gone` says why."""
+    def remove(self, key: Key, revision: int, tombstone: Record = DELETED) -> None:
+        """Deletes a key that exists. `tombstone` says why."""
         old = self.items.delete(key)
         if self._undo is not None:
             self._undo.append((key, old))
         elif self._changes is not None:
-            self._changes.append((revision, key, old, gone))
+            self._changes.append((revision, key, old, tombstone))
             if self.leases.count:
                 self.leases.move(key, _lease(old), 0)
         self.revision = revision
@@ -395,14 +395,14 @@ class Machine:
         """Returns the fencing token of the lock's holder: the lowest create revision among the leased keys
         with the prefix `lock`. Returns 0 if there is none, or if the prefix has too many keys to scan.
         """
-        known, revision, holder = self._found_holder
+        known, revision, holder = self._holder_cache
         # common when several rejected writes follow each other
         if known == lock and revision == self.revision:
             return holder
         _, records, _ = self.items.read(lock, prefix_end(lock), LOCK_KEYS_MAX + 1)
-        found = (record.revisions(each)[0] for each in records if record.lease(each))
-        holder = 0 if len(records) > LOCK_KEYS_MAX else min(found, default=0)
-        self._found_holder = lock, self.revision, holder
+        revisions = (record.revisions(row)[0] for row in records if record.lease(row))
+        holder = 0 if len(records) > LOCK_KEYS_MAX else min(revisions, default=0)
+        self._holder_cache = lock, self.revision, holder
         return holder
 
     def keep_history(self, window: Window, time_ms: int) -> None:
@@ -411,7 +411,7 @@ class Machine:
         self.open_history.begin(self.revision, window, self.log_time_ms, time_ms)
         self._changes = self.open_history.new
 
-    def all_or_nothing(self, work: Callable[[], Result]) -> Result:
+    def atomically(self, work: Callable[[], Result]) -> Result:
         """Runs `work`, and rolls back its changes if it returns `Refused`."""
         before = self.revision
         self._undo = []
@@ -449,13 +449,13 @@ class Machine:
                 [(key, _lease(old), _lease(self.lookup(key))) for key, old in before.items()]
             )
         for lease in self._own_leases:  # it has no key if that key was written again
-            found = self.leases.get(lease)
-            if found is not None and not found.keys:
+            granted = self.leases.get(lease)
+            if granted is not None and not granted.keys:
                 self.leases.remove(lease)
 
 
-def _lease(found: Record | None) -> int:
-    return 0 if found is None else record.lease(found)
+def _lease(stored: Record | None) -> int:
+    return 0 if stored is None else record.lease(stored)
 
 
 def beginning(start: Key, end: Key | None) -> Key:
@@ -464,15 +464,15 @@ def beginning(start: Key, end: Key | None) -> Key:
         return b""
     if end == start + b"\0":
         return start
-    same = len(end)
-    if prefix_end(start[:same]) == end:  # the rest of a prefix's range, such as its next page
-        while start[same : same + 1] == b"\xff":
-            same += 1
-        return start[:same]
-    same = 0
-    while start[same : same + 1] == end[same : same + 1] != b"":
-        same += 1
-    return start[:same]
+    common_length = len(end)
+    if prefix_end(start[:common_length]) == end:  # the rest of a prefix's range, such as its next page
+        while start[common_length : common_length + 1] == b"\xff":
+            common_length += 1
+        return start[:common_length]
+    common_length = 0
+    while start[common_length : common_length + 1] == end[common_length : common_length + 1] != b"":
+        common_length += 1
+    return start[:common_length]
 
 
 def prefix_end(prefix: bytes) -> bytes | None:

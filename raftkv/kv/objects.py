@@ -117,8 +117,8 @@ class ObjectTable:
         try:
             mode = self.table.get(_MODE)
             self.mode = "off" if mode is None else _decode_mode(mode)
-            for found in self.scan():
-                self._account(found, 1)
+            for stored in self.scan():
+                self._account(stored, 1)
         except msgspec.MsgspecError as error:
             raise ValueError(f"the table of objects can't be read: {error}") from error
 
@@ -142,8 +142,8 @@ class ObjectTable:
 
     def reservation(self, number: int, log_time_ms: int) -> StoredObject | None:
         """Returns the object if it is reserved and the reservation has not expired."""
-        found = self.get(number)
-        return found if found and found.state == "reserved" and log_time_ms < found.time_ms else None
+        stored = self.get(number)
+        return stored if stored and stored.state == "reserved" and log_time_ms < stored.time_ms else None
 
     def set(self, new: StoredObject) -> None:
         if (old := self.get(new.number)) is not None:
@@ -178,13 +178,13 @@ class ObjectTable:
 
     def subtract(self, number: int, size: int, revision: int = 0) -> None:
         """`revision` is that of the change that keeps the old reference in the history, if there is one."""
-        if (found := self.get(number)) is not None:
-            self.set(replace(found, live=found.live - size, revision=max(found.revision, revision)))
+        if (stored := self.get(number)) is not None:
+            self.set(replace(stored, live=stored.live - size, revision=max(stored.revision, revision)))
 
-    def _account(self, found: StoredObject, sign: int) -> None:
+    def _account(self, stored: StoredObject, sign: int) -> None:
         self.count += sign
-        if found.state != "reserved":
-            self.stored_bytes += sign * found.size
-            self.live_bytes += sign * found.live
-            self.large_count += sign * (found.large and found.live > 0)
-            self.retired_index = max(self.retired_index, found.retired_index)
+        if stored.state != "reserved":
+            self.stored_bytes += sign * stored.size
+            self.live_bytes += sign * stored.live
+            self.large_count += sign * (stored.large and stored.live > 0)
+            self.retired_index = max(self.retired_index, stored.retired_index)

@@ -30,9 +30,9 @@ class Past:
     __slots__ = (
         "_changes",
         "_end",
-        "_found",
         "_machine",
         "_noted",
+        "_results",
         "_row_of",
         "_rows",
         "_start",
@@ -57,33 +57,33 @@ class Past:
         self._end = end  # lowered once enough rows have been found
         self._rows = rows
         self._row_of = row_of
-        self._found: dict[Key, tuple[Key, Record]] = {}  # by row
+        self._results: dict[Key, tuple[Key, Record]] = {}  # by row
         self._changes: deque[Segment] = deque()  # after `revision`; the history may drop them meanwhile
         self._noted = revision
 
     def steps(self) -> Iterator[None]:
         """Each step takes less than a millisecond, unless one revision takes longer. Raises Compacted."""
-        yield from self._find_what_is_there()
-        yield from self._find_what_was_replaced()
+        yield from self._scan_current()
+        yield from self._scan_history()
         self._cut()
-        pairs = sorted(self._found.values())
+        pairs = sorted(self._results.values())
         for at in range(0, len(pairs), SCANNED_AT_ONCE):
             keys, records = zip(*pairs[at : at + SCANNED_AT_ONCE], strict=True)
             self.items.extend(keys, records)
             yield
 
-    def _find_what_is_there(self) -> Iterator[None]:
+    def _scan_current(self) -> Iterator[None]:
         following: Key | None = self._start
-        while following is not None and len(self._found) < self._rows:
+        while following is not None and len(self._results) < self._rows:
             self._note_changes()
             keys, records, following = self._machine.items.read(following, self._end, SCANNED_AT_ONCE)
-            for key, found in zip(keys, records, strict=True):
-                if record.mod_revision(found) <= self.revision:
-                    self._found.setdefault(self._row_of(key), (key, found))
+            for key, stored in zip(keys, records, strict=True):
+                if record.mod_revision(stored) <= self.revision:
+                    self._results.setdefault(self._row_of(key), (key, stored))
             yield
         self._cut()
 
-    def _find_what_was_replaced(self) -> Iterator[None]:
+    def _scan_history(self) -> Iterator[None]:
         self._note_changes()  # later changes only replace records that were found already
         while self._changes:
             segment = self._changes.popleft()
@@ -93,8 +93,8 @@ class Past:
             for key, old in zip(segment.keys, segment.olds, strict=True):
                 if old is not None and self._has(key) and record.mod_revision(old) <= self.revision:
                     row = self._row_of(key)
-                    self._found[row] = min((key, old), self._found.get(row, (key, old)))
-            if len(self._found) > 2 * self._rows:
+                    self._results[row] = min((key, old), self._results.get(row, (key, old)))
+            if len(self._results) > 2 * self._rows:
                 self._cut()
             yield
 
@@ -111,8 +111,8 @@ class Past:
 
     def _cut(self) -> None:
         """Drops the rows beyond the requested number."""
-        if len(self._found) > self._rows:
-            rows = sorted(self._found)
+        if len(self._results) > self._rows:
+            rows = sorted(self._results)
             for row in rows[self._rows :]:
-                del self._found[row]
-            self._end = max(key for key, _ in self._found.values()) + b"\0"
+                del self._results[row]
+            self._end = max(key for key, _ in self._results.values()) + b"\0"

@@ -71,8 +71,8 @@ def mod_revision(record: Record) -> int:
 
 def lease(record: Record) -> int:
     """Returns the lease id, or 0 for none."""
-    found: int = _unpack_mod(record, HEAD_BYTES)[0] if record[HEAD_BYTES - 1] & 0x80 else 0
-    return found
+    lease_id: int = _unpack_mod(record, HEAD_BYTES)[0] if record[HEAD_BYTES - 1] & 0x80 else 0
+    return lease_id
 
 
 def revision_and_value(record: Record) -> tuple[int, bytes] | None:
@@ -104,16 +104,16 @@ def value(record: Record) -> bytes:
 
 def has_value(record: Record, expected: bytes) -> bool:
     """Compares a value in the store by its length and digest."""
-    found = reference(record)
-    if found is None:
+    stored_at = reference(record)
+    if stored_at is None:
         return value(record) == expected
-    return found.length == len(expected) and found.digest == hashlib.sha256(expected).digest()
+    return stored_at.length == len(expected) and stored_at.digest == hashlib.sha256(expected).digest()
 
 
 def value_length(record: Record) -> int:
     """Returns the value's length, wherever it is."""
-    found = reference(record)
-    return len(record) - _type_at(_unpack_head(record)[3])[1] if found is None else found.length
+    stored_at = reference(record)
+    return len(record) - _type_at(_unpack_head(record)[3])[1] if stored_at is None else stored_at.length
 
 
 def without_value(record: Record) -> Record:

@@ -110,8 +110,8 @@ class Table:
             self._blocks.insert(at + 1, {})
             return self._blocks[at + 1]
         middle = keys[_BLOCK_KEYS_HALF]
-        self._blocks[at] = {each: block[each] for each in keys[:_BLOCK_KEYS_HALF]}
-        self._blocks.insert(at + 1, {each: block[each] for each in keys[_BLOCK_KEYS_HALF:]})
+        self._blocks[at] = {key: block[key] for key in keys[:_BLOCK_KEYS_HALF]}
+        self._blocks.insert(at + 1, {key: block[key] for key in keys[_BLOCK_KEYS_HALF:]})
         self._lows.insert(at + 1, middle)
         return self._blocks[at] if key < middle else self._blocks[at + 1]
 
@@ -151,24 +151,24 @@ class Table:
         while len(keys) < count and (bytes_max is None or not keys or size < bytes_max):
             if end is not None and start >= end:
                 return keys, values, None
-            block, whole, upper = self._segment(at, start, end, overlay)
-            here = sorted(block) if whole else sorted(_within(block, start, upper))
-            if len(here) > count - len(keys):
-                del here[count - len(keys) :]
-                upper = here[-1] + b"\0"
-            found = list(map(block.__getitem__, here))
+            block, entire, upper = self._segment(at, start, end, overlay)
+            block_keys = sorted(block) if entire else sorted(_within(block, start, upper))
+            if len(block_keys) > count - len(keys):
+                del block_keys[count - len(keys) :]
+                upper = block_keys[-1] + b"\0"
+            block_records = list(map(block.__getitem__, block_keys))
             if bytes_max is not None:
-                lengths: Iterator[int] = map(_pair_length, here, found)
+                lengths: Iterator[int] = map(_pair_length, block_keys, block_records)
                 if self.extra_bytes is not None and not raw:
-                    lengths = map(add, lengths, map(self.extra_bytes, found))
+                    lengths = map(add, lengths, map(self.extra_bytes, block_records))
                 sizes = list(accumulate(lengths, initial=size))
                 cut = bisect_left(sizes, bytes_max, 1)  # the number of pairs needed to reach it
-                if cut < len(here):
-                    del here[cut:], found[cut:]
-                    upper = here[-1] + b"\0"
-                size = sizes[len(here)]
-            keys += here
-            values += found
+                if cut < len(block_keys):
+                    del block_keys[cut:], block_records[cut:]
+                    upper = block_keys[-1] + b"\0"
+                size = sizes[len(block_keys)]
+            keys += block_keys
+            values += block_records
             if upper is None:
                 return keys, values, None
             start = upper
@@ -187,16 +187,18 @@ class Table:
         block = self._blocks[at]
         high = self._lows[at + 1] if at + 1 < len(self._lows) else None
         upper = _lower(high, end)
-        whole = upper == high and self._lows[at] >= start
+        entire = upper == high and self._lows[at] >= start
         if overlay is not None:
-            there = bisect_right(overlay._lows, start) - 1
-            kept = overlay._blocks[there]
-            upper = _lower(upper, overlay._lows[there + 1] if there + 1 < len(overlay._lows) else None)
+            overlay_at = bisect_right(overlay._lows, start) - 1
+            kept = overlay._blocks[overlay_at]
+            upper = _lower(
+                upper, overlay._lows[overlay_at + 1] if overlay_at + 1 < len(overlay._lows) else None
+            )
             if kept:
                 merged = {**block, **kept}
                 return {key: value for key, value in merged.items() if value}, False, upper
-            whole = whole and upper == high
-        return block, whole, upper
+            entire = entire and upper == high
+        return block, entire, upper
 
     def count_within(self, start: bytes, end: bytes | None) -> int:
         """Counts the keys in [start, end). It examines individual keys only in the first and the last block,
@@ -220,14 +222,14 @@ class Table:
             at += 1
         return _lower(self._lows[at], end) if at < len(self._lows) else end
 
-    def bytes_within(self, start: bytes, end: bytes | None, most: int, *, keys_only: bool = False) -> int:
+    def bytes_within(self, start: bytes, end: bytes | None, limit: int, *, keys_only: bool = False) -> int:
         """Returns the size of the pairs with `start <= key < end`, without sorting or copying them. It stops
-        counting at the end of the block that exceeds `most`."""
+        counting at the end of the block that exceeds `limit`."""
         size = 0
         at = bisect_right(self._lows, start) - 1
-        while size <= most and at < len(self._blocks) and (end is None or self._lows[at] < end):
-            block, whole, upper = self._segment(at, start, end, None)
-            if not whole:
+        while size <= limit and at < len(self._blocks) and (end is None or self._lows[at] < end):
+            block, entire, upper = self._segment(at, start, end, None)
+            if not entire:
                 block = {key: block[key] for key in _within(block, start, upper)}
             size += sum(map(len, block)) + (0 if keys_only else sum(map(len, block.values())))
             if self.extra_bytes is not None and not keys_only:
@@ -244,26 +246,26 @@ class Table:
         values: list[bytes] = []
         at = bisect_right(self._lows, start) - 1
         while len(keys) < count and at < len(self._blocks) and (end is None or self._lows[at] < end):
-            block, whole, upper = self._segment(at, start, end, None)
-            doomed = block
-            if not whole or len(block) > count - len(keys):
+            block, entire, upper = self._segment(at, start, end, None)
+            removed = block
+            if not entire or len(block) > count - len(keys):
                 first = sorted(_within(block, start, upper))[: count - len(keys)]
-                doomed = {key: block[key] for key in first}
-            ordered = sorted(doomed)
+                removed = {key: block[key] for key in first}
+            ordered = sorted(removed)
             keys += ordered
-            values += map(doomed.__getitem__, ordered)
+            values += map(removed.__getitem__, ordered)
             for view in self._views:
-                for key, old in doomed.items():
+                for key, old in removed.items():
                     view._before(key, old)
             if self._changes is not None:
                 for key in ordered:
                     self._changes += (key, b"")
-            self.count -= len(doomed)
-            self.bytes -= sum(map(len, doomed)) + sum(map(len, doomed.values()))
-            if len(doomed) == len(block):
+            self.count -= len(removed)
+            self.bytes -= sum(map(len, removed)) + sum(map(len, removed.values()))
+            if len(removed) == len(block):
                 del self._blocks[at], self._lows[at]
             else:
-                for key in doomed:
+                for key in removed:
                     del block[key]
                 at += 1
         if not self._blocks:

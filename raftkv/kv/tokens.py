@@ -23,9 +23,9 @@ import msgspec
 
 from raftkv.kv.table import Table
 
-ROLES_OF_A_PREFIX: Final = ("read", "write", "admin")
+PREFIX_ROLES: Final = ("read", "write", "admin")
 OPERATOR: Final = "operator"
-BUILT_IN: Final = (*ROLES_OF_A_PREFIX, OPERATOR)
+BUILT_IN: Final = (*PREFIX_ROLES, OPERATOR)
 
 ENDS_WITH_MAKER: Final = "+"  # a suffix of `created_by`; older releases only display it
 TOKENS_MAX: Final = 1_000  # a constant, because all replicas must enforce the same limit
@@ -124,7 +124,9 @@ class Token(msgspec.Struct, frozen=True, array_like=True, gc=False):
     @property
     def lasts(self) -> bool:
         """Whether it administers all keys and never expires. It may still be revoked with its creator."""
-        return not self.expires_ms and any(each.role == "admin" and not each.prefix for each in self.grants)
+        return not self.expires_ms and any(
+            grant.role == "admin" and not grant.prefix for grant in self.grants
+        )
 
     @property
     def is_root(self) -> bool:
@@ -168,7 +170,7 @@ class User(Token, frozen=True, array_like=True, gc=False):
         return msgspec.structs.replace(self, **{name: getattr(other, name) for name in names})
 
     def without(self, role: str) -> User:
-        return msgspec.structs.replace(self, roles=tuple(each for each in self.roles if each != role))
+        return msgspec.structs.replace(self, roles=tuple(other for other in self.roles if other != role))
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -204,8 +206,8 @@ class TokenTable:
 
     @property
     def state(self) -> AuthState:
-        found = self.table.get(_STATE)
-        return AuthState() if found is None else _decode_state(found)
+        stored = self.table.get(_STATE)
+        return AuthState() if stored is None else _decode_state(stored)
 
     @property
     def enabled(self) -> bool:
@@ -220,12 +222,12 @@ class TokenTable:
 
     @property
     def users(self) -> dict[str, User]:
-        return {each.name: each for each in self if isinstance(each, User)}
+        return {token.name: token for token in self if isinstance(token, User)}
 
     @property
     def has_tokens(self) -> bool:
         """Whether there is a token other than a user."""
-        return not all(isinstance(each, User) for each in self)
+        return not all(isinstance(token, User) for token in self)
 
     @property
     def count(self) -> int:
@@ -233,8 +235,8 @@ class TokenTable:
         return self.table.count - len(self.table.read(_ROLES, None, RECORDS_MAX)[0])
 
     def get(self, name: str) -> Token | None:
-        found = self.table.get(name.encode()) if self.is_id(name) else None
-        return None if found is None else _token(found)
+        stored = self.table.get(name.encode()) if self.is_id(name) else None
+        return None if stored is None else _token(stored)
 
     def __iter__(self) -> Iterator[Token]:
         """Yields the tokens in order of id."""
@@ -249,13 +251,13 @@ class TokenTable:
 
     def made_from(self, name: str) -> list[Token]:
         """Returns the tokens that are revoked with this one, directly or indirectly."""
-        made: dict[str, list[Token]] = {}
+        by_creator: dict[str, list[Token]] = {}
         for token in self:
-            made.setdefault(token.ends_with, []).append(token)
-        found = made.pop(name, [])
-        for token in found:  # the list grows during the loop
-            found += made.pop(token.id, [])
-        return found
+            by_creator.setdefault(token.ends_with, []).append(token)
+        descendants = by_creator.pop(name, [])
+        for token in descendants:  # the list grows during the loop
+            descendants += by_creator.pop(token.id, [])
+        return descendants
 
     def check(self) -> None:
         """Call it after loading. Raises ValueError if the loaded data are not valid tokens."""
@@ -279,9 +281,9 @@ class TokenTable:
     def replace(self, other: TokenTable) -> int:
         """Replaces the tokens and roles with those of `other`. Returns the number of tokens removed."""
         count, ids = RECORDS_MAX, {token.id for token in other}
-        gone = sum(token.id not in ids for token in self)
+        removed = sum(token.id not in ids for token in self)
         before, after = (
-            dict(zip(*each.table.read(b"", None, count)[:2], strict=True)) for each in (self, other)
+            dict(zip(*tokens.table.read(b"", None, count)[:2], strict=True)) for tokens in (self, other)
         )
         for key in sorted(before.keys() - after.keys()):
             self.table.delete(key)
@@ -289,7 +291,7 @@ class TokenTable:
             if before.get(key) != record:
                 self.table.set(key, record)
         self.version += 1
-        return gone
+        return removed
 
     @staticmethod
     def is_id(name: str) -> bool:

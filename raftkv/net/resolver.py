@@ -36,12 +36,12 @@ class Address(TypedDict):
 
 def lookup(host: str) -> list[Address]:
     """Returns the host's addresses, best first. Blocks. Raises OSError."""
-    found = []
+    addresses = []
     for family, _, _, _, address in socket.getaddrinfo(host, None, type=socket.SOCK_STREAM):
         scope = f"%{address[3]}" if len(address) == 4 and address[3] else ""  # of link-local IPv6 addresses
         numeric = f"{address[0]}{scope}"
-        found.append(Address(hostname=host, host=numeric, port=0, family=family, proto=0, flags=0))
-    return found
+        addresses.append(Address(hostname=host, host=numeric, port=0, family=family, proto=0, flags=0))
+    return addresses
 
 
 class Resolver:
@@ -53,19 +53,23 @@ class Resolver:
         """The default wait is a hundred times as long as a healthy name server takes."""
         self._lookup = lookup
         self._wait_seconds_max = wait_seconds_max
-        self._under_way: dict[str, asyncio.Future[list[Address]]] = {}
+        self._in_flight: dict[str, asyncio.Future[list[Address]]] = {}
         self._last: dict[str, list[Address]] = {}
 
     async def resolve(self, host: str, port: int = 0, family: int = socket.AF_UNSPEC) -> list[Address]:
         """Raises OSError."""
-        found = lookup(host) if _is_numeric(host) else await self._addresses(host)
-        return [{**each, "port": port} for each in found if family in (socket.AF_UNSPEC, each["family"])]
+        addresses = lookup(host) if _is_numeric(host) else await self._addresses(host)
+        return [
+            {**address, "port": port}
+            for address in addresses
+            if family in (socket.AF_UNSPEC, address["family"])
+        ]
 
     async def close(self) -> None:
         """Does nothing, since pending lookups finish on their own."""
 
     async def _addresses(self, host: str) -> list[Address]:
-        response = self._under_way.get(host) or self._ask(host)
+        response = self._in_flight.get(host) or self._start_lookup(host)
         await asyncio.wait((response,), timeout=self._wait_seconds_max)  # does not cancel the lookup
         if response.done() and not _may_change(response.exception()):
             return response.result()
@@ -73,25 +77,25 @@ class Resolver:
             return self._last[host]
         raise socket.gaierror(socket.EAI_AGAIN, f"no name server resolved {host} in time")
 
-    def _ask(self, host: str) -> asyncio.Future[list[Address]]:
+    def _start_lookup(self, host: str) -> asyncio.Future[list[Address]]:
         """Starts a lookup in a daemon thread, so that it can't keep the process from exiting."""
         loop = asyncio.get_running_loop()
-        response = self._under_way[host] = loop.create_future()
+        response = self._in_flight[host] = loop.create_future()
 
-        def ask() -> None:
+        def run_lookup() -> None:
             outcome: list[Address] | OSError
             try:
                 outcome = self._lookup(host)
             except OSError as error:
                 outcome = error
             with contextlib.suppress(RuntimeError):  # the loop was closed meanwhile
-                loop.call_soon_threadsafe(self._answered, host, outcome)
+                loop.call_soon_threadsafe(self._on_resolved, host, outcome)
 
-        threading.Thread(target=ask, name=f"lookup of {host}", daemon=True).start()
+        threading.Thread(target=run_lookup, name=f"lookup of {host}", daemon=True).start()
         return response
 
-    def _answered(self, host: str, outcome: list[Address] | OSError) -> None:
-        response = self._under_way.pop(host)
+    def _on_resolved(self, host: str, outcome: list[Address] | OSError) -> None:
+        response = self._in_flight.pop(host)
         if isinstance(outcome, OSError):
             response.set_exception(outcome)
             response.exception()  # avoids "exception was never retrieved" if no caller is left

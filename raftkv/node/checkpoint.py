@@ -84,8 +84,8 @@ class Checkpoint:
             self.store.retain(SNAPSHOTS_KEPT - 1)
             self.snapshot = self._write_snapshot(*self._applied)
         except OSError as error:
-            doing = "replacing the older entries with a snapshot"
-            raise journal_failure(error, self._journal_directory, doing, self.machine.bytes) from error
+            action = "replacing the older entries with a snapshot"
+            raise journal_failure(error, self._journal_directory, action, self.machine.bytes) from error
         log.info("snapshot_at_startup snapshot=%s", self.snapshot.id)
 
     def _write_snapshot(self, index: int, term: int) -> Manifest:

@@ -37,11 +37,11 @@ class CommitDelay:
         self,
         send: Callable[[str, Message], object],
         clock: Callable[[], float],
-        later: Callable[[float, Callable[[], None]], object],
+        call_later: Callable[[float, Callable[[], None]], object],
     ) -> None:
         self._send = send
         self._clock = clock
-        self._later = later
+        self._call_later = call_later
         self._peers: defaultdict[str, _Peer] = defaultdict(_Peer)
         self._timer_runs = False
 
@@ -69,7 +69,7 @@ class CommitDelay:
     def _start_timer(self, seconds: float) -> None:
         if not self._timer_runs:
             self._timer_runs = True
-            self._later(seconds, self._release_overdue)
+            self._call_later(seconds, self._release_overdue)
 
     def _release_overdue(self) -> None:
         self._timer_runs = False
@@ -77,11 +77,11 @@ class CommitDelay:
         for name, peer in self._peers.items():
             if peer.held is None:
                 continue
-            left_s = peer.committed_at + HOLD_S - now
-            if left_s < HOLD_S / 2:  # timers have a resolution of a millisecond
+            remaining_s = peer.committed_at + HOLD_S - now
+            if remaining_s < HOLD_S / 2:  # timers have a resolution of a millisecond
                 self._release(name, peer)
             else:
-                self._start_timer(left_s)
+                self._start_timer(remaining_s)
 
     def _release(self, name: str, peer: _Peer) -> None:
         held, peer.held = peer.held, None

@@ -34,8 +34,8 @@ from raftkv.values.objects import Objects
 
 NICENESS: Final = 19
 KILLED_FIRST: Final = "1000"  # /proc/self/oom_score_adj
-ARRIVES_S: Final = 60.0  # how long the newest entries may take to reach the store
-LOOK_S: Final = 0.5
+ARCHIVE_TIMEOUT_S: Final = 60.0  # how long the newest entries may take to reach the store
+POLL_INTERVAL_S: Final = 0.5
 PAGE_RECORDS: Final = 1_000
 # A restored state takes up to 2.5 times the size of the data (`loadtest/bench/pauses.py`). The base covers
 # the interpreter.
@@ -52,13 +52,13 @@ class Request(msgspec.Struct, frozen=True):
     keys: tuple[bytes, ...] = ()
 
 
-class _Nowhere:
+class _NullStore:
     """A snapshot store that discards the data, for computing only the manifest."""
 
     def time_ms(self) -> int:
         return 0
 
-    def begin(self, snapshot: str) -> _Nowhere:
+    def begin(self, snapshot: str) -> _NullStore:
         return self
 
     def write_chunk(self, number: int, data: bytes) -> None: ...
@@ -81,10 +81,13 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     recovered = recover(store, target, say)
     restored = _manifest_of(recovered, expected)
     same_cutting = restored.cutting == expected.cutting  # false if an older release made the node's snapshot
-    for what in ("keys", "state_hash", *(["sha256"] if same_cutting else [])):
-        wanted, found = getattr(expected, what), getattr(restored, what)
-        if wanted != found:
-            return f"log entry {expected.index}: a restore gives {what} {found}, and this node has {wanted}"
+    for attribute in ("keys", "state_hash", *(["sha256"] if same_cutting else [])):
+        expected_value, actual_value = getattr(expected, attribute), getattr(restored, attribute)
+        if expected_value != actual_value:
+            return (
+                f"log entry {expected.index}: a restore gives {attribute} {actual_value}, and this node has "
+                f"{expected_value}"
+            )
     objects = Objects(store.bucket, expected.cluster)
     if lost := verify_values(recovered.machine, objects, threads=1):
         return describe_lost(recovered.machine, objects, lost)
@@ -94,17 +97,17 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
 def _wait_for(store: BackupStore, expected: Manifest, sleep: Callable[[float], None]) -> None:
     """Waits until the store has the log up to the snapshot. After a timeout, the restore reports the gap."""
     log = StoredLog(store, expected.cluster)
-    for _ in range(int(ARRIVES_S / LOOK_S)):
+    for _ in range(int(ARCHIVE_TIMEOUT_S / POLL_INTERVAL_S)):
         newest = log.newest()
         if newest is not None and newest.last >= expected.index:
             return
-        sleep(LOOK_S)
+        sleep(POLL_INTERVAL_S)
 
 
 def _manifest_of(recovered: Recovered, expected: Manifest) -> Manifest:
     image = recovered.machine.image()
     writer = SnapshotWriter(
-        _Nowhere(),  # type: ignore[arg-type]  # it has only the methods that the writer calls
+        _NullStore(),  # type: ignore[arg-type]  # it has only the methods that the writer calls
         cluster=expected.cluster,
         index=recovered.machine.applied_index,
         term=recovered.term,

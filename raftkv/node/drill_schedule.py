@@ -30,7 +30,7 @@ from raftkv.system.futures import callback_for
 log = logging.getLogger("raftkv.backup")
 
 FIRST_S: Final = 600.0  # delay after a start or role change, so that many restarts cause few drills
-LOOK_S: Final = 1.0
+POLL_INTERVAL_S: Final = 1.0
 SECONDS_MAX: Final = 6 * 3600.0  # per drill
 MEMORY_SHARE: Final = 0.5  # of the memory available when the drill starts
 MEMORY_BYTES_MAX: Final = 1 << 30  # used if the available memory is unknown
@@ -49,7 +49,7 @@ class DrillSettings:
 
 def is_due_here(name: str, leader: str | None, voters: Iterable[str]) -> bool:
     """Whether this member runs the drills: the first follower by name, or a leader without followers."""
-    followers = [each for each in sorted(voters) if each != leader]
+    followers = [voter for voter in sorted(voters) if voter != leader]
     return leader is not None and name == (followers[0] if followers else leader)
 
 
@@ -76,7 +76,7 @@ class Drills:
         first_s = min(FIRST_S, self._settings.interval_s)
         due = time.monotonic() + first_s
         while True:
-            await asyncio.sleep(min(LOOK_S, self._settings.interval_s))
+            await asyncio.sleep(min(POLL_INTERVAL_S, self._settings.interval_s))
             core = self._engine.core
             if not is_due_here(self._engine.name, core.leader, core.membership.voters):
                 self._status = replace(self._status, error="")  # another member reports on drills now
@@ -86,17 +86,17 @@ class Drills:
                 await self._drill()
 
     async def _drill(self) -> None:
-        began = time.monotonic()
+        started_at = time.monotonic()
         try:
-            made: asyncio.Future[Manifest] = asyncio.get_running_loop().create_future()
-            self._engine.compaction.request(callback_for(made))
+            created: asyncio.Future[Manifest] = asyncio.get_running_loop().create_future()
+            self._engine.compaction.request(callback_for(created))
             async with asyncio.timeout(SECONDS_MAX):
-                problem = await self._restore(await made)
+                problem = await self._restore(await created)
         except (RaftkvError, OSError) as error:
             problem = f"the drill could not be done: {error}"
         except TimeoutError:
             problem = f"a restore takes more than {SECONDS_MAX:g} s"
-        seconds = time.monotonic() - began
+        seconds = time.monotonic() - started_at
         known = self._status
         if problem:
             log.error("drill_failed node=%s seconds=%.1f error=%s", self._engine.name, seconds, problem)

@@ -228,21 +228,21 @@ class Links:
             return
         agreed = self.known.refused_by_majority(self._forming.identity)
         if agreed is not None:
-            code, goes_on = agreed
+            code, surviving = agreed
             if code == "other_cluster":
                 self._on_fatal(IdentityRefused(f"a majority refuses this node: {refusal.reason}"))
             else:
-                self._on_fatal(_excluded(self._name, goes_on, code))
+                self._on_fatal(_excluded(self._name, surviving, code))
 
 
-def _excluded(name: str, goes_on: Membership, code: str) -> IdentityRefused:
+def _excluded(name: str, surviving: Membership, code: str) -> IdentityRefused:
     """Returns the error for a disk that is no longer a member. `code` is the peers' rejection code."""
     if code == "unknown_name":
         return IdentityRefused(
-            f"{name} was removed from cluster {goes_on.cluster}, which continues with "
-            f"{', '.join(goes_on.names)}. To rejoin, add it (raftkv member add {name} …) and start it again"
+            f"{name} was removed from cluster {surviving.cluster}, which continues with "
+            f"{', '.join(surviving.names)}. To rejoin, add it (raftkv member add {name} …) and start it again"
         )
     return IdentityRefused(
-        f"{name} was added to cluster {goes_on.cluster} with another disk: this data directory no longer "
+        f"{name} was added to cluster {surviving.cluster} with another disk: this data directory no longer "
         "belongs to a member. Remove it, or keep it away from the node"
     )

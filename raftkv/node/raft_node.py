@@ -149,7 +149,7 @@ class RaftNode:
         self._stopping = False
         self._was_ready = False
         self._no_machine = Machine()
-        self._applied_told: list[Callable[[], None]] = []
+        self._apply_callbacks: list[Callable[[], None]] = []
         self._accept_forwarded: Callable[[ForwardedWrites], None] = lambda writes: None
 
     # --- lifecycle ----------------------------------------------------------------------------------------
@@ -292,7 +292,7 @@ class RaftNode:
     def _check_client_urls(self) -> None:
         if self._client_urls is not None:
             links = self._links
-            connected = [each for each in links.known.members if links.transport.connected(each.name)]
+            connected = [member for member in links.known.members if links.transport.connected(member.name)]
             self._client_urls.tick(connected, links.cluster)
 
     def _verify_disk(self, engine: Engine) -> None:
@@ -418,8 +418,8 @@ class RaftNode:
 
     def _entries_applied(self) -> None:
         self._waiting.changed()
-        for told in self._applied_told:
-            told()
+        for callback in self._apply_callbacks:
+            callback()
         self._waiting.reached(self.machine.revision)
 
     # --- Consensus: reads and writes ----------------------------------------------------------------------
@@ -483,9 +483,9 @@ class RaftNode:
         if self.machine.revision < revision:
             await self._waiting.for_revision(revision, timeout_s=timeout_s)
 
-    def on_applied(self, told: Callable[[], None]) -> None:
+    def on_applied(self, callback: Callable[[], None]) -> None:
         """Registers a callback that runs right after each change to the state machine. It must not raise."""
-        self._applied_told.append(told)
+        self._apply_callbacks.append(callback)
 
     def keep_lease(self, lease: int) -> int | None:
         """See `Deadlines.keep`."""
@@ -594,7 +594,7 @@ class RaftNode:
             return self._links.not_formed()
         if self.engine.core.leader is None:
             refusals = (
-                f"; {peer}: {each.refusal.reason}" for peer, each in self._links.known.refusals.items()
+                f"; {peer}: {refused.refusal.reason}" for peer, refused in self._links.known.refusals.items()
             )
             return self.engine.core.why_no_leader() + "".join(refusals)
         return self.engine.why_behind() or self._why_not_forwarding(self.engine.core.leader)

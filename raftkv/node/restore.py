@@ -75,15 +75,17 @@ def restore(
         assert name in dict(membership.instances), name
         refuse_unless_empty(directory, alone=len(directories) == 1)
     try:
-        whole = tuple(directories.values())
-        claimants = {name: begin_restore(directory, whole) for name, directory in directories.items()}
+        all_directories = tuple(directories.values())
+        claimants = {
+            name: begin_restore(directory, all_directories) for name, directory in directories.items()
+        }
         manifest: Manifest | None = None
         first: DirectoryStore | None = None
         for name, directory in directories.items():
             store = DirectoryStore.open(directory / "snapshots", disk_keys)
             if first is None or manifest is None:
-                tell = partial(progress, f"writing {name}")
-                first, manifest = store, _write_snapshot(store, recovered, membership, tell)
+                on_progress = partial(progress, f"writing {name}")
+                first, manifest = store, _write_snapshot(store, recovered, membership, on_progress)
             else:
                 _copy_snapshot(first, store, manifest)
             _write_journal(directory / "journal", manifest, disk_keys)
@@ -119,7 +121,7 @@ def refuse_unless_empty(directory: Path, *, alone: bool = False) -> None:
             f"{directory} holds a restore that did not finish: remove the directory, and those of the other "
             "members, and restore again"
         )
-    if not directory.is_dir() or any(each.name != NEW_DISK for each in directory.iterdir()):
+    if not directory.is_dir() or any(path.name != NEW_DISK for path in directory.iterdir()):
         raise BadRequest(
             f"{directory} is not empty: a restore creates a new cluster and overwrites nothing. To continue "
             "with the existing data, start it without a restore. Otherwise give another directory, or move "
@@ -182,7 +184,8 @@ def level_of(machine: Machine) -> int:
         return machine.level
     tokens = machine.tokens
     if tokens.roles or any(
-        isinstance(each, IdentityToken) or CreateToken(each).level >= protocol.WITH_ROLES for each in tokens
+        isinstance(token, IdentityToken) or CreateToken(token).level >= protocol.WITH_ROLES
+        for token in tokens
     ):
         return protocol.WITH_ROLES
     return protocol.WITH_OWNED_KEYS if tokens.count else protocol.WITH_HISTORY

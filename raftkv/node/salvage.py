@@ -49,12 +49,12 @@ def read_salvaged(directory: Path, keys: DiskKeys = NOT_ENCRYPTED) -> Salvaged:
     try:
         disk.lock()
         journal = read_all(disk, keys)
-        return _at_the_end(directory, keys, journal.entries, journal.term, journal.commit_index)
+        return _final_state(directory, keys, journal.entries, journal.term, journal.commit_index)
     finally:
         disk.close()
 
 
-def _at_the_end(
+def _final_state(
     directory: Path,
     keys: DiskKeys,
     entries: list[tuple[bytes, int, int]],

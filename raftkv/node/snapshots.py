@@ -53,10 +53,10 @@ class Snapshots:
 
         Raises NotReady, StoreUnavailable or StoreFenced.
         """
-        made: asyncio.Future[Manifest] = asyncio.get_running_loop().create_future()
+        created: asyncio.Future[Manifest] = asyncio.get_running_loop().create_future()
         engine = self._running()
-        engine.compaction.request(callback_for(made))
-        manifest = await made
+        engine.compaction.request(callback_for(created))
+        manifest = await created
         if self.backup is None:
             return manifest
         sent: asyncio.Future[Manifest] = asyncio.get_running_loop().create_future()
@@ -72,7 +72,7 @@ class Snapshots:
         published = self.published()
         if published is not None:
             return await self._workers.call_store(published.list)
-        return [Listed(each) for each in await self._workers.call_store(self._opened().list)]
+        return [Listed(snapshot) for snapshot in await self._workers.call_store(self._opened().list)]
 
     async def manifest(self, name: str) -> Manifest:
         """Raises SnapshotMissing, SnapshotDamaged, StoreUnavailable."""

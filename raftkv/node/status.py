@@ -68,10 +68,10 @@ def quorum_status(peers: Sequence[PeerStatus], links: Links) -> Quorum:
     """Before the cluster has formed, a member counts once this node is connected to it."""
     silent = _silent(links)
     formed = links.engine is not None
-    answering = {peer.name for peer in peers if (peer.name not in silent if formed else peer.reachable)}
+    responsive = {peer.name for peer in peers if (peer.name not in silent if formed else peer.reachable)}
     voters = [peer.name for peer in peers if peer.role != "learner"]
     learners = [peer.name for peer in peers if peer.role == "learner"]
-    return quorum_of(voters, learners, answering)
+    return quorum_of(voters, learners, responsive)
 
 
 def _silent(links: Links) -> Collection[str]:
@@ -79,23 +79,23 @@ def _silent(links: Links) -> Collection[str]:
 
 
 def _peer_status(
-    member: Member, itself: bool, silent: bool, leadership: Leadership, links: Links
+    member: Member, is_self: bool, silent: bool, leadership: Leadership, links: Links
 ) -> PeerStatus:
     core = None if links.engine is None else links.engine.core
     match: int | None = None
     if core is not None and core.is_leader:
-        match = core.last_index if itself else core.match_index.get(member.name, 0)
-    heard = None if core is None else core.last_contact.get(member.name)
-    contact_ms = 0 if itself else None if heard is None else int((now_s() - heard) * 1000)
+        match = core.last_index if is_self else core.match_index.get(member.name, 0)
+    last_contact = None if core is None else core.last_contact.get(member.name)
+    contact_ms = 0 if is_self else None if last_contact is None else int((now_s() - last_contact) * 1000)
     leads = leadership.leader == member.name
     return PeerStatus(
         name=member.name,
         peer=member.peer,
         client_url=member.client_url,
-        role=leadership.role if itself else "leader" if leads else _role_of(member.name, links),
+        role=leadership.role if is_self else "leader" if leads else _role_of(member.name, links),
         match_index=match,
         lag=None if match is None or core is None else core.last_index - match,
-        reachable=itself or (links.transport.connected(member.name) and not silent),
+        reachable=is_self or (links.transport.connected(member.name) and not silent),
         last_contact_ms=contact_ms,
         old_secret=links.transport.uses_old_secret(member.name),
     )

@@ -60,11 +60,11 @@ class Executors:
                 f"{self._store_calls} requests are already waiting for the snapshot store; try again shortly"
             )
         future: asyncio.Future[T] = asyncio.get_running_loop().create_future()
-        tell = callback_for(future)
+        callback = callback_for(future)
 
         def done(result: Any) -> None:
             self._store_calls -= 1
-            tell(result)
+            callback(result)
 
         self._store_calls += 1
         threading.Thread(target=_reporting(job, done), name="raftkv-store", daemon=True).start()

@@ -32,7 +32,7 @@ class Waiting:
     async def for_revision(self, revision: int, *, timeout_s: float) -> None:
         """Raises TimeoutError."""
         if len(self._revisions) >= self._sweep_at:
-            self._revisions = [each for each in self._revisions if not each[2].done()]
+            self._revisions = [waiter for waiter in self._revisions if not waiter[2].done()]
             heapq.heapify(self._revisions)
             self._sweep_at = 2 * len(self._revisions) + _SPARE
         future: asyncio.Future[None] = asyncio.get_running_loop().create_future()

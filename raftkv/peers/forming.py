@@ -145,7 +145,7 @@ class Forming:
         draw: Callable[[], str],
         joining: bool = False,
     ) -> None:
-        self._me = identity
+        self._identity = identity
         self._joining = joining
         self._initial = tuple(sorted(initial_members, key=lambda member: member.name))
         self._names = tuple(member.name for member in self._initial)
@@ -159,14 +159,16 @@ class Forming:
         self._formed_peers: set[str] = set()
         self._rounds: dict[str, str] = {}  # on the coordinator: the round sent to each connected peer
         self._ready: dict[str, str] = {}  # on the coordinator: the instance of each peer that is ready
-        self._pending_ask: tuple[str, str] | None = None  # (the coordinator's instance, its round)
+        self._pending_probe: tuple[str, str] | None = None  # (the coordinator's instance, its round)
 
     @property
     def identity(self) -> Identity:
         """The identity that peers may see. It names the cluster only once that is on disk."""
         membership = self.membership
         return (
-            self._me if membership is None else Identity(self._me.name, self._me.instance, membership.cluster)
+            self._identity
+            if membership is None
+            else Identity(self._identity.name, self._identity.instance, membership.cluster)
         )
 
     @property
@@ -200,7 +202,7 @@ class Forming:
             return ()
         if self._joining:
             return ()
-        if self.coordinator == self._me.name:
+        if self.coordinator == self._identity.name:
             self._rounds[peer.name] = self._draw()
             return (SendControl(peer.name, Probe(self._rounds[peer.name])),)
         return self._send_ready() if peer.name == self.coordinator else ()
@@ -221,7 +223,7 @@ class Forming:
         """Handles a control message. `sender` is the Hello of the connection that it arrived on."""
         match control:
             case Probe():
-                return self._receive_ask(sender, control)
+                return self._receive_probe(sender, control)
             case Ready():
                 return self._receive_ready(sender, control)
             case Found():
@@ -256,9 +258,9 @@ class Forming:
         return self._form_if_complete()
 
     def _form_if_complete(self) -> tuple[Action, ...]:
-        if self._membership is not None or self.coordinator != self._me.name or self._joining:
+        if self._membership is not None or self.coordinator != self._identity.name or self._joining:
             return ()
-        instances = {self._me.name: self._me.instance, **self._ready}
+        instances = {self._identity.name: self._identity.instance, **self._ready}
         if set(instances) != set(self._names) or self._formed_peers:
             return ()
         level = min([protocol.PROTOCOL, *(self._connected[name].protocol for name in self._ready)])
@@ -270,24 +272,24 @@ class Forming:
 
     # --- the others ---
 
-    def _receive_ask(self, sender: Hello, ask: Probe) -> tuple[Action, ...]:
+    def _receive_probe(self, sender: Hello, probe: Probe) -> tuple[Action, ...]:
         if sender.name != self.coordinator or self._joining:
             return ()
-        self._pending_ask = (sender.instance, ask.round)
+        self._pending_probe = (sender.instance, probe.round)
         return self._send_ready()
 
     def _send_ready(self) -> tuple[Action, ...]:
         """Responds only while this node is empty and is connected to the same instance that asked."""
         connected = self._connected.get(self.coordinator)
-        if self._membership is not None or self._pending_ask is None or connected is None:
+        if self._membership is not None or self._pending_probe is None or connected is None:
             return ()
-        instance, round_id = self._pending_ask
+        instance, round_id = self._pending_probe
         return (SendControl(self.coordinator, Ready(round_id)),) if connected.instance == instance else ()
 
     def _receive_found(self, sender: Hello, found: Found) -> tuple[Action, ...]:
         membership, current = found.membership, found.current or found.membership
-        me = self._me
-        if current.instance(me.name) != me.instance or current.instance(sender.name) != sender.instance:
+        own = self._identity
+        if current.instance(own.name) != own.instance or current.instance(sender.name) != sender.instance:
             return ()
         if self._membership is None:
             self._formed_peers.add(sender.name)
@@ -322,18 +324,18 @@ class Forming:
         if self._membership is not None:
             return ("its own disk, to write the membership",)
         if self._joining:
-            return (f"a cluster that it is added to (raftkv member add {self._me.name} …)",)
-        waits = [sentence for name in self._names if (sentence := self._wait_for(name, problem))]
+            return (f"a cluster that it is added to (raftkv member add {self._identity.name} …)",)
+        waits = [reason for name in self._names if (reason := self._wait_for(name, problem))]
         return tuple(waits) or (f"{self.coordinator}, which coordinates, to found the cluster",)
 
     def _wait_for(self, name: str, problem: Callable[[str], str]) -> str:
-        if name == self._me.name:
+        if name == self._identity.name:
             return ""
         if name not in self._connected:
             return f"{name}: {problem(name) or 'not connected'}"
         if name in self._formed_peers:
             return f"{name}: has formed a cluster already, and should name this node's place in it"
-        if self.coordinator == self._me.name and name not in self._ready:
+        if self.coordinator == self._identity.name and name not in self._ready:
             return f"{name}: has not connected back to this node yet"
         return ""
 

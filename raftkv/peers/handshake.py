@@ -135,16 +135,16 @@ class AdmissionState:
     reported: tuple[Membership, ...] = ()
 
     def hello(self, *, target: str, release: str) -> Hello:
-        me = self.identity
-        formed = bool(me.cluster)
+        identity = self.identity
+        formed = bool(identity.cluster)
         members = () if formed else tuple(sorted(self.initial_members, key=lambda m: m.name))
-        own = next((member for member in self.initial_members if member.name == me.name), None)
+        own = next((member for member in self.initial_members if member.name == identity.name), None)
         return Hello(
             protocol.PROTOCOL,
             release,
-            me.cluster,
-            me.name,
-            me.instance,
+            identity.cluster,
+            identity.name,
+            identity.instance,
             target,
             members,
             self.membership if formed else None,
@@ -172,9 +172,9 @@ def check_admission(hello: Hello, admission_state: AdmissionState) -> Refusal | 
         [committed] if effective is None or effective.version <= committed.version else [effective, committed]
     )
     reported = [
-        each
-        for each in (hello.membership, *admission_state.reported)
-        if each and each.version > committed.version
+        membership
+        for membership in (hello.membership, *admission_state.reported)
+        if membership and membership.version > committed.version
     ]
     refusals = [admit(hello, identity, view, ()) for view in (*own, *reported)]
     return None if None in refusals else refusals[0]
@@ -193,34 +193,34 @@ def admit(
     A node that has not formed yet has no `membership`. It admits every initial member, and every member of a
     cluster that includes it, which is how it learns of its cluster (`forming.py`).
     """
-    me, peer = own.name, hello.name
-    if peer == me:
+    own_name, peer = own.name, hello.name
+    if peer == own_name:
         return Refusal(
             "own_name",
-            f"a node called {peer} is dialing the node {me}: give each node a name of its own, and check "
-            "that no member's address leads back to the node itself",
+            f"a node called {peer} is dialing the node {own_name}: give each node a name of its own, and "
+            "check that no member's address leads back to the node itself",
         )
-    if hello.target != me:
+    if hello.target != own_name:
         return Refusal(
             "wrong_target",
-            f"{peer} dialed {hello.target} but reached {me}: correct the raft address of {hello.target} in "
-            f"the members that {peer} was given",
+            f"{peer} dialed {hello.target} but reached {own_name}: correct the raft address of "
+            f"{hello.target} in the members that {peer} was given",
         )
     if own.cluster and hello.cluster and own.cluster != hello.cluster:
         return Refusal(
             "other_cluster",
-            f"{peer} belongs to cluster {hello.cluster}, {me} to cluster {own.cluster}: correct the members "
-            "or the data directory of the one that is misconfigured",
+            f"{peer} belongs to cluster {hello.cluster}, {own_name} to cluster {own.cluster}: correct the "
+            "members or the data directory of the one that is misconfigured",
         )
-    refusal = _admit_protocol(hello, me, membership)
+    refusal = _admit_protocol(hello, own_name, membership)
     if refusal is not None:
         return refusal
     if membership is None:
         return _admit_unformed(hello, own, initial, joining)
-    return _admit_formed(hello, me, membership)
+    return _admit_formed(hello, own_name, membership)
 
 
-def _admit_protocol(hello: Hello, me: str, membership: Membership | None) -> Refusal | None:
+def _admit_protocol(hello: Hello, own_name: str, membership: Membership | None) -> Refusal | None:
     peer, oldest, newest = hello.name, hello.protocol_min, hello.protocol
     if membership is not None and newest < membership.level:
         return Refusal(
@@ -230,10 +230,10 @@ def _admit_protocol(hello: Hello, me: str, membership: Membership | None) -> Ref
         )
     if newest >= protocol.PROTOCOL_MIN and oldest <= protocol.PROTOCOL:
         return None
-    behind = peer if newest < protocol.PROTOCOL_MIN else me
+    behind = peer if newest < protocol.PROTOCOL_MIN else own_name
     return Refusal(
         "other_protocol",
-        f"{peer} speaks the protocols {oldest} to {newest} (release {hello.release}), {me} "
+        f"{peer} speaks the protocols {oldest} to {newest} (release {hello.release}), {own_name} "
         f"{protocol.PROTOCOL_MIN} to {protocol.PROTOCOL}: upgrade {behind}, one release after the other",
     )
 
@@ -241,37 +241,37 @@ def _admit_protocol(hello: Hello, me: str, membership: Membership | None) -> Ref
 def _admit_unformed(
     hello: Hello, own: Identity, initial: tuple[Member, ...], joining: bool
 ) -> Refusal | None:
-    me = own.name
-    if hello.membership is not None and hello.membership.instance(me) in ("", own.instance):
+    own_name = own.name
+    if hello.membership is not None and hello.membership.instance(own_name) in ("", own.instance):
         return None
     if not hello.cluster and (joining or hello.joining):
-        joiner = me if joining else hello.name
+        joiner = own_name if joining else hello.name
         return Refusal(
             "joining",
             f"{joiner} was started with --join: it waits for an existing cluster, and founds none with "
-            f"{hello.name if joining else me}, which has not formed",
+            f"{hello.name if joining else own_name}, which has not formed",
         )
     if joining:
         return Refusal(
             "not_added",
-            f"{me} waits to be added to the cluster of {hello.name}: raftkv member add {me} …",
+            f"{own_name} waits to be added to the cluster of {hello.name}: raftkv member add {own_name} …",
         )
     if hello.name not in {member.name for member in initial}:
         return Refusal(
             "unknown_name",
-            f"{me} was started without a member {hello.name} (it knows {_listed(initial)}): "
+            f"{own_name} was started without a member {hello.name} (it knows {_listed(initial)}): "
             "start every node with the same members",
         )
     if not hello.cluster and tuple(hello.members) != tuple(sorted(initial, key=lambda m: m.name)):
         return Refusal(
             "other_members",
-            f"{hello.name} was started with the members {_listed(hello.members)}, {me} with "
+            f"{hello.name} was started with the members {_listed(hello.members)}, {own_name} with "
             f"{_listed(initial)}: give every node the same names, raft addresses and client URLs",
         )
     return None
 
 
-def _admit_formed(hello: Hello, me: str, membership: Membership) -> Refusal | None:
+def _admit_formed(hello: Hello, own_name: str, membership: Membership) -> Refusal | None:
     peer = hello.name
     if peer not in {member.name for member in membership.members}:
         return Refusal(
@@ -368,10 +368,10 @@ class Dialer:
             events.append(Send(self._statement))
         payload = self._received.take_statement((self._keys.reply,), self._statement)
         if payload is not None:
-            events.append(self._conclude(_decode(payload, _reply_decoder), self._keys))
+            events.append(self._finish(_decode(payload, _reply_decoder), self._keys))
         return tuple(events)
 
-    def _conclude(self, reply: HelloReply, keys: _Keys) -> Event:
+    def _finish(self, reply: HelloReply, keys: _Keys) -> Event:
         self._received.expect_nothing_more()
         if reply.refusal is not None:
             return Refused(reply.hello, reply.refusal, by_peer=True)
@@ -429,10 +429,10 @@ class Acceptor:
         payload = self._received.take_statement([keys.hello for keys in self._keys], b"")
         if payload is not None:
             keys = self._keys[self._received.last_key]
-            events.extend(self._conclude(_decode(payload, _hello_decoder), keys))
+            events.extend(self._finish(_decode(payload, _hello_decoder), keys))
         return tuple(events)
 
-    def _conclude(self, hello: Hello, keys: _Keys) -> tuple[Event, Event]:
+    def _finish(self, hello: Hello, keys: _Keys) -> tuple[Event, Event]:
         self._received.expect_nothing_more()
         refusal = self._check_admission(hello)
         if refusal is not None:  # the reason may list many long addresses

@@ -107,7 +107,7 @@ def begin_restore(directory: Path, all_directories: Sequence[Path]) -> str:
     """
     directory.mkdir(parents=True, exist_ok=True)
     marker = _read_unfinished(directory)
-    names = [str(each.absolute()) for each in all_directories]
+    names = [str(path.absolute()) for path in all_directories]
     unfinished = _Unfinished(names, marker.claimant if marker is not None else draw_id())
     _replace(directory / UNFINISHED, msgspec.json.encode(unfinished) + b"\n")
     (directory / FILE).unlink(missing_ok=True)
@@ -139,8 +139,8 @@ def end_restore(directory: Path) -> None:
 
 def _finish_or_refuse(directory: Path) -> None:
     marker = _read_unfinished(directory)
-    others = [] if marker is None else [Path(each) for each in marker.directories]
-    if not any((each / FILE).exists() and not (each / UNFINISHED).exists() for each in others):
+    others = [] if marker is None else [Path(path) for path in marker.directories]
+    if not any((path / FILE).exists() and not (path / UNFINISHED).exists() for path in others):
         raise Fatal(
             f"{directory} holds a restore that did not finish: remove the directory, and those of the "
             "other members, and restore again"
@@ -172,8 +172,8 @@ def record_founding(
     directory: Path, stored: Stored, founding: Membership, joined: Membership | None = None
 ) -> Stored:
     """Records the founding membership durably. Raises Fatal, after which the node must stop."""
-    me = stored.identity
-    recorded = Stored(Identity(me.name, me.instance, founding.cluster), founding, joined)
+    identity = stored.identity
+    recorded = Stored(Identity(identity.name, identity.instance, founding.cluster), founding, joined)
     try:
         _write(directory, recorded)
     except OSError as error:
@@ -181,32 +181,34 @@ def record_founding(
     return recorded
 
 
-def reconcile(directory: Path, stored: Stored, found: Membership | None) -> Stored:
-    """Reconciles the identity with `found`, the membership in this disk's snapshot or first log entry.
+def reconcile(directory: Path, stored: Stored, membership: Membership | None) -> Stored:
+    """Reconciles the identity with `membership`, the membership in this disk's snapshot or first log entry.
 
     Raises Fatal if the two cannot belong to the same node. A node that joined, or was removed and added
     again, may find a membership that lacks it or names another disk, because the later entries have yet to
     arrive.
     """
-    me = stored.identity
-    if found is None:
+    identity = stored.identity
+    if membership is None:
         if stored.founding is not None:
             raise Fatal(
-                f"{directory / FILE} says that {me.name} belongs to cluster {me.cluster}, but there is no "
-                "journal and no snapshot: restore them, or re-admit the node with an empty data directory"
+                f"{directory / FILE} says that {identity.name} belongs to cluster {identity.cluster}, but "
+                "there is no journal and no snapshot: restore them, or re-admit the node with an empty "
+                "data directory"
             )
         return stored
-    founds = found.instance(me.name) == me.instance
-    joins = stored.joined is not None and stored.joined.cluster == found.cluster
-    if me.cluster != found.cluster and (me.cluster or not (founds or joins)):
+    founds = membership.instance(identity.name) == identity.instance
+    joins = stored.joined is not None and stored.joined.cluster == membership.cluster
+    if identity.cluster != membership.cluster and (identity.cluster or not (founds or joins)):
         raise Fatal(
-            f"the data in {directory} belongs to cluster {found.cluster}, which knows {me.name} as instance "
-            f"{found.instance(me.name)}; {FILE} says instance {me.instance}, cluster "
-            f"{me.cluster or 'none'}: they come from different nodes. Restore the data directory as one"
+            f"the data in {directory} belongs to cluster {membership.cluster}, which knows {identity.name} "
+            f"as instance {membership.instance(identity.name)}; {FILE} says instance {identity.instance}, "
+            f"cluster {identity.cluster or 'none'}: they come from different nodes. Restore the data "
+            "directory as one"
         )
     if stored.founding is not None:
         return stored
-    return record_founding(directory, stored, found, stored.joined)
+    return record_founding(directory, stored, membership, stored.joined)
 
 
 def _load(path: Path, name: str) -> Stored:
@@ -246,9 +248,9 @@ def _refuse_data_without_identity(directory: Path) -> None:
 
 
 def _write(directory: Path, stored: Stored) -> None:
-    me = stored.identity
+    identity = stored.identity
     joined = msgspec.UNSET if stored.joined is None else stored.joined
-    file = _File(FORMAT, me.name, me.instance, stored.founding, joined=joined)
+    file = _File(FORMAT, identity.name, identity.instance, stored.founding, joined=joined)
     content = msgspec.json.encode(msgspec.structs.replace(file, sha256=_digest(file)))
     _replace(directory / FILE, msgspec.json.format(content, indent=2) + b"\n")
 

@@ -73,7 +73,7 @@ class Listener:
             lambda: InboundConnection(self),
             backlog=_LISTEN_BACKLOG,
             handshake_seconds_max=limits.handshake_seconds_max,
-            shaking_max=limits.unauthenticated_connections_max,
+            handshakes_max=limits.unauthenticated_connections_max,
             connections_max=4 * limits.unauthenticated_connections_max,
         )
 
@@ -113,8 +113,8 @@ class Listener:
     def add(self, connection: InboundConnection) -> None:
         if len(self.unauthenticated) >= self.context.limits.unauthenticated_connections_max:
             # Evict from the host with the most connections, so that a flood cannot push out a member.
-            ((host, _),) = Counter(each.host for each in self.unauthenticated).most_common(1)
-            oldest = next(each for each in self.unauthenticated if each.host == host)
+            ((host, _),) = Counter(connection.host for connection in self.unauthenticated).most_common(1)
+            oldest = next(connection for connection in self.unauthenticated if connection.host == host)
             oldest.reject("too many connections are waiting for their handshake; this is the oldest")
         self.unauthenticated[connection] = None
 

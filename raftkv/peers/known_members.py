@@ -89,9 +89,9 @@ class KnownMembers:
         """The newer memberships that peers have reported, by the peer's name."""
         hellos = (*self._inbound.values(), *self._outbound.values())
         return {
-            each.name: each.membership
-            for each in hellos
-            if each.membership and self._is_newer(each.membership)
+            hello.name: hello.membership
+            for hello in hellos
+            if hello.membership and self._is_newer(hello.membership)
         }
 
     # --- queries --------------------------------------------------------------------------------------------
@@ -119,11 +119,11 @@ class KnownMembers:
         """
         members = {member.name: member for member in self.members}
         for name, membership in self._reported.items():
-            for each in membership.members:
-                if each.name == name:
-                    members[name] = each
-                elif each.name in self._inbound:
-                    members.setdefault(each.name, each)
+            for other in membership.members:
+                if other.name == name:
+                    members[name] = other
+                elif other.name in self._inbound:
+                    members.setdefault(other.name, other)
         return tuple(members[name] for name in sorted(members))
 
     @property
@@ -143,14 +143,18 @@ class KnownMembers:
         """
         own = identity.name
         others = [] if self.committed is None else [name for name in self.committed.voters if name != own]
-        added = [each for each in self._reported.values() if each.instance(own) in ("", identity.instance)]
+        added = [
+            membership
+            for membership in self._reported.values()
+            if membership.instance(own) in ("", identity.instance)
+        ]
         refusals = [self.refusals[name] for name in others if name in self.refusals]
         for code in IDENTITY_REFUSALS:
-            known = [each.peer.membership for each in refusals if each.refusal.code == code]
+            known = [refused.peer.membership for refused in refusals if refused.refusal.code == code]
             agree = [
                 membership
                 for membership in known
-                if membership is not None and all(membership.version > each.version for each in added)
+                if membership is not None and all(membership.version > reported.version for reported in added)
             ]
             if len(agree) >= majority(len(others)):
                 return code, agree[0]
@@ -175,8 +179,12 @@ class KnownMembers:
         if member.is_placeholder:
             # The node at its address rejects a call for another name, but introduces itself.
             refused = self.refusals.get(name)
-            me = refused.peer.me if refused is not None and refused.peer.joining else None
-            return None if me is None else Introduce(name, Member(me.name, member.peer, me.client_url))
+            own_member = refused.peer.me if refused is not None and refused.peer.joining else None
+            return (
+                None
+                if own_member is None
+                else Introduce(name, Member(own_member.name, member.peer, own_member.client_url))
+            )
         instance = membership.instance(name)
         if instance == "":
             # Only a live connection counts, because an earlier Hello may name a disk that is gone.

@@ -115,12 +115,12 @@ class Transport:
         Call it whenever `admission_state` has changed.
         """
         own_name = self._context.admission_state().identity.name
-        wanted = {member.name: member.peer for member in members if member.name != own_name}
+        addresses = {member.name: member.peer for member in members if member.name != own_name}
         for name, connector in list(self._connectors.items()):
-            if wanted.get(name) != connector.address:
+            if addresses.get(name) != connector.address:
                 del self._connectors[name]
                 connector.stop()
-        for name, address in wanted.items():
+        for name, address in addresses.items():
             if name not in self._connectors:
                 self._connectors[name] = Connector(
                     self._context, name, address, tasks=self._tasks, resolver=self._resolver, rng=self._rng
@@ -162,7 +162,10 @@ class Transport:
         """Returns whether a connection from or to `peer` uses any secret but the newest."""
         connector = self._connectors.get(peer)
         connections = (connector.link if connector is not None else None, self._listener.admitted.get(peer))
-        return any(each is not None and each.secret != self._context.secrets[0] for each in connections)
+        return any(
+            connection is not None and connection.secret != self._context.secrets[0]
+            for connection in connections
+        )
 
     # --- sending ------------------------------------------------------------------------------------------
 

@@ -42,7 +42,7 @@ log = logging.getLogger("raftkv.snapshot")
 PART_BYTES_MAX = 256 << 10
 # The delay between offers doubles from the first value to the second. It starts short because the follower
 # may just have been busy, and grows because large manifests would saturate a slow link.
-OFFER_AGAIN_S = (0.1, 2.0)
+OFFER_RETRY_S = (0.1, 2.0)
 # A part that has not arrived after this long was lost with a connection, and is requested again.
 PART_WAIT_S = 1.0
 STORE_WAIT_S = 20.0  # longer than any store's own timeouts
@@ -69,8 +69,8 @@ class Owner(Protocol):
     def handle(self, act: Callable[[], None]) -> None:
         """Runs `act` as an input of the engine."""
 
-    def discard_state(self, then: Callable[[], None]) -> None:
-        """Stops applying entries until `replace_state`, frees the keys and values, and calls `then`."""
+    def discard_state(self, on_done: Callable[[], None]) -> None:
+        """Stops applying entries until `replace_state`, frees the keys and values, and calls `on_done`."""
 
     def replace_state(self, machine: Machine, manifest: Manifest) -> None:
         """Replaces the state with a snapshot that is durable and newer than the applied index."""
@@ -102,7 +102,7 @@ class CatchUp:
         self._fetch: _Fetch | None = None
         self._offers: dict[str, tuple[float, float]] = {}  # per peer: (next offer due, delay after it)
         self._served: dict[str, tuple[str, float]] = {}  # per peer: (snapshot last requested, when)
-        compaction.served = self._still_served
+        compaction.served = self._recently_served
         self.installed = 0  # snapshots received from a leader since startup
 
     @property
@@ -164,18 +164,18 @@ class CatchUp:
         """Offers `peer` the snapshot or, if the next offer is not due yet, sends it a heartbeat."""
         core, now = self._core, self._clock()
         manifest = self._compaction.manifest_to_offer()
-        due, wait_s = self._offers.get(peer, (now, OFFER_AGAIN_S[0]))
+        due, wait_s = self._offers.get(peer, (now, OFFER_RETRY_S[0]))
         if manifest is None or now < due:
             core.send(peer, Heartbeat(core.term, sequence), 0)
         else:
-            self._offers[peer] = now + wait_s, min(2 * wait_s, OFFER_AGAIN_S[1])
+            self._offers[peer] = now + wait_s, min(2 * wait_s, OFFER_RETRY_S[1])
             core.send(peer, SnapshotOffer(core.term, sequence, manifest), 0)
 
     def forget_offer(self, peer: str) -> None:
         """Allows the next offer at once, because the last one was lost or has been used."""
         self._offers.pop(peer, None)
 
-    def _still_served(self) -> Collection[str]:
+    def _recently_served(self) -> Collection[str]:
         since = self._clock() - SERVED_S
         return {snapshot for snapshot, requested_at in self._served.values() if requested_at >= since}
 
@@ -342,7 +342,7 @@ class _Fetch:
     def _finished(self, machine: Machine) -> None:
         self._catch_up._loaded(self, machine)
 
-    def _run(self, job: Callable[[], Any], then: Callable[[Any], None]) -> None:
+    def _run(self, job: Callable[[], Any], on_done: Callable[[Any], None]) -> None:
         self._busy = True
 
         def done(result: Any) -> None:
@@ -359,6 +359,6 @@ class _Fetch:
                 log.error("snapshot_fetch_failed snapshot=%s error=%s", self.manifest.id, result)
                 self._catch_up._ended(self)
             else:
-                self._catch_up._owner.handle(lambda: then(result))
+                self._catch_up._owner.handle(lambda: on_done(result))
 
         self._ports.run("snapshot", job, done)

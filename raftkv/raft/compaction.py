@@ -105,7 +105,7 @@ class Compaction:
         self._writer: SnapshotWriter | None = None
         self._waiting: list[Done] = []  # for the next snapshot
         self._requesters: list[Done] = []  # for the current one
-        self._began = 0.0
+        self._started_at = 0.0
         self._suspended = False
         self._urgent = False  # a follower is waiting for the current snapshot
         self._covered: _LogPoint | None = None
@@ -193,7 +193,7 @@ class Compaction:
         It differs between members. Otherwise all of them would be busy at once, and every write would wait.
         """
         name, voters = self._core.name, self._core.voters
-        return 1 - sum(each < name for each in voters) / (2 * len(voters))
+        return 1 - sum(voter < name for voter in voters) / (2 * len(voters))
 
     def _start_if_due(self) -> None:
         covered = self._snapshot_end()
@@ -255,7 +255,7 @@ class Compaction:
         term = core.term_at(index)
         assert term is not None, f"the entry at last_applied {index} is not in the log"
         self._requesters, self._waiting = self._waiting, []
-        self._began = self._clock()
+        self._started_at = self._clock()
         self._covering = self._point_at(index)
         if self._scale > 1:  # the long journal takes the disk space of one snapshot
             self._retain(SNAPSHOTS_KEPT - 1)
@@ -305,7 +305,7 @@ class Compaction:
         else:
             self.made += 1
             self.failures_in_row = 0
-            self.seconds_last = self._clock() - self._began
+            self.seconds_last = self._clock() - self._started_at
             self.published(result)
         for done in requesters:
             done(result)

@@ -184,7 +184,9 @@ class Core(MembershipTracker):
             self._awake_since = now
         self._ticked_at = now
         if self.is_leader:
-            self._silent_ms = tuple((peer, int(gone * 1000)) for peer, gone in self.silent_s().items())
+            self._silent_ms = tuple(
+                (peer, int(silence_s * 1000)) for peer, silence_s in self.silent_s().items()
+            )
             guards.report_silent_peers(self, self.peers, self.reachable)
             self._run_leader_rules()
         elif now >= self._election_deadline:
@@ -592,10 +594,10 @@ class Core(MembershipTracker):
             self.promise_ms, lambda progress: progress.promise_ms if progress.echoed >= sequence else 0
         )
 
-    def _majority_reached(self, own: int, of_peer: Callable[[Progress], int]) -> int:
+    def _majority_reached(self, own: int, peer_value: Callable[[Progress], int]) -> int:
         """Returns the highest value that a majority of the voters has reached."""
         reached = [
-            own if name == self.name else of_peer(self.progress[name]) if name in self.progress else 0
+            own if name == self.name else peer_value(self.progress[name]) if name in self.progress else 0
             for name in self.voters
         ]
         return quorum_index(reached)
@@ -606,8 +608,8 @@ class Core(MembershipTracker):
     def reachable(self) -> frozenset[str]:
         """On a leader, the members that have responded within an election timeout, including itself."""
         oldest = self.clock() - self.timing.election_timeout_s_max
-        heard = (peer for peer, progress in self.progress.items() if progress.last_response > oldest)
-        return frozenset((self.name, *heard))
+        responsive = (peer for peer, progress in self.progress.items() if progress.last_response > oldest)
+        return frozenset((self.name, *responsive))
 
     @property
     def matched_by_all(self) -> int:
@@ -629,8 +631,10 @@ class Core(MembershipTracker):
         reachable = self.reachable if self.is_leader else frozenset()
         if len(reachable) > len(self.peers):
             return {}
-        now, began = self.clock(), max(self._awake_since, self.last_leader_contact)
-        silent_s = {peer: now - max(began, self.last_contact.get(peer, began)) for peer in self.peers}
+        now, started_at = self.clock(), max(self._awake_since, self.last_leader_contact)
+        silent_s = {
+            peer: now - max(started_at, self.last_contact.get(peer, started_at)) for peer in self.peers
+        }
         if self.is_leader:
             return {peer: seconds for peer, seconds in silent_s.items() if peer not in reachable}
         threshold_s = SILENT_ELECTIONS * self.timing.election_timeout_s_max

@@ -6,7 +6,7 @@ slow jobs to an executor thread.
 
 The path of a write: `propose` queues it. Once the journal is idle, `_advance` puts it into a batch, sends
 that and starts the sync. Acknowledgements and the end of the sync advance the commit index. `_apply_entry`
-applies the batch, and `_apply_some` reports the results.
+applies the batch, and `_apply_batch` reports the results.
 """
 
 from __future__ import annotations
@@ -119,7 +119,7 @@ class Engine:
         self._auth_switches = 0  # `AuthState.switches` when the role last changed
         self._led_term = 0  # the latest term in which this node's no-op was applied
         self._syncing = False
-        self._sync_began = 0.0
+        self._sync_started_at = 0.0
         self._state_discarded = False
         self._advance_is_due = False
         self._role_changed = False
@@ -132,7 +132,7 @@ class Engine:
         self._reported_term = 0
         self.campaigns = 0  # elections that this node has started since startup
         self.applied_commands = 0  # since startup
-        self.apply_seconds = Histogram(SHORT_BUCKETS)  # per call of `_apply_some`
+        self.apply_seconds = Histogram(SHORT_BUCKETS)  # per call of `_apply_batch`
         self.on_applied: Callable[[], None] = lambda: None  # called before the results are reported
         self.on_role: Callable[[], None] = lambda: None  # role, term or leader changed
         self.on_membership: Callable[[], None] = lambda: None  # a new one is in effect or committed
@@ -253,10 +253,10 @@ class Engine:
 
     def transfer_leadership(self, to: str | None = None) -> bool:
         """Starts a leadership transfer; see `Transfer.begin`."""
-        begun = self.transfer.begin(to)
-        if begun:
+        started = self.transfer.begin(to)
+        if started:
             self._advance_soon()
-        return begun
+        return started
 
     def change_membership(self, change: Change, done: Done, timeout_s: float = math.inf) -> Membership:
         """Proposes a membership change; see `MembershipChanges.begin`."""
@@ -336,7 +336,7 @@ class Engine:
             if core.last_applied < core.commit_index and not self._state_discarded:
                 if self.machine.level and not core.is_leader:
                     self._start_sync()  # Appends often bring a commit along, so apply while the disk works.
-                self._apply_some()
+                self._apply_batch()
             leading = core.leading
             if leading and self._led_term != core.term:
                 self._begin_to_lead()
@@ -477,7 +477,7 @@ class Engine:
         batch = self.wal.cut()
         if batch is None:
             return
-        self._syncing, self._sync_began = True, self._clock()
+        self._syncing, self._sync_started_at = True, self._clock()
 
         def synced(result: Any) -> None:
             self._syncing = False
@@ -492,7 +492,7 @@ class Engine:
     @property
     def disk_hangs_s(self) -> float:
         """How long the current sync has been running, or 0 unless that is abnormally long."""
-        waited_s = self._clock() - self._sync_began if self._syncing else 0.0
+        waited_s = self._clock() - self._sync_started_at if self._syncing else 0.0
         return waited_s if waited_s > SYNC_S_MAX else 0.0
 
     def why_behind(self) -> str:
@@ -516,16 +516,16 @@ class Engine:
 
     # --- applying ---------------------------------------------------------------------------------------
 
-    def _apply_some(self) -> None:
+    def _apply_batch(self) -> None:
         core = self.core
         self._applied_commands = self._applied_bytes = 0
-        began = self._clock()
+        started_at = self._clock()
         try:
             core.apply_committed()
         except _ApplyPaused:
             if not self._long_entries.running:  # its completion triggers the next round
                 self._advance_soon()
-        self.apply_seconds.add(self._clock() - began)
+        self.apply_seconds.add(self._clock() - started_at)
         if core.last_applied > self._recovered_index:
             self.applied_commands += self._applied_commands
         self.deadlines.entries_applied()
@@ -592,8 +592,8 @@ class Engine:
         if not self._log_catch_up.replicate(peer):
             self.catch_up.offer(peer, sequence)
 
-    def discard_state(self, then: Callable[[], None]) -> None:
-        """Stops applying entries until `replace_state`, frees the keys and values, and calls `then`."""
+    def discard_state(self, on_done: Callable[[], None]) -> None:
+        """Stops applying entries until `replace_state`, frees the keys and values, and calls `on_done`."""
 
         def discard() -> None:
             self._long_entries.cancel()
@@ -601,7 +601,7 @@ class Engine:
             self.machine.items = DiscardedTable(items)
             if not items.viewed:  # otherwise its last reader frees it
                 self._ports.run("snapshot", items.clear, lambda _: None)
-            then()
+            on_done()
 
         self._state_discarded = True
         # Wait for that thread first: it may still be applying a long entry to a copy of the machine.

@@ -48,7 +48,7 @@ class FirstCommands:
             return
         adopt = Adopt(self._cluster, machine.history.adoption_ms(machine.revision, time_ms))
         leases = filter(None, map(machine.leases.get, self._locked_leases))
-        commands: list[Command] = [adopt, *(EndLease(each.id, granted=each.granted) for each in leases)]
+        commands: list[Command] = [adopt, *(EndLease(lease.id, granted=lease.granted) for lease in leases)]
         for at in range(0, len(commands), REVOKED_AT_ONCE):
             yield commands[at : at + REVOKED_AT_ONCE]
 

@@ -161,7 +161,9 @@ class Forwarder:
         session = self._session
         if session is not None and session.leader == peer:
             now = self._clock()
-            self._transmit(session, [each for each in self._in_flight.values() if each.deadline > now], now)
+            self._transmit(
+                session, [write for write in self._in_flight.values() if write.deadline > now], now
+            )
 
     def applied(self, term: int, results: Sequence[Applied]) -> None:
         """Completes the writes whose fate an applied entry decides."""
@@ -169,7 +171,7 @@ class Forwarder:
         if session is None or not self._in_flight:
             return
         if term > session.term:
-            self._requeue(self._take(list(self._in_flight)))
+            self._requeue(self._pop_in_flight(list(self._in_flight)))
             return
         at = 0
         while at < len(results):
@@ -178,7 +180,7 @@ class Forwarder:
             if type(marker) is not ForwardedResults:
                 continue
             if marker.session == session.id:
-                for write in self._take(range(marker.first, marker.first + marker.count)):
+                for write in self._pop_in_flight(range(marker.first, marker.first + marker.count)):
                     write.done((results[at + write.number - marker.first],))
             at += marker.count
 
@@ -186,7 +188,7 @@ class Forwarder:
         session = self._session
         if session is None or session.id != message.session:
             return
-        writes = self._take(range(message.first, message.first + message.count))
+        writes = self._pop_in_flight(range(message.first, message.first + message.count))
         if issubclass(_ERRORS.get(message.code, RaftkvError), _LEADERSHIP_MOVES):
             session.closed = True
             self._retry_at = self._clock() + RETRY_S
@@ -197,7 +199,7 @@ class Forwarder:
 
     def skipped_entries(self) -> None:
         """A snapshot has replaced entries that may have held markers."""
-        for write in self._take(list(self._in_flight)):
+        for write in self._pop_in_flight(list(self._in_flight)):
             write.done(LeaderChanged("the node caught up through a snapshot while the write was in flight"))
 
     def tick(self) -> None:
@@ -206,14 +208,16 @@ class Forwarder:
         if now < self._expire_at:
             return
         self._expire_at = now + EXPIRE_S
-        unsent = [each for each in self._queue if each.deadline <= now]
+        unsent = [write for write in self._queue if write.deadline <= now]
         if unsent:
-            self._queue = deque(each for each in self._queue if each.deadline > now)
+            self._queue = deque(write for write in self._queue if write.deadline > now)
         for write in unsent:
             write.done(
                 NoLeader("no leader accepted the write in time; nothing was written, try again shortly")
             )
-        for write in self._take([each.number for each in self._in_flight.values() if each.deadline <= now]):
+        for write in self._pop_in_flight(
+            [write.number for write in self._in_flight.values() if write.deadline <= now]
+        ):
             write.done(
                 CommitTimeout(
                     "the write was forwarded to the leader, but was not committed in time. It may still "
@@ -221,7 +225,7 @@ class Forwarder:
                 )
             )
 
-    def _take(self, numbers: Iterable[int]) -> list[_Write]:
+    def _pop_in_flight(self, numbers: Iterable[int]) -> list[_Write]:
         """Removes and returns those of the writes that are still in flight."""
         pop = self._in_flight.pop
         writes = [write for number in numbers if (write := pop(number, None)) is not None]

@@ -62,8 +62,8 @@ class Deadlines:
         self._queue: list[tuple[float, int]] = []  # at or before its end each lease stands here
         self._ending: set[int] = set()
         self._leads = False
-        self._began = 0.0
-        self._began_ms = 0  # the log time at that moment
+        self._started_at = 0.0
+        self._started_ms = 0  # the log time at that moment
         self._epoch = (0, 0)
         self._logged = (0, 0.0)  # the newest log time, and when it was reached or a checkpoint was proposed
         self._unread: int | None = 0  # leases behind this id have yet to be looked at since then
@@ -78,8 +78,8 @@ class Deadlines:
         self._ends.clear()
         self._queue.clear()
         self._ending.clear()
-        self._began, self._unread = self._now, 0
-        self._began_ms, self._epoch = self._machine().log_time_ms, self._current_epoch()
+        self._started_at, self._unread = self._now, 0
+        self._started_ms, self._epoch = self._machine().log_time_ms, self._current_epoch()
 
     def _current_epoch(self) -> tuple[int, int]:
         """This changes when the cluster reaches level 5 or was restored. Then all leases start again."""
@@ -88,17 +88,20 @@ class Deadlines:
 
     def _inherited_end(self, lease: Lease) -> float:
         """Returns the end of a lease that was last granted or renewed before `restart`."""
-        machine, left_s = self._machine(), lease.ttl_ms / 1000
+        machine, remaining_s = self._machine(), lease.ttl_ms / 1000
         if machine.level:
-            left_s = min(left_s, (machine.lease_end_ms(lease) - self._began_ms) / 1000 + min(left_s, GRACE_S))
-        return self._began + left_s
+            remaining_s = min(
+                remaining_s,
+                (machine.lease_end_ms(lease) - self._started_ms) / 1000 + min(remaining_s, GRACE_S),
+            )
+        return self._started_at + remaining_s
 
     def _advance(self) -> None:
         """Before each deadline that is set, too: its time begins then, not with the last tick."""
         read, self._read = self._read, self._clock()
         self._now += min(self._read - read, STEP_S_MAX)
 
-    def _read_some(self) -> None:
+    def _read_batch(self) -> None:
         assert self._unread is not None
         leases = self._machine().leases.after(self._unread, READ_A_TICK)
         for lease in leases:
@@ -113,20 +116,20 @@ class Deadlines:
     def entries_applied(self) -> None:
         if self._epoch != self._current_epoch():
             self.restart(leads=self._leads)
-        news = self._machine().leases.news
-        if not news:
+        updates = self._machine().leases.news
+        if not updates:
             return
         self._advance()
-        for lease, left_ms in news:
-            end = self._now + left_ms / 1000
-            if not left_ms:
+        for lease, remaining_ms in updates:
+            end = self._now + remaining_ms / 1000
+            if not remaining_ms:
                 self._ends.pop(lease, None)
             elif self._ends.get(lease, math.inf) <= end and lease not in self._ending:
                 self._ends[lease] = end  # it is in the queue already
             else:
                 self._set(lease, end)
             self._ending.discard(lease)
-        news.clear()
+        updates.clear()
         if len(self._queue) > 2 * len(self._ends) + _SPARE:
             self._queue = [(end, lease) for lease, end in self._ends.items()]
             heapq.heapify(self._queue)
@@ -135,7 +138,7 @@ class Deadlines:
         """A few times a second at least."""
         self._advance()
         if self._unread is not None:
-            self._read_some()
+            self._read_batch()
         if self._leads and self._machine().level:
             self._checkpoint()
         queue = self._queue
@@ -149,10 +152,10 @@ class Deadlines:
             if end > self._now:  # it was kept meanwhile
                 heapq.heappush(queue, (end, lease))
                 continue
-            found = self._machine().leases.get(lease)
-            assert found is not None, lease  # its end would have been news
+            granted = self._machine().leases.get(lease)
+            assert granted is not None, lease  # its end would have been news
             try:
-                self._propose(encode(EndLease(lease, expired=True, granted=found.granted)))
+                self._propose(encode(EndLease(lease, expired=True, granted=granted.granted)))
                 self._ending.add(lease)
             except RaftkvError:  # too much is on its way already, or leadership is
                 heapq.heappush(queue, (self._now + RETRY_S, lease))
@@ -170,7 +173,7 @@ class Deadlines:
             heapq.heappop(queue)
         following = machine.leases.get(queue[0][1]) if queue else None
         tenth_s = 0.0 if following is None else following.ttl_ms / 10_000
-        if idle_s >= min(tenth_s, (self._now - self._began) / 4, CHECKPOINT_S_MAX):
+        if idle_s >= min(tenth_s, (self._now - self._started_at) / 4, CHECKPOINT_S_MAX):
             self._logged = log_time_ms, self._now
             with suppress(RaftkvError):  # the next one makes up for it
                 self._propose(encode(RenewLeases(())))
@@ -179,19 +182,19 @@ class Deadlines:
         """Renews a lease below level 5. Returns its time to live in ms, or None if it has ended or its end
         was proposed. The caller must confirm afterwards that this node still leads."""
         self._advance()
-        found = self._machine().leases.get(lease)
-        if found is None or lease in self._ending:
+        granted = self._machine().leases.get(lease)
+        if granted is None or lease in self._ending:
             return None
         if lease in self._ends:  # where it stands in the queue already
-            self._ends[lease] = self._now + found.ttl_ms / 1000
+            self._ends[lease] = self._now + granted.ttl_ms / 1000
         else:
-            self._set(lease, self._now + found.ttl_ms / 1000)
-        return found.ttl_ms
+            self._set(lease, self._now + granted.ttl_ms / 1000)
+        return granted.ttl_ms
 
     def left_ms(self, lease: int) -> int | None:
         """How long it still has; None where there is no such lease."""
-        found = self._machine().leases.get(lease)
-        if found is None:
+        granted = self._machine().leases.get(lease)
+        if granted is None:
             return None
-        end = self._ends[lease] if lease in self._ends else self._inherited_end(found)
+        end = self._ends[lease] if lease in self._ends else self._inherited_end(granted)
         return max(0, round((end - self._now) * 1000))

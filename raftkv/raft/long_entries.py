@@ -46,7 +46,10 @@ class LongEntries:
             machine.swap(copy)
             self._ports.run("snapshot", copy.discard, lambda _: None)
             return results
-        if sum([each.range_keys(machine) for each in commands if type(each) is not Put]) > LONG_ENTRY_KEYS:
+        if (
+            sum([command.range_keys(machine) for command in commands if type(command) is not Put])
+            > LONG_ENTRY_KEYS
+        ):
             self._start(machine, index, log_time_ms, commands)
             return None
         apply = machine.apply

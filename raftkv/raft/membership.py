@@ -169,7 +169,7 @@ def _added(before: Membership, change: Add) -> Membership:
 def _moved(before: Membership, member: Member) -> Membership:
     _check_known(before, member.name)
     _check_addresses(before, member)
-    others = [each for each in before.members if each.name != member.name]
+    others = [other for other in before.members if other.name != member.name]
     return replace(before, members=_sorted_by_name([*others, member]))
 
 
@@ -188,8 +188,8 @@ def _removed(before: Membership, name: str) -> Membership:
 def _without_learner_status(before: Membership, name: str) -> Membership:
     return replace(
         before,
-        learners=tuple(each for each in before.learners if each != name),
-        promoting=tuple(each for each in before.promoting if each != name),
+        learners=tuple(learner for learner in before.learners if learner != name),
+        promoting=tuple(learner for learner in before.promoting if learner != name),
     )
 
 

@@ -69,15 +69,21 @@ class MembershipTracker(PySyncObjAdapter):
         assert index > self.commit_index, f"entry {index} is committed and conflicts"
         self.log.deleteEntriesFrom(index - self.first_index)
         if self.membership_index >= index:
-            self._set_configurations([each for each in self.configurations if each[0] < index])
+            self._set_configurations(
+                [configuration for configuration in self.configurations if configuration[0] < index]
+            )
 
     def _restore_membership(self, index: int, membership: Membership) -> None:
         """Starts over from a snapshot's membership, keeping the later ones that are still in the log."""
-        later = [each for each in self.configurations if index < each[0] <= self.last_index]
+        later = [
+            configuration
+            for configuration in self.configurations
+            if index < configuration[0] <= self.last_index
+        ]
         self._set_configurations([(index, membership), *later])
 
     def _forget_memberships_before(self, index: int) -> None:
-        covered = [each for each in self.configurations if each[0] <= index]
+        covered = [configuration for configuration in self.configurations if configuration[0] <= index]
         self.configurations = covered[-1:] + self.configurations[len(covered) :]
 
     def _set_configurations(self, configurations: list[tuple[int, Membership]]) -> None:

@@ -107,11 +107,11 @@ class Proposals:
         if now < self._next_expiry_at:
             return
         self._next_expiry_at = now + EXPIRE_S
-        for ticket in [each for each in self._waiting if each.deadline <= now]:
+        for ticket in [ticket for ticket in self._waiting if ticket.deadline <= now]:
             ticket.time_out(
                 Overloaded(f"the write was still queued after {ticket.timeout_s:g} s and was withdrawn")
             )
-        for ticket in [each for each in self._in_log() if each.deadline <= now]:
+        for ticket in [ticket for ticket in self._in_log() if ticket.deadline <= now]:
             ticket.time_out(
                 CommitTimeout(
                     f"the write was not committed within {ticket.timeout_s:g} s; it may still be: retry "
@@ -176,8 +176,8 @@ class Proposals:
         return self._now_ms()
 
     def _now_ms(self) -> int:
-        began, base = self._log_time_base
-        self._log_time_ms = max(self._log_time_ms, base + int((self._clock() - began) * 1000))
+        started_at, base = self._log_time_base
+        self._log_time_ms = max(self._log_time_ms, base + int((self._clock() - started_at) * 1000))
         return self._log_time_ms
 
     def applied(self, index: int, term: int, results: Sequence[Applied]) -> None:

@@ -15,7 +15,7 @@ from raftkv.errors import BadRequest
 from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations import DeleteRole, SetRole
 from raftkv.kv.operations.tokens import RoleChanged
-from raftkv.kv.tokens import BUILT_IN, GRANTS_MAX, ROLES_OF_A_PREFIX, Grant, Permission, Role
+from raftkv.kv.tokens import BUILT_IN, GRANTS_MAX, PREFIX_ROLES, Grant, Permission, Role
 from raftkv.model import key_fields
 from raftkv.rest import schemas
 from raftkv.service.reads import LINEARIZABLE
@@ -84,8 +84,8 @@ def grants_of(bodies: Sequence[GrantBody], request: Request) -> tuple[Grant, ...
 
 
 def _grant(body: GrantBody, where: str, request: Request) -> Grant:
-    if (body.role in ROLES_OF_A_PREFIX) != (body.prefix is not None):
-        raise BadRequest(f"{where}: {', '.join(ROLES_OF_A_PREFIX)} need a prefix, and other roles take none")
+    if (body.role in PREFIX_ROLES) != (body.prefix is not None):
+        raise BadRequest(f"{where}: {', '.join(PREFIX_ROLES)} need a prefix, and other roles take none")
     if body.prefix is None:
         return Grant(body.role)
     try:
@@ -116,7 +116,7 @@ async def check_roles(request: Request, grants: Iterable[Grant]) -> None:
 def described_grants(grants: Iterable[Grant]) -> list[schemas.Grant]:
     return [
         {"role": grant.role, "prefix": grant.prefix.decode()}
-        if grant.role in ROLES_OF_A_PREFIX
+        if grant.role in PREFIX_ROLES
         else {"role": grant.role}
         for grant in grants
     ]

@@ -62,7 +62,7 @@ class _AccessLines:
 
     def __init__(self, form: str, node: str) -> None:
         self._node = node if form == "json" else None
-        self._second, self._moment = 0, ""
+        self._second, self._timestamp = 0, ""
 
     def __call__(
         self,
@@ -78,15 +78,15 @@ class _AccessLines:
         second = int(now)
         if second != self._second:
             self._second = second
-            self._moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
-        moment = f"{self._moment}.{int((now - second) * 1000):03d}Z"
+            self._timestamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(second))
+        timestamp = f"{self._timestamp}.{int((now - second) * 1000):03d}Z"
         written, read = _as_json(writes) if writes else "[]", _as_json(reads) if reads else "[]"
         line = (
             f'data_access who={who} what="{what}" writes={written} reads={read} '
             f"status={status} revision={revision} request_id={request_id}"
         )
         if self._node is None:
-            line = f"{moment} INFO raftkv.audit {line}"
+            line = f"{timestamp} INFO raftkv.audit {line}"
         else:
             line = _as_json(
                 {
@@ -97,7 +97,7 @@ class _AccessLines:
                     "status": status,
                     "revision": revision,
                     "request_id": request_id,
-                    "time": moment,
+                    "time": timestamp,
                     "level": "INFO",
                     "logger": "raftkv.audit",
                     "node": self._node,
@@ -126,9 +126,9 @@ class _JsonLines(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         message = record.getMessage()
         ours = record.name.partition(".")[0] == "raftkv"
-        moment = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
+        timestamp = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
         line = {
-            "time": f"{moment}.{int(record.msecs):03d}Z",
+            "time": f"{timestamp}.{int(record.msecs):03d}Z",
             "level": record.levelname,
             "logger": record.name,
             "node": self._node,
@@ -146,7 +146,7 @@ def values_of(record: logging.LogRecord) -> dict[str, Any]:
     """Returns the event's values by name. Values without a JSON type are converted to strings."""
     if not isinstance(record.args, tuple):
         return {}
-    names = (found[1] for found in _VALUE.finditer(str(record.msg)))
+    names = (match[1] for match in _VALUE.finditer(str(record.msg)))
     return {
         name: value if isinstance(value, str | int | float | None) else str(value)
         for name, value in zip(names, record.args, strict=False)

@@ -104,8 +104,8 @@ def _announce(server: NodeServer) -> None:
     if config.log_format == "json":
         log.info("node_ready cluster=%s leader=%s", cluster, leader)
         return
-    where = listening_urls(config.api[0], server.port, config.client_url)
-    print_line(sys.stdout, f"raftkv: {config.name} is ready at {where} (cluster {cluster}, leader {leader})")
+    urls = listening_urls(config.api[0], server.port, config.client_url)
+    print_line(sys.stdout, f"raftkv: {config.name} is ready at {urls} (cluster {cluster}, leader {leader})")
 
 
 def _stop_on_signal(server: NodeServer, number: int) -> None:

@@ -278,15 +278,15 @@ def replace_lost_member(config: Config) -> None:
     """
     from raftkv.client import SyncClient
 
-    begun = config.data_dir / REPLACING
+    marker = config.data_dir / REPLACING
     api = security_of(config).api
     others = [member.client_url for member in config.members if member.name != config.name]
     token = config.bootstrap_token if config.auth == "tokens" else None
     try:
         with SyncClient(others, tls=api.client if api else None, token=token) as client:
-            if not begun.exists():
+            if not marker.exists():
                 client.remove_member(config.name, dry_run=True)  # raises NotFound
-                begun.touch()
+                marker.touch()
                 sync_directory(config.data_dir)
             with contextlib.suppress(NotFound):  # an earlier start removed it
                 client.remove_member(config.name)
@@ -296,7 +296,7 @@ def replace_lost_member(config: Config) -> None:
     except (ClientError, OSError) as error:
         log.warning("lost_member_not_replaced %s", error)
     else:
-        begun.unlink()
+        marker.unlink()
         log.warning("lost_member_replaced next_start=joins_as_learner")
 
 

@@ -65,7 +65,7 @@ def _certificate_errors(security: Security) -> Iterator[str]:
 
 def _data_directory_errors(config: Config) -> Iterator[str]:
     path = config.data_dir.absolute()
-    existing = next(each for each in (path, *path.parents) if os.path.exists(each))
+    existing = next(directory for directory in (path, *path.parents) if os.path.exists(directory))
     if not existing.is_dir() or not os.access(existing, os.W_OK | os.X_OK):
         yield f"--data-dir {config.data_dir}: {existing} is not a directory that this user can write to"
 

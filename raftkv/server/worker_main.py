@@ -46,7 +46,7 @@ class Start(msgspec.Struct, frozen=True):
 
 def encoded(config: Config, address: bytes, sockets: list[int]) -> bytes:
     """Encodes a worker's `Start` message, without the secrets that it does not need."""
-    told = replace(
+    worker_config = replace(
         config,
         bootstrap_token=None,
         legacy_secret=None,
@@ -56,8 +56,8 @@ def encoded(config: Config, address: bytes, sockets: list[int]) -> bytes:
         peer_tls_key=None,
     )
     if config.tls_client_ca is None:  # otherwise it needs the secrets to vouch for client certificates
-        told = replace(told, secrets=(), secret_file=None)
-    return msgspec.msgpack.encode(Start(told, address, sockets, config.workers), enc_hook=str)
+        worker_config = replace(worker_config, secrets=(), secret_file=None)
+    return msgspec.msgpack.encode(Start(worker_config, address, sockets, config.workers), enc_hook=str)
 
 
 def decoded(data: bytes) -> Start:
@@ -108,9 +108,9 @@ async def run(start: Start) -> None:
     spans = spans_of(config, lambda: (server.service.leadership.role, server.service.machine.revision))
     server: WorkerServer = await start_worker(
         start.address,
-        [socket.socket(fileno=each) for each in start.sockets],
+        [socket.socket(fileno=fd) for fd in start.sockets],
         name=config.name,
-        on_lost=_leave_at_once,
+        on_lost=_exit_immediately,
         limits=share_of(config.limits, start.workers, raise_open_files_limit()),
         route=config.route,
         security=security,
@@ -127,7 +127,7 @@ async def run(start: Start) -> None:
         spans.close()
 
 
-def _leave_at_once(server: WorkerServer) -> None:
+def _exit_immediately(server: WorkerServer) -> None:
     """Resets all connections and exits. The node is gone, so pending requests will get no response."""
     for connection in list(server.connections):
         connection.drop()

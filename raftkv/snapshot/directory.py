@@ -191,9 +191,9 @@ class DirectoryPublication:
         # If the sync after the rename failed, the manifest may be visible. Delete it first, as in any
         # deletion.
         name = manifest_name(self._snapshot)
-        for each in (name, f"{name}.tmp"):
-            if each in self._disk.names():
-                self._disk.unlink(each)
+        for file_name in (name, f"{name}.tmp"):
+            if file_name in self._disk.names():
+                self._disk.unlink(file_name)
         self._disk.sync_directory()
         _remove_chunks(self._disk, self._snapshot)
 

@@ -72,12 +72,12 @@ class EncryptedDisk:
 
     def read(self, name: str, size: int = -1, offset: int = 0) -> bytes:
         """Raises SnapshotDamaged, ConfigError if a key is missing."""
-        whole, end = size < 0, offset + size
-        stored_bytes = -1 if whole else FILE_HEADER.size + pieces_in(end) * STORED_PIECE_BYTES
+        to_end, end = size < 0, offset + size
+        stored_bytes = -1 if to_end else FILE_HEADER.size + pieces_in(end) * STORED_PIECE_BYTES
         stored = self._disk.read(name, stored_bytes)
         if stored.startswith(MAGIC):
-            stored = self._decrypted(name, stored, None if whole else pieces_in(end))
-        return stored[offset : None if whole else end]
+            stored = self._decrypted(name, stored, None if to_end else pieces_in(end))
+        return stored[offset : None if to_end else end]
 
     def create(self, name: str) -> File:
         file = self._disk.create(name)

@@ -86,16 +86,16 @@ def stored_chunk(store: Reader, snapshot: str, number: int) -> tuple[Chunk, byte
 def read_section(store: Reader, manifest: Manifest, section: Section) -> list[Page]:
     """The pages of one section. Reads the snapshot from its end, since the keys come first. Raises
     SnapshotDamaged."""
-    found: list[Page] = []
+    decoded: list[Page] = []
     for number, chunk in reversed(list(enumerate(manifest.chunks))):
         try:
             pages = list(decode_pages(decompress(chunk, store.read_chunk(manifest.id, number))))
         except (SnapshotMissing, ValueError) as error:
             raise damaged(store, chunk.name, error) from error
-        found[:0] = [page for page in pages if page.section == section]
+        decoded[:0] = [page for page in pages if page.section == section]
         if pages and pages[0].section < section:
             break
-    return found
+    return decoded
 
 
 def read_pages(
@@ -113,7 +113,7 @@ def read_pages(
 
 def read_raw(store: Reader, manifest: Manifest) -> Iterator[tuple[Chunk, bytes]]:
     """Like `read_pages`, but the pages are not decoded."""
-    whole = hashlib.sha256()
+    digest = hashlib.sha256()
     for number, chunk in enumerate(manifest.chunks):
         try:
             raw = decompress(chunk, store.read_chunk(manifest.id, number))
@@ -121,7 +121,7 @@ def read_raw(store: Reader, manifest: Manifest) -> Iterator[tuple[Chunk, bytes]]
             raise damaged(store, chunk.name, f"chunk {number} is gone") from error
         except SnapshotDamaged as error:
             raise damaged(store, chunk.name, error) from error
-        whole.update(raw)
+        digest.update(raw)
         yield chunk, raw
-    if whole.hexdigest() != manifest.sha256:
+    if digest.hexdigest() != manifest.sha256:
         raise damaged(store, manifest_name(manifest.id), "the combined chunks don't match its sha256")

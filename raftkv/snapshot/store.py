@@ -143,7 +143,7 @@ class SnapshotWriter:
         self._chunks: list[Chunk] = []
         self._counts = dict.fromkeys(Section, 0)
         self._data_bytes = 0
-        self._whole = hashlib.sha256()
+        self._digest = hashlib.sha256()
 
     def write(self, page: Page) -> None:
         """Pages in the image's order. Compresses and writes when a chunk is full. The snapshot's own pages
@@ -164,7 +164,7 @@ class SnapshotWriter:
         """Writes the rest and the manifest. The snapshot is then durable and visible."""
         self._close_page()
         self._close_chunk()
-        publication = self._begun()
+        publication = self._ensure_publication()
         manifest = self._manifest()
         publication.commit(manifest)
         return manifest
@@ -204,17 +204,17 @@ class SnapshotWriter:
     def _close_chunk(self) -> None:
         if not self._pages:
             return
-        publication = self._begun()
+        publication = self._ensure_publication()
         raw = b"".join(self._pages)
         self._pages, self._pages_bytes = [], 0
-        self._whole.update(raw)
+        self._digest.update(raw)
         data = compress(raw)
         number = len(self._chunks)
         digest = hashlib.sha256(data).hexdigest()
         publication.write_chunk(number, data)
         self._chunks.append(Chunk(chunk_name(self._id, number), len(data), len(raw), digest))
 
-    def _begun(self) -> Publication:
+    def _ensure_publication(self) -> Publication:
         if self._publication is None:
             self._publication = self._begin()
         return self._publication
@@ -252,9 +252,9 @@ class SnapshotWriter:
             idempotency_records=counts[Section.PLAIN] + counts[Section.OUTCOMES],
             bytes=sum(chunk.bytes for chunk in self._chunks),
             raw_bytes=sum(chunk.raw_bytes for chunk in self._chunks),
-            sha256=self._whole.hexdigest(),
+            sha256=self._digest.hexdigest(),
             chunks=tuple(self._chunks),
-            format=format_of([each for each, count in counts.items() if count], self._membership.level),
+            format=format_of([section for section, count in counts.items() if count], self._membership.level),
             state_hash=self._state.hash.hex(),
             cutting=CUTTING,
         )

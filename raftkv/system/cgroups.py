@@ -20,9 +20,9 @@ def cpu_quota(root: Path) -> float | None:
     """Returns how many cores' worth of time the process may use, or None without a quota."""
     quotas = []
     for group in _groups(root, "cpu"):
-        fields = _words(group / "cpu.max") or [
-            *_words(group / "cpu.cfs_quota_us"),
-            *_words(group / "cpu.cfs_period_us"),
+        fields = _read_fields(group / "cpu.max") or [
+            *_read_fields(group / "cpu.cfs_quota_us"),
+            *_read_fields(group / "cpu.cfs_period_us"),
         ]
         if len(fields) == 2 and all(field.isdigit() for field in fields):  # "max" and -1 mean no quota
             quotas.append(int(fields[0]) / int(fields[1]))
@@ -38,9 +38,9 @@ def memory_available(root: Path) -> int | None:
     """Returns the bytes left below the limits. Page cache that the kernel would reclaim counts as free."""
     available = []
     for group, limit in _memory_limits(root):
-        if usage := _words(group / "memory.current") or _words(group / "memory.usage_in_bytes"):
-            words = _words(group / "memory.stat")
-            stat = dict(zip(words[::2], words[1::2], strict=False))
+        if usage := _read_fields(group / "memory.current") or _read_fields(group / "memory.usage_in_bytes"):
+            fields = _read_fields(group / "memory.stat")
+            stat = dict(zip(fields[::2], fields[1::2], strict=False))
             cache = int(stat.get("total_inactive_file", stat.get("inactive_file", 0)))
             available.append(max(0, limit - int(usage[0]) + cache))
     return min(available, default=None)
@@ -49,7 +49,7 @@ def memory_available(root: Path) -> int | None:
 def _memory_limits(root: Path) -> Iterator[tuple[Path, int]]:
     for group in _groups(root, "memory"):
         for name in _MEMORY_LIMIT_FILES:
-            for word in _words(group / name):
+            for word in _read_fields(group / name):
                 if word.isdigit() and int(word) < UNLIMITED_BYTES:
                     yield group, int(word)
 
@@ -71,7 +71,7 @@ def _groups(root: Path, controller: str) -> list[Path]:
     return list(dict.fromkeys(groups))
 
 
-def _words(path: Path) -> list[str]:
+def _read_fields(path: Path) -> list[str]:
     return _text(path).split()
 
 

@@ -84,5 +84,5 @@ def strip_json_comments(text: str) -> str:
     They become spaces, so that parse errors report the original positions.
     """
     for pattern in (_JSON_COMMENT, _JSON_TRAILING_COMMA):
-        text = pattern.sub(lambda found: found[1] or re.sub(".", " ", found[0]), text)
+        text = pattern.sub(lambda match: match[1] or re.sub(".", " ", match[0]), text)
     return text

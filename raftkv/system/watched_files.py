@@ -17,7 +17,7 @@ from raftkv.errors import ConfigError
 
 log = logging.getLogger("raftkv.files")
 
-LOOK_SECONDS = 1.0  # between checks of the files
+POLL_SECONDS = 1.0  # between checks of the files
 
 
 class Watched(Protocol):
@@ -63,10 +63,10 @@ class Changes:
 def _stamp(path: Path) -> tuple[int, int, int, int] | None:
     """Returns a value that changes with the content or the permissions, which may have blocked a read."""
     try:
-        found = path.stat()
+        status = path.stat()
     except OSError:
         return None
-    return found.st_mtime_ns, found.st_ctime_ns, found.st_ino, found.st_size
+    return status.st_mtime_ns, status.st_ctime_ns, status.st_ino, status.st_size
 
 
 class Keys:
@@ -111,22 +111,22 @@ class Keys:
 class Watcher:
     """Checks the files once a second, and at once when `look_now` is called (on SIGHUP)."""
 
-    def __init__(self, watched: Sequence[Watched], *, look_seconds: float = LOOK_SECONDS) -> None:
+    def __init__(self, watched: Sequence[Watched], *, look_seconds: float = POLL_SECONDS) -> None:
         self._watched = tuple(watched)
-        self._look_seconds = look_seconds
+        self._poll_seconds = look_seconds
         self._loop: asyncio.AbstractEventLoop
         self._wake = threading.Event()
-        self._at_once = self._stopping = False
+        self._force = self._stopping = False
         # A daemon thread, so that a hanging file system can't keep the process from ending.
         self._thread = threading.Thread(target=self._run, name="raftkv-files", daemon=True)
 
     def start(self) -> None:
         self._loop = asyncio.get_running_loop()
-        self._remind()
+        self._warn()
         self._thread.start()
 
     def look_now(self) -> None:
-        self._at_once = True
+        self._force = True
         self._wake.set()
 
     def stop(self) -> None:
@@ -136,28 +136,28 @@ class Watcher:
 
     def _run(self) -> None:
         while not self._stopping:
-            self._wake.wait(self._look_seconds)
+            self._wake.wait(self._poll_seconds)
             self._wake.clear()
-            at_once, self._at_once = self._at_once, False
-            outcomes = [(each, _look(each, at_once=at_once)) for each in self._watched]
+            at_once, self._force = self._force, False
+            outcomes = [(watched, _poll(watched, at_once=at_once)) for watched in self._watched]
             if not self._stopping:
                 try:
-                    self._loop.call_soon_threadsafe(self._take, outcomes)
+                    self._loop.call_soon_threadsafe(self._apply, outcomes)
                 except RuntimeError:  # the loop has closed
                     return
 
-    def _take(self, outcomes: list[tuple[Watched, Any]]) -> None:
+    def _apply(self, outcomes: list[tuple[Watched, Any]]) -> None:
         for watched, outcome in outcomes:
             if outcome is not None:
                 watched.take(outcome)
-        self._remind()
+        self._warn()
 
-    def _remind(self) -> None:
-        for each in self._watched:
-            each.remind(self._loop.time())
+    def _warn(self) -> None:
+        for watched in self._watched:
+            watched.remind(self._loop.time())
 
 
-def _look(watched: Watched, *, at_once: bool) -> Any:
+def _poll(watched: Watched, *, at_once: bool) -> Any:
     """Calls `Watched.look` and converts any exception to a ConfigError. A file may vanish during the read,
     and libraries raise many types of errors. The thread must survive them, or reloading would stop.
     """

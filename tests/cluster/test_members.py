@@ -18,7 +18,7 @@ from typing import Any
 
 import pytest
 
-from cluster.local import PORTS_A_NODE, LocalCluster, find_base_port
+from cluster.local import PORTS_PER_NODE, LocalCluster, find_base_port
 from raftkv.client import SyncClient
 from raftkv.model import Identity, Member, Membership
 from raftkv.peers.handshake import AdmissionState
@@ -271,7 +271,7 @@ def test_a_member_that_moved_is_found_where_it_is_now(tmp_path: Path) -> None:
         cluster.wait_ready()
         moving = next(name for name in cluster.names if name != cluster.wait_leader())
         cluster.stop(moving)
-        port = cluster.api_port("n1") + 3 * PORTS_A_NODE
+        port = cluster.api_port("n1") + 3 * PORTS_PER_NODE
         moved = {
             cluster.raft_address(moving): f"127.0.0.1:{port + 1}",
             cluster.api_url(moving): f"http://127.0.0.1:{port}",

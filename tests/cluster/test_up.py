@@ -199,9 +199,9 @@ def test_a_cluster_is_not_called_ready_before_its_leader_is_known(
         patched.setattr(cluster, "pid", lambda name: 57)
         patched.setattr(cluster, "get", lambda name, path: (200, b""))
         up = Supervisor(cluster)
-        up._tell({"n1": {"role": "follower", "leader": None, "term": 0}})
+        up._report_changes({"n1": {"role": "follower", "leader": None, "term": 0}})
         assert "ready" not in capsys.readouterr().out
-        up._tell({"n1": {"role": "leader", "leader": "n1", "term": 1}})
+        up._report_changes({"n1": {"role": "leader", "leader": "n1", "term": 1}})
         assert "ready: 1 of 1 nodes" in capsys.readouterr().out
     assert (tmp_path / "leader.pid").read_text() == "57\n"
 

@@ -75,7 +75,7 @@ class LocalConsensus:
         self.deadlines = Deadlines(lambda: self.machine, self._propose_end, time.monotonic)
         self.deadlines.restart(leads=True)
         self.snapshots = LocalSnapshots(self)
-        self._applied_told: list[Callable[[], None]] = []
+        self._apply_callbacks: list[Callable[[], None]] = []
         self.archive: ArchiveStatus | None = None
 
     def keep_history(self, bytes_max: int = 1 << 20, *, level: int = 2) -> None:
@@ -133,7 +133,7 @@ class LocalConsensus:
         index = self.machine.applied_index + 1
         applied = [self.machine.apply(index, self.log_time_ms, each) for each in decoded]
         self.deadlines.entries_applied()
-        for told in self._applied_told:
+        for told in self._apply_callbacks:
             told()
         async with self._applied:
             self._applied.notify_all()
@@ -158,7 +158,7 @@ class LocalConsensus:
         return self.deadlines.left_ms(lease)
 
     def on_applied(self, told: Callable[[], None]) -> None:
-        self._applied_told.append(told)
+        self._apply_callbacks.append(told)
 
     forwards_writes = False  # as below level 5; `tests/unit/test_forwarding.py` has real members
 

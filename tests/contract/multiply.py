@@ -26,7 +26,7 @@ class Multiply(KeyWrite, frozen=True, tag="m"):
     does: ClassVar[str] = "multiplies the number by `factor`"
     takes: ClassVar[tuple[Parameter, ...]] = (Parameter("factor", "integer", "By what.", default="2"),)
     result_type: ClassVar[type[Result]] = Multiplied
-    tells_value: ClassVar[bool] = True
+    reveals_value: ClassVar[bool] = True
 
     key: Key
     factor: int

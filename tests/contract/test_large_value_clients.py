@@ -8,7 +8,7 @@ import zipfile
 
 import pytest
 
-from cluster.commands.transfers import shown_upload
+from cluster.commands.transfers import upload_progress
 from raftkv.client import BadRequest, Client, PreconditionFailed, StreamCut, SyncClient, Unavailable
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout
@@ -200,7 +200,7 @@ def test_a_terminal_gets_a_progress_bar(monkeypatch, tmp_path):
         (Pipe(LARGE), "1.0 MiB"),
     ):
         monkeypatch.setattr(sys, "stderr", Terminal())
-        with file, shown_upload(file) as shown:
+        with file, upload_progress(file) as shown:
             shown.read(len(LARGE) * 2)
         assert expected in sys.stderr.getvalue()
 

@@ -316,7 +316,7 @@ def test_a_publication_that_is_broken_off_leaves_nothing(
     made = publish(local, a_machine(1))
     going = [True, True, True, False]
     with pytest.raises(StoreFenced, match="was interrupted"):
-        remote.publish(local, made.id, term=3, publisher="n1", going_on=lambda: going.pop(0))
+        remote.publish(local, made.id, term=3, publisher="n1", should_continue=lambda: going.pop(0))
     assert manifests(remote) == []
     assert place.names() == objects_of(place)
 

@@ -16,7 +16,7 @@ import grpc.aio
 from google.protobuf.json_format import MessageToDict
 from google.protobuf.message import Message
 
-from cluster.local import PORTS_A_NODE, find_base_port
+from cluster.local import PORTS_PER_NODE, find_base_port
 from raftkv.etcd.messages_pb2 import WatchRequest
 from raftkv.etcd.methods import AUTH, methods
 
@@ -118,7 +118,7 @@ async def etcd_cluster(
 ) -> AsyncIterator[dict[int, asyncio.subprocess.Process]]:
     """Runs an etcd cluster on loopback, and yields its processes by client port."""
     base = find_base_port(len(names))
-    ports = {name: base + number * PORTS_A_NODE for number, name in enumerate(names)}
+    ports = {name: base + number * PORTS_PER_NODE for number, name in enumerate(names)}
     peers = ",".join(f"{name}=http://127.0.0.1:{port + 1}" for name, port in ports.items())
     members = {}
     try:

@@ -223,7 +223,7 @@ class BackupProcess(NodeProcess):
             engine.compaction.request(lambda _: None)
         log = self.backup._log
         assert log is not None
-        if leading and log._looked_term == engine.core.term:
+        if leading and log._checked_term == engine.core.term:
             self._world.had_gap |= self.backup._archiver.open_gap
             if not self.backup._archiver.open_gap:
                 self._world.claimed = max(self._world.claimed, log.archived)
@@ -547,7 +547,7 @@ def small_backup_bounds(rng: random.Random) -> Iterator[None]:
         (stored_log, "SECTION_RANGES", rng.choice((2, 5))),
         (log_shipper, "SLICE_ENTRIES_MAX", rng.choice((3, 50, 4_000))),
         (log_shipper, "STATEMENT_S", rng.choice((0.5, 2.0))),
-        (log_shipper, "LOOK_S", 1.0),
+        (log_shipper, "FOLLOWER_POLL_S", 1.0),
         (catalogue, "SMALL_BYTES", rng.choice((0, 1 << 24))),
         (catalogue, "LOG_SHARE", rng.choice((0.5, 50.0))),
         (catalogue, "OLD_MS", rng.choice((2_000, 86_400_000))),

@@ -433,7 +433,7 @@ MUTANTS: tuple[Mutant, ...] = (
         (
             forming.Forming,
             "_receive_found",
-            "current.instance(me.name) != me.instance or",
+            "current.instance(own.name) != own.instance or",
             "",
         ),
         (

@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.backup import log_shipper
 from raftkv.backup.bucket import Register
-from raftkv.backup.log_shipper import HANGING_S, LOOK_S, LogShipper, Position
+from raftkv.backup.log_shipper import FOLLOWER_POLL_S, HANGING_S, LogShipper, Position
 from raftkv.backup.ranges import Entry
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog
@@ -186,7 +186,7 @@ def test_a_follower_sends_nothing_and_knows_how_far_the_store_is(node: Node) -> 
     node.pass_time(2)
     follower.write(5)
     before = dict(node.bucket.objects)
-    follower.pass_time(LOOK_S + 1)
+    follower.pass_time(FOLLOWER_POLL_S + 1)
     assert node.bucket.objects == before
     assert follower.archive.status().state == "standby"
     assert follower.archive.archived == node.applied

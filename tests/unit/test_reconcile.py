@@ -10,11 +10,11 @@ import pytest
 from cluster.commands import reconcile
 from cluster.commands.reconcile import (
     Adding,
-    HandingOver,
     Reconciliation,
     Removing,
+    TransferringLeadership,
     Waiting,
-    may_be_left,
+    is_safe_to_skip,
     next_step,
 )
 from raftkv.client import SyncClient, Unavailable
@@ -49,13 +49,13 @@ def shown(text: str) -> list[dict[str, Any]]:
         ("n1* n2 n3 n4", "n1 n2 n3", Removing("n4")),
         ("n1* n2 n3 n4! n5", "n1 n2 n3", Removing("n4")),
         ("n1* n2 n3 n4+ n5", "n1 n2 n3", Removing("n4")),
-        ("n1 n2 n3 n4* n5", "n1 n2 n3", HandingOver("n1")),
-        ("n1! n2 n3 n4* n5", "n1 n2 n3", HandingOver("n2")),
+        ("n1 n2 n3 n4* n5", "n1 n2 n3", TransferringLeadership("n1")),
+        ("n1! n2 n3 n4* n5", "n1 n2 n3", TransferringLeadership("n2")),
         ("n1! n2! n4*", "n1 n2", Waiting(("n1", "n2"))),
         ("n1* n2+ n3 n4", "n1 n2 n3", Waiting(("n2",))),
         ("n1* n2 n3", "n4 n5 n6", Adding(*wanted("n4"))),
         ("n1* n2 n3 n4+ n5 n6", "n4 n5 n6", Waiting(("n4",))),
-        ("n1* n2 n3 n4 n5 n6", "n4 n5 n6", HandingOver("n4")),
+        ("n1* n2 n3 n4 n5 n6", "n4 n5 n6", TransferringLeadership("n4")),
         ("n1 n2 n3 n4* n5 n6", "n4 n5 n6", Removing("n3")),
     ],
     ids=str,
@@ -80,7 +80,7 @@ def test_every_way_ends_with_the_wanted_members_and_a_majority_of_voters_all_alo
                 case Waiting(learners):
                     assert all(roles[name] == "learner" for name in learners)
                     roles |= dict.fromkeys(learners, "follower")
-                case HandingOver(to):
+                case TransferringLeadership(to):
                     assert roles[to] == "follower", "only a voter can lead"
                     roles = {name: "follower" if role == "leader" else role for name, role in roles.items()}
                     roles[to] = "leader"
@@ -106,7 +106,7 @@ def test_every_way_ends_with_the_wanted_members_and_a_majority_of_voters_all_alo
 def test_members_are_left_alone_only_where_no_vote_is_lost(
     members: str, names: str, running: str, left: bool
 ) -> None:
-    assert may_be_left(shown(members), wanted(*names.split()), wanted(*running.split())) == left
+    assert is_safe_to_skip(shown(members), wanted(*names.split()), wanted(*running.split())) == left
 
 
 class Clock:

@@ -13,7 +13,7 @@ from unittest.mock import patch
 import pytest
 
 from raftkv.net.tls.contexts import client_context
-from raftkv.net.tls.port import HANDSHAKES_A_TURN, SecurePort, bytes_taken, open_port
+from raftkv.net.tls.port import HANDSHAKES_PER_ITERATION, SecurePort, bytes_taken, open_port
 from tests.certificates import Certificates
 from tests.unit.raft_port import LOOPS, run, until
 
@@ -45,7 +45,7 @@ def opened(certificates: Certificates, make: type[Echo] = Echo) -> SecurePort:
         make,
         backlog=100,
         handshake_seconds_max=5,
-        shaking_max=CONNECTIONS_MAX,
+        handshakes_max=CONNECTIONS_MAX,
         connections_max=CONNECTIONS_MAX,
     )
 
@@ -115,7 +115,7 @@ def test_few_handshakes_begin_in_one_turn_of_the_loop(loop: str, certificates: C
             client.sendall(b"x")
         running.call_soon(turn)
         await until(lambda: sum(turns) == CONNECTIONS_MAX)
-        assert max(turns) <= HANDSHAKES_A_TURN
+        assert max(turns) <= HANDSHAKES_PER_ITERATION
         for client in clients:
             client.close()
         port.close()
@@ -129,7 +129,7 @@ def test_a_flood_from_one_address_pushes_out_nobody_else(loop: str, certificates
     async def main() -> None:
         port, tls = opened(certificates), client_context(certificates.ca)
         slow = socket.create_connection(port.address, source_address=("127.0.0.2", 0))
-        await until(lambda: port.shaking == 1)
+        await until(lambda: port.handshakes == 1)
         flood = []
         with patch.object(port, "_next"):
             for count in range(1, 2 * CONNECTIONS_MAX):
@@ -158,7 +158,7 @@ def test_beyond_the_bound_nobody_gets_in_until_one_has_gone(loop: str, certifica
     async def main() -> None:
         port, tls = opened(certificates), client_context(certificates.ca)
         held = [await echoed(port, tls) for _ in range(CONNECTIONS_MAX)]
-        assert (standing(port), port.shaking) == (CONNECTIONS_MAX, 0)
+        assert (standing(port), port.handshakes) == (CONNECTIONS_MAX, 0)
         with pytest.raises(OSError):  # noqa: PT011  # a reset, or an end in the handshake
             await echoed(port, tls)
         await close(held.pop())

@@ -72,18 +72,18 @@ class Append(KeyWrite, frozen=True, tag="a"):
 
     def needs(self, machine: Machine) -> list[Reference]:
         room = self.value_bytes_max - len(self.value)
-        return [each for each in references([machine.lookup(self.key)]) if each.length <= room]
+        return [reference for reference in references([machine.lookup(self.key)]) if reference.length <= room]
 
     def growth(self, sizes: Sizes) -> int:
         """A cold value comes back into memory."""
-        return super().growth(sizes) + sum(each.length for each in self.needs(sizes.machine))
+        return super().growth(sizes) + sum(reference.length for reference in self.needs(sizes.machine))
 
     def size_after(self, before: int | None) -> int:
         return (
             size_of(self.key, self.value, self.content_type) if before is None else before + len(self.value)
         )
 
-    def meant(self) -> Self:
+    def as_requested(self) -> Self:
         return msgspec.structs.replace(self, value_bytes_max=0)
 
     @property

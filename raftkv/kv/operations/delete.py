@@ -146,5 +146,5 @@ class DeleteRange(RangeOperation, frozen=True, tag="D"):
 
     range_keys = searched
 
-    def meant(self) -> Self:
+    def as_requested(self) -> Self:
         return msgspec.structs.replace(self, limit=0)

@@ -61,8 +61,8 @@ class Fenced(Operation, frozen=True, tag="f"):
         below = machine.items.count_within(self.lock, prefix_end(self.lock))
         return min(below, LOCK_KEYS_MAX) + self.command.range_keys(machine)
 
-    def meant(self) -> Self:
-        return msgspec.structs.replace(self, command=self.command.meant())
+    def as_requested(self) -> Self:
+        return msgspec.structs.replace(self, command=self.command.as_requested())
 
     def leases(self) -> Iterable[int]:
         return self.command.leases()

@@ -104,12 +104,12 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         if not self.takes_first_keys:
             keys, records, _ = items.read(start, end, items.count)
             if self.order == "value" and machine.attached:
-                records = [record.with_value(each, machine.value(each)) for each in records]
+                records = [record.with_value(row, machine.value(row)) for row in records]
             return self.select(zip(keys, records, strict=True))
         bytes_max = None if self.keys_only else self.bytes_max
         keys, records, _ = items.read(start, end, max(self.limit, 0), bytes_max)
-        found = self.select(zip(keys, records, strict=True))
-        return GotRange(found.items, items.count_within(start, end))
+        selected = self.select(zip(keys, records, strict=True))
+        return GotRange(selected.items, items.count_within(start, end))
 
     def permit(self, caller: Rights) -> None:
         caller.check_between("read", self.start, self.end)
@@ -134,7 +134,7 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
         count = machine.items.count_within(self.start, self.end)
         return min(max(self.limit, 0), count) if self.takes_first_keys else count
 
-    def meant(self) -> Self:
+    def as_requested(self) -> Self:
         return msgspec.structs.replace(self, limit=0, bytes_max=0)
 
     @property
@@ -145,27 +145,27 @@ class GetRange(RangeOperation, frozen=True, tag="G"):
 
     def matching(self, pairs: Iterable[Pair]) -> list[Pair]:
         """Filters and sorts the pairs. They must come in key order, which breaks ties."""
-        fitting = [pair for pair in pairs if self._fits(pair[1])]
+        matches = [pair for pair in pairs if self._fits(pair[1])]
         if self.order != "key" or self.descending:
-            fitting.sort(key=_ORDERS[self.order], reverse=self.descending)
-        return fitting
+            matches.sort(key=_ORDERS[self.order], reverse=self.descending)
+        return matches
 
     def select(self, pairs: Iterable[Pair]) -> GotRange:
-        fitting = self.matching(pairs)
+        matches = self.matching(pairs)
         chosen = []
         size = 0
-        for key, found in fitting[: max(self.limit, 0)]:
-            chosen.append(record.item(key, record.without_value(found) if self.keys_only else found))
-            size += len(key) + (0 if self.keys_only else len(found) + record.cold_bytes(found))
+        for key, stored in matches[: max(self.limit, 0)]:
+            chosen.append(record.item(key, record.without_value(stored) if self.keys_only else stored))
+            size += len(key) + (0 if self.keys_only else len(stored) + record.cold_bytes(stored))
             if size >= self.bytes_max:
                 break
-        return GotRange(tuple(chosen), len(fitting))
+        return GotRange(tuple(chosen), len(matches))
 
-    def _fits(self, found: Record) -> bool:
-        created, modified, _ = record.revisions(found)
+    def _fits(self, stored: Record) -> bool:
+        created, modified, _ = record.revisions(stored)
         return _within(created, self.create_revisions) and _within(modified, self.mod_revisions)
 
 
 def _within(revision: int, bounds: tuple[int, int]) -> bool:
-    least, most = bounds
-    return least <= revision and (not most or revision <= most)
+    minimum, maximum = bounds
+    return minimum <= revision and (not maximum or revision <= maximum)

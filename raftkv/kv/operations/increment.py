@@ -38,7 +38,7 @@ class Increment(KeyWrite, frozen=True, tag="i"):
         Parameter("by", "integer", "Number to add.", least=INTEGER_MIN, default="1"),
     )
     result_type: ClassVar[type[Result]] = Incremented
-    tells_value: ClassVar[bool] = True
+    reveals_value: ClassVar[bool] = True
 
     key: Key
     by: int
@@ -74,7 +74,11 @@ class Increment(KeyWrite, frozen=True, tag="i"):
         return Incremented(revision, total)
 
     def needs(self, machine: Machine) -> list[Reference]:
-        return [each for each in references([machine.lookup(self.key)]) if each.length <= _INTEGER_BYTES_MAX]
+        return [
+            reference
+            for reference in references([machine.lookup(self.key)])
+            if reference.length <= _INTEGER_BYTES_MAX
+        ]
 
     def size_after(self, before: int | None) -> int:
         """An existing number is assumed not to grow."""

@@ -44,10 +44,10 @@ def refusal(machine: Machine, lease: int) -> LeaseRefused | None:
     leases = machine.leases
     if not lease:
         return LeaseRefused("too_many") if leases.count >= LEASES_MAX else None
-    found = leases.get(lease)
-    if found is None:
+    granted = leases.get(lease)
+    if granted is None:
         return LeaseRefused("missing")
-    return LeaseRefused("too_many") if found.keys >= KEYS_MAX and not machine.level else None
+    return LeaseRefused("too_many") if granted.keys >= KEYS_MAX and not machine.level else None
 
 
 class GrantLease(Operation, frozen=True, tag="l"):
@@ -89,7 +89,7 @@ class RenewLeases(Operation, frozen=True, tag="N"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> LeasesRenewed:
-        return LeasesRenewed(tuple([machine.leases.renew(each, machine.log_time_ms) for each in self.ids]))
+        return LeasesRenewed(tuple([machine.leases.renew(lease, machine.log_time_ms) for lease in self.ids]))
 
     def permit(self, caller: Rights) -> None:
         caller.check_writes()
@@ -112,14 +112,16 @@ class EndLease(Operation, frozen=True, tag="e"):
 
     def apply(self, machine: Machine, revision: int) -> LeaseEnded | LeaseRefused:
         leases = machine.leases
-        found = leases.get(self.lease)
-        if found is None or (self.granted and self.granted != found.granted):
+        granted = leases.get(self.lease)
+        if granted is None or (self.granted and self.granted != granted.granted):
             return LeaseRefused("missing")
-        left_ms = machine.lease_end_ms(found) - machine.log_time_ms if self.expired and machine.level else 0
-        if left_ms > 0:  # a renewal was logged after the leader's timer ran out
-            leases.news.append((self.lease, left_ms))
+        remaining_ms = (
+            machine.lease_end_ms(granted) - machine.log_time_ms if self.expired and machine.level else 0
+        )
+        if remaining_ms > 0:  # a renewal was logged after the leader's timer ran out
+            leases.news.append((self.lease, remaining_ms))
             return LeaseRefused("exists")
-        keys = leases.keys_of(self.lease, found.keys)
+        keys = leases.keys_of(self.lease, granted.keys)
         for key in keys:
             machine.remove(key, revision, EXPIRED if self.expired else DELETED)
         if leases.get(self.lease) is not None:  # an own lease was removed with its last key
@@ -131,5 +133,5 @@ class EndLease(Operation, frozen=True, tag="e"):
         caller.check_writes()
 
     def range_keys(self, machine: Machine) -> int:
-        found = machine.leases.get(self.lease)
-        return 0 if found is None else found.keys
+        granted = machine.leases.get(self.lease)
+        return 0 if granted is None else granted.keys

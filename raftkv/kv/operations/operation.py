@@ -56,14 +56,14 @@ class Sizes(dict[Key, int | None]):
         self.machine = machine
 
     def __missing__(self, key: Key) -> int | None:
-        found = self.machine.lookup(key)
-        self[key] = size = None if found is None else len(key) + len(found) - record.HEAD_BYTES
+        stored = self.machine.lookup(key)
+        self[key] = size = None if stored is None else len(key) + len(stored) - record.HEAD_BYTES
         return size
 
     def copy(self) -> Sizes:
-        made = Sizes(self.machine)
-        made.update(self)
-        return made
+        clone = Sizes(self.machine)
+        clone.update(self)
+        return clone
 
 
 class Incoming(dict[Key, int]):
@@ -79,8 +79,8 @@ class Incoming(dict[Key, int]):
 
     def held(self, key: Key) -> int:
         """Returns an upper bound on the key's size at this point of the transaction."""
-        found = self.machine.lookup(key)
-        return self.get(key, 0) + (0 if found is None else len(found) + record.cold_bytes(found))
+        stored = self.machine.lookup(key)
+        return self.get(key, 0) + (0 if stored is None else len(stored) + record.cold_bytes(stored))
 
     def first_of(
         self, start: Key, end: Key | None, limit: int, bytes_max: int | None, *, keys_only: bool = False
@@ -91,17 +91,17 @@ class Incoming(dict[Key, int]):
         items = self.machine.items
         if limit > 0 and self._range_keys <= RANGE_KEYS_MAX:
             self._range_keys += min(limit, items.count_within(start, end))
-        brought = sum(size for key, size in self.items() if start <= key and (end is None or key < end))
+        added = sum(size for key, size in self.items() if start <= key and (end is None or key < end))
         if self._range_keys <= RANGE_KEYS_MAX or limit <= 0:
             keys, records, _ = items.read(start, end, max(limit, 0), None if keys_only else bytes_max)
             cold = 0 if items.extra_bytes is None else sum(map(items.extra_bytes, records))
-            return sum(map(len, keys)) + (0 if keys_only else sum(map(len, records)) + cold + brought)
+            return sum(map(len, keys)) + (0 if keys_only else sum(map(len, records)) + cold + added)
         if not self.machine.level:
             return TOO_MUCH
         size = items.bytes_within(
             start, items.end_of(start, end, limit), COUNTED_BYTES_MAX, keys_only=keys_only
         )
-        return size if keys_only else size + brought
+        return size if keys_only else size + added
 
 
 class Settings(Protocol):
@@ -164,7 +164,7 @@ class Operation(msgspec.Struct, frozen=True, array_like=True, tag_field="t", gc=
         """Returns the number of keys in ranges that each node visits to apply it, which is its cost."""
         return 0
 
-    def meant(self) -> Self:
+    def as_requested(self) -> Self:
         """Returns the operation as the client requested it, without values from the node's settings."""
         return self
 
@@ -235,7 +235,7 @@ class KeyWrite(KeyOperation, frozen=True):
 
     does: ClassVar[str]  # a short description for the OpenAPI document
     result_type: ClassVar[type[Result]]  # the type of its result on success
-    tells_value: ClassVar[bool] = False  # its result reveals the key's value
+    reveals_value: ClassVar[bool] = False  # its result reveals the key's value
 
     @property
     def condition(self) -> Condition | None:
@@ -262,7 +262,7 @@ class KeyWrite(KeyOperation, frozen=True):
 
     def permit(self, caller: Rights) -> None:
         caller.check_key("write", self.key)
-        if self.tells_value or self.return_previous:
+        if self.reveals_value or self.return_previous:
             caller.check_key("read", self.key)
 
     def response_bytes(self, incoming: Incoming) -> int:

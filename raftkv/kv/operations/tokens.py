@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, ClassVar, Literal
 
 from raftkv.kv.operations.operation import Idempotency, Operation, Rights, Sizes
 from raftkv.kv.operations.users import UserCommand
-from raftkv.kv.tokens import ROLES_MAX, ROLES_OF_A_PREFIX, ROOT, TOKENS_MAX, IdentityToken, Role, Token, User
+from raftkv.kv.tokens import PREFIX_ROLES, ROLES_MAX, ROOT, TOKENS_MAX, IdentityToken, Role, Token, User
 from raftkv.model import Refused, Result
 
 if TYPE_CHECKING:
@@ -56,7 +56,7 @@ class CreateToken(Operation, frozen=True, tag="k"):
 
     @property
     def level(self) -> int:
-        older = all(each.role in ROLES_OF_A_PREFIX for each in self.token.grants)
+        older = all(grant.role in PREFIX_ROLES for grant in self.token.grants)
         return self.since if older else SetRole.since
 
     def growth(self, sizes: Sizes) -> int:
@@ -71,7 +71,7 @@ class CreateIdentityToken(Operation, frozen=True, tag="K"):
 
     def apply(self, machine: Machine, revision: int) -> TokenCreated | TokenRefused:
         identity = self.token.identity
-        if any(isinstance(each, IdentityToken) and each.identity == identity for each in machine.tokens):
+        if any(isinstance(token, IdentityToken) and token.identity == identity for token in machine.tokens):
             return TokenRefused("taken")
         return _create(machine, self.token, revision)
 
@@ -107,7 +107,7 @@ class RevokeToken(Operation, frozen=True, tag="r"):
             return TokenRefused("root")
         # `is_root` is the better rule, and the request handler checks it. This check must stay as it
         # is, so that members on different releases reach the same result.
-        if token.lasts and sum(each.lasts for each in tokens) == 1:
+        if token.lasts and sum(token.lasts for token in tokens) == 1:
             return TokenRefused("last_admin")
         tokens.delete(self.id)
         machine.revision = revision

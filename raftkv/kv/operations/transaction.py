@@ -60,7 +60,7 @@ class RangeCompare(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     def holds(self, machine: Machine) -> bool:
         _, records, _ = machine.items.read(self.start, self.end, machine.items.count)
-        return all(_compares(self, each, machine) for each in records or (None,))
+        return all(_compares(self, row, machine) for row in records or (None,))
 
 
 class TransactionDone(Result, frozen=True, gc=False, tag="t"):
@@ -107,15 +107,15 @@ class Transaction(Operation, frozen=True, tag="t"):
                 else TransactionDone(succeeded, machine.revision, (result,))
             )
         plan = succeeded, _planned(branch, machine)
-        return machine.all_or_nothing(lambda: _follow(plan, machine, revision))
+        return machine.atomically(lambda: _follow(plan, machine, revision))
 
     def plan(self, machine: Machine) -> Plan:
         succeeded = self.holds(machine)
         return succeeded, _planned(self.success if succeeded else self.failure, machine)
 
     def holds(self, machine: Machine) -> bool:
-        for each in self.compare:  # noqa: SIM110
-            if not _compares(each, machine.lookup(each.key), machine):
+        for compare in self.compare:  # noqa: SIM110
+            if not _compares(compare, machine.lookup(compare.key), machine):
                 return False
         return True
 
@@ -131,56 +131,58 @@ class Transaction(Operation, frozen=True, tag="t"):
         for compare in self.compare:
             if compare.target == "value" and _orders_values(compare):
                 needed += references([machine.lookup(compare.key)])
-        for each in self.success + self.failure:
-            needed += each.needs(machine)
+        for step in self.success + self.failure:
+            needed += step.needs(machine)
         return needed
 
     def growth(self, sizes: Sizes) -> int:
         success, failure = sizes.copy(), sizes.copy()
         branches = ((self.success, success), (self.failure, failure))
-        more = max(sum(each.growth(then) for each in branch) for branch, then in branches)
+        branch_growth = max(
+            sum(step.growth(branch_sizes) for step in branch) for branch, branch_sizes in branches
+        )
         for key in {**success, **failure}:  # an outer transaction may continue from either branch
             sizes[key] = min(success[key], failure[key], key=lambda size: -1 if size is None else size)
-        return more
+        return branch_growth
 
     def response_bytes(self, incoming: Incoming) -> int:
         success = failure = 0
-        for each in self.success:
-            success += each.response_bytes(incoming)
-        for each in self.failure:
-            failure += each.response_bytes(incoming)
+        for step in self.success:
+            success += step.response_bytes(incoming)
+        for step in self.failure:
+            failure += step.response_bytes(incoming)
         return max(success, failure)
 
     @property
     def only_reads(self) -> bool:
-        for each in self.success + self.failure:  # noqa: SIM110
-            if not each.only_reads:
+        for step in self.success + self.failure:  # noqa: SIM110
+            if not step.only_reads:
                 return False
         return True
 
     def searched(self, machine: Machine) -> int:
-        return max(sum(each.searched(machine) for each in branch) for branch in (self.success, self.failure))
+        return max(sum(step.searched(machine) for step in branch) for branch in (self.success, self.failure))
 
     def range_keys(self, machine: Machine) -> int:
         success = failure = 0
-        for each in self.success:
-            success += each.range_keys(machine)
-        for each in self.failure:
-            failure += each.range_keys(machine)
+        for step in self.success:
+            success += step.range_keys(machine)
+        for step in self.failure:
+            failure += step.range_keys(machine)
         return max(success, failure)
 
-    def meant(self) -> Self:
-        success, failure = (tuple(map(_meant, branch)) for branch in (self.success, self.failure))
+    def as_requested(self) -> Self:
+        success, failure = (tuple(map(_as_requested, branch)) for branch in (self.success, self.failure))
         return msgspec.structs.replace(self, success=success, failure=failure)
 
     def leases(self) -> Iterable[int]:
-        return [lease for each in self.success + self.failure for lease in each.leases()]
+        return [lease for step in self.success + self.failure for lease in step.leases()]
 
     @property
     def level(self) -> int:
         level = self.since
-        for each in self.success + self.failure:
-            level = max(level, each.level)
+        for step in self.success + self.failure:
+            level = max(level, step.level)
         return level
 
     @property
@@ -198,44 +200,44 @@ class RangeTransaction(Transaction, frozen=True, tag="T"):
 
     def holds(self, machine: Machine) -> bool:
         return super().holds(machine) and (
-            not self.ranges or all(each.holds(machine) for each in self.ranges)
+            not self.ranges or all(key_range.holds(machine) for key_range in self.ranges)
         )
 
     def needs(self, machine: Machine) -> list[Reference]:
         needed, items = super().needs(machine), machine.items
-        for each in self.ranges:
-            if _orders_values(each):
-                needed += references(items.read(each.start, each.end, items.count)[1])
+        for key_range in self.ranges:
+            if _orders_values(key_range):
+                needed += references(items.read(key_range.start, key_range.end, items.count)[1])
         return needed
 
     def searched(self, machine: Machine) -> int:
         count = machine.items.count_within
-        compared = sum(count(each.start, each.end) for each in self.ranges)
+        compared = sum(count(key_range.start, key_range.end) for key_range in self.ranges)
         return compared + super().searched(machine)
 
     def range_keys(self, machine: Machine) -> int:
         keys = super().range_keys(machine)
-        for each in self.ranges:
-            keys += machine.items.count_within(each.start, each.end)
+        for key_range in self.ranges:
+            keys += machine.items.count_within(key_range.start, key_range.end)
         return keys
 
     def permit(self, caller: Rights) -> None:
         super().permit(caller)
-        for each in self.ranges:
-            caller.check_between("read", each.start, each.end)
+        for key_range in self.ranges:
+            caller.check_between("read", key_range.start, key_range.end)
 
 
-def _meant(step: operations.Step) -> operations.Step:
+def _as_requested(step: operations.Step) -> operations.Step:
     """Releases of level 1 included an append's limit in the fingerprint. Using their default keeps a request
     that is retried after an upgrade the same request.
     """
     if isinstance(step, Append):
         return msgspec.structs.replace(step, value_bytes_max=VALUE_BYTES_MAX_BEFORE)
-    return step.meant()
+    return step.as_requested()
 
 
 def _planned(branch: tuple[operations.Step, ...], machine: Machine) -> list[Any]:
-    return [each.plan(machine) if isinstance(each, Transaction) else each for each in branch]
+    return [step.plan(machine) if isinstance(step, Transaction) else step for step in branch]
 
 
 def _follow(plan: Plan, machine: Machine, revision: int) -> Result:
@@ -274,26 +276,26 @@ def _orders_values(compare: Compare | RangeCompare) -> bool:
     return compare.target == "value" and compare.operator in ("<", ">") and type(compare.value) is bytes
 
 
-def _compares(compare: Compare | RangeCompare, found: Record | None, machine: Machine) -> bool:
+def _compares(compare: Compare | RangeCompare, stored: Record | None, machine: Machine) -> bool:
     expected, operator = compare.value, compare.operator
     actual: bytes | bool | int
     match compare.target:
         case "value":
-            if found is None or not isinstance(expected, bytes):
+            if stored is None or not isinstance(expected, bytes):
                 return operator == "!="
             if operator in ("==", "!="):
-                return record.has_value(found, expected) == (operator == "==")
-            actual = machine.value(found)
+                return record.has_value(stored, expected) == (operator == "==")
+            actual = machine.value(stored)
         case "exists":
-            actual = found is not None
+            actual = stored is not None
         case "create_revision":
-            actual = 0 if found is None else record.revisions(found)[0]
+            actual = 0 if stored is None else record.revisions(stored)[0]
         case "mod_revision":
-            actual = 0 if found is None else record.mod_revision(found)
+            actual = 0 if stored is None else record.mod_revision(stored)
         case "version":
-            actual = 0 if found is None else record.revisions(found)[2]
+            actual = 0 if stored is None else record.revisions(stored)[2]
         case "lease":
-            actual = 0 if found is None else record.lease(found)
+            actual = 0 if stored is None else record.lease(stored)
         case _:
             assert_never(compare.target)
     if type(expected) is not type(actual):

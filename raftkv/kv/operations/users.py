@@ -14,8 +14,8 @@ from raftkv.kv.machine import prefix_end
 from raftkv.kv.operations.operation import Idempotency, Operation, Rights, Sizes
 from raftkv.kv.tokens import (
     PERMISSIONS_MAX,
+    PREFIX_ROLES,
     ROLES_MAX,
-    ROLES_OF_A_PREFIX,
     ROOT,
     TOKENS_MAX,
     AuthState,
@@ -123,8 +123,8 @@ class DeleteUser(AuthCommand, frozen=True, tag="U-"):
         user = tokens.users.get(self.user)
         if user is None:
             return "no_user"
-        for each in (*tokens.made_from(user.id), user):
-            tokens.delete(each.id)
+        for token in (*tokens.made_from(user.id), user):
+            tokens.delete(token.id)
         _advance(tokens)
         return None
 
@@ -237,7 +237,7 @@ class GrantPermission(AuthCommand, frozen=True, tag="UP+"):
         rest = _without(role, new.key, new.range_end)
         if len(rest.ranges) >= PERMISSIONS_MAX:
             return "too_many_permissions"
-        _store(tokens, replace(rest, ranges=tuple(sorted((*rest.ranges, new), key=lambda each: each.key))))
+        _store(tokens, replace(rest, ranges=tuple(sorted((*rest.ranges, new), key=lambda grant: grant.key))))
         return None
 
     def growth(self, sizes: Sizes) -> int:
@@ -268,7 +268,7 @@ def new_role(name: str, permissions: tuple[Permission, ...] = ()) -> RangeRole:
 
 def as_permission(grant: Grant) -> Permission | None:
     """Returns the keys of a grant in etcd's notation, or None if it is not about keys."""
-    if grant.role not in ROLES_OF_A_PREFIX:
+    if grant.role not in PREFIX_ROLES:
         return None
     key, end = grant.prefix or b"\0", prefix_end(grant.prefix) or b"\0"
     return Permission(key, end, reads=grant.role != "write", writes=grant.role != "read")
@@ -280,7 +280,7 @@ def _without(role: Role, key: bytes, range_end: bytes) -> RangeRole:
     def stays(permission: Permission | None) -> bool:
         return permission is None or (permission.key, permission.range_end) != (key, range_end)
 
-    grants = tuple(each for each in role.grants if role.name == ROOT or stays(as_permission(each)))
+    grants = tuple(grant for grant in role.grants if role.name == ROOT or stays(as_permission(grant)))
     return RangeRole(role.name, grants, tuple(filter(stays, role.permissions)))
 
 

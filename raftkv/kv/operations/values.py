@@ -110,11 +110,11 @@ class ExtendReservation(ValueCommand, frozen=True, tag="Ve"):
     idempotency: Idempotency | None = None
 
     def apply(self, machine: Machine, revision: int) -> ObjectReserved | ReservationLost:
-        found = machine.objects.reservation(self.object, machine.log_time_ms)
-        if found is None:
+        reservation = machine.objects.reservation(self.object, machine.log_time_ms)
+        if reservation is None:
             return ReservationLost()
-        expires_ms = max(found.time_ms, machine.log_time_ms + self.ttl_ms)
-        machine.objects.set(replace(found, size=max(found.size, self.size), time_ms=expires_ms))
+        expires_ms = max(reservation.time_ms, machine.log_time_ms + self.ttl_ms)
+        machine.objects.set(replace(reservation, size=max(reservation.size, self.size), time_ms=expires_ms))
         return ObjectReserved(self.object)
 
 
@@ -131,10 +131,10 @@ class AbandonObject(ValueCommand, frozen=True, tag="Va"):
 
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         objects = machine.objects
-        found = objects.get(self.object)
-        if not 0 < self.object < objects.next_number or (found and found.first_index):
+        reservation = objects.get(self.object)
+        if not 0 < self.object < objects.next_number or (reservation and reservation.first_index):
             return ObjectsChanged(0)
-        size = max(self.size, found.size if found else 0)
+        size = max(self.size, reservation.size if reservation else 0)
         objects.set(StoredObject(self.object, "retired", size, time_ms=machine.log_time_ms))
         return ObjectsChanged(1)
 
@@ -184,7 +184,7 @@ class PutReference(KeyWrite, frozen=True, tag="Vp"):
     def size_after(self, before: int | None) -> int:
         return size_of(self.key, b"", self.content_type) + record.REFERENCE_BYTES
 
-    def meant(self) -> Self:
+    def as_requested(self) -> Self:
         """A retry uploads the same bytes into another object."""
         return replace(self, reference=replace(self.reference, object=0))
 
@@ -275,11 +275,11 @@ class TrimHistory(ValueCommand, frozen=True, tag="Vt"):
 
 
 def _movable(machine: Machine, key: Key, revision: int, length: int) -> Record | None:
-    found = machine.lookup(key)
-    if found is None or not record.mod_revision(found) == revision <= machine.open_history.floor:
+    stored = machine.lookup(key)
+    if stored is None or not record.mod_revision(stored) == revision <= machine.open_history.floor:
         return None
     # An empty value would add no live bytes, and so would not keep its object.
-    return found if record.value_length(found) == length > 0 else None
+    return stored if record.value_length(stored) == length > 0 else None
 
 
 def _relocate(machine: Machine, key: Key, old: Record, new: Record) -> None:
@@ -307,7 +307,7 @@ class WithValues(Operation, frozen=True, tag="Vw"):
 
     def needs(self, machine: Machine) -> list[Reference]:
         attached = dict(self.values)
-        return [each for each in self.command.needs(machine) if each.digest not in attached]
+        return [reference for reference in self.command.needs(machine) if reference.digest not in attached]
 
     def permit(self, caller: Rights) -> None:
         self.command.permit(caller)
@@ -358,10 +358,12 @@ class RetireObjects(ValueCommand, frozen=True, tag="Vd"):
 
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         count, now_ms = 0, machine.log_time_ms
-        for found in filter(None, map(machine.objects.get, self.objects)):
-            if found.is_unused(machine.open_history.floor, now_ms):
-                index = machine.applied_index if found.state == "live" else 0
-                machine.objects.set(replace(found, state="retired", retired_index=index, time_ms=now_ms))
+        for reservation in filter(None, map(machine.objects.get, self.objects)):
+            if reservation.is_unused(machine.open_history.floor, now_ms):
+                index = machine.applied_index if reservation.state == "live" else 0
+                machine.objects.set(
+                    replace(reservation, state="retired", retired_index=index, time_ms=now_ms)
+                )
                 count += 1
         return ObjectsChanged(count)
 
@@ -377,9 +379,9 @@ class CondemnObjects(ValueCommand, frozen=True, tag="Vc"):
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         count, now_ms = 0, machine.log_time_ms
         held = machine.objects.held_index(now_ms)
-        for found in filter(None, map(machine.objects.get, self.objects)):
-            if found.is_garbage(now_ms - self.grace_ms, held):
-                machine.objects.set(replace(found, state="condemned"))
+        for reservation in filter(None, map(machine.objects.get, self.objects)):
+            if reservation.is_garbage(now_ms - self.grace_ms, held):
+                machine.objects.set(replace(reservation, state="condemned"))
                 count += 1
         return ObjectsChanged(count)
 
@@ -394,9 +396,13 @@ class ForgetObjects(ValueCommand, frozen=True, tag="Vf"):
     def apply(self, machine: Machine, revision: int) -> ObjectsChanged:
         count = 0
         for number, time_ms in self.objects:
-            found = machine.objects.get(number)
-            if found is not None and found.state == "condemned" and found.time_ms == time_ms:
-                machine.objects.forget(found)
+            reservation = machine.objects.get(number)
+            if (
+                reservation is not None
+                and reservation.state == "condemned"
+                and reservation.time_ms == time_ms
+            ):
+                machine.objects.forget(reservation)
                 count += 1
         return ObjectsChanged(count)
 

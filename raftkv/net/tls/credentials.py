@@ -32,7 +32,7 @@ log = logging.getLogger("raftkv.tls")
 # renewed after half or two thirds of their lifetime, so for them the warning waits until a quarter is left.
 EXPIRES_SOON_SECONDS = 14 * 86_400.0
 EXPIRES_SOON_SHARE = 0.25
-REMIND_SECONDS = 86_400.0
+WARNING_INTERVAL_SECONDS = 86_400.0
 # OpenSSL's x509_vfy.h: the certificate is not yet valid, or has expired.
 X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED = 9, 10
 X509_V_ERR_INVALID_PURPOSE = 26
@@ -57,8 +57,8 @@ class Certificate:
 
     def ends_soon(self) -> bool:
         """Returns whether the certificate expires soon or has expired."""
-        lasts_s = (self.not_after - self.not_before).total_seconds()
-        return self.seconds_left() < min(EXPIRES_SOON_SECONDS, EXPIRES_SOON_SHARE * lasts_s)
+        lifetime_s = (self.not_after - self.not_before).total_seconds()
+        return self.seconds_left() < min(EXPIRES_SOON_SECONDS, EXPIRES_SOON_SHARE * lifetime_s)
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +110,9 @@ class ApiFiles:
         if self.client_ca is not None:
             _require_certificates(server)
             load_ca(server, "--tls-client-ca", self.client_ca)
-            certificates.append(_first_to_end(_certificates("client_ca", "--tls-client-ca", self.client_ca)))
+            certificates.append(
+                _first_to_expire(_certificates("client_ca", "--tls-client-ca", self.client_ca))
+            )
             load_pair(client, "--tls-cert", self.cert, "--tls-key", self.key)
             refused = refused or _refusal(partial(self._check_as_client, server, self.client_ca))
         return Loaded(server, client, tuple(certificates), refused)
@@ -122,7 +124,7 @@ class ApiFiles:
         client.check_hostname = host is not None
         load_pair(server, "--tls-cert", self.cert, "--tls-key", self.key)
         load_ca(client, "--tls-ca", ca)
-        _check_together(server, client, f"--tls-cert {self.cert}", f"a node with --tls-ca {ca}", host)
+        _check_handshake(server, client, f"--tls-cert {self.cert}", f"a node with --tls-ca {ca}", host)
 
     def _check_as_client(self, server: ssl.SSLContext, client_ca: Path) -> None:
         """Checks that nodes with this `client_ca` accept the requests that this node forwards."""
@@ -130,7 +132,9 @@ class ApiFiles:
         client.check_hostname = False
         client.verify_mode = ssl.CERT_NONE
         load_pair(client, "--tls-cert", self.cert, "--tls-key", self.key)
-        _check_together(server, client, f"--tls-cert {self.cert}", f"a node with --tls-client-ca {client_ca}")
+        _check_handshake(
+            server, client, f"--tls-cert {self.cert}", f"a node with --tls-client-ca {client_ca}"
+        )
 
 
 @dataclass(frozen=True, slots=True)
@@ -162,10 +166,10 @@ class PeerFiles:
                 f"--peer-tls-cert {self.cert}: the certificate names {', '.join(own.names) or 'nobody'}; the "
                 f"certificate of {self.name} has {self.name}{PEER_SUFFIX} or {self.name} as a DNS name"
             )
-        _check_together(
+        _check_handshake(
             server, client, f"--peer-tls-cert {self.cert}", f"a peer with --peer-tls-ca {self.ca}"
         )
-        ca = _first_to_end(_certificates("peer_ca", "--peer-tls-ca", self.ca))
+        ca = _first_to_expire(_certificates("peer_ca", "--peer-tls-ca", self.ca))
         return Loaded(server, client, (own, ca))
 
 
@@ -191,24 +195,24 @@ def _certificates(use: str, flag: str, path: Path) -> list[Certificate]:
     from cryptography import x509
 
     try:
-        found = x509.load_pem_x509_certificates(read_pem(path))
+        loaded = x509.load_pem_x509_certificates(read_pem(path))
     except (OSError, ValueError) as error:
         raise ConfigError(f"{flag} {path}: no certificate in PEM: {error}") from error
     certificates = []
-    for each in found:
+    for certificate in loaded:
         try:
-            alternatives = each.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+            alternatives = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
             names = [str(name) for name in alternatives.get_values_for_type(x509.DNSName)]
             names += [str(name) for name in alternatives.get_values_for_type(x509.IPAddress)]
         except x509.ExtensionNotFound:
             names = []
-        times = each.not_valid_before_utc, each.not_valid_after_utc
+        times = certificate.not_valid_before_utc, certificate.not_valid_after_utc
         certificates.append(Certificate(use, str(path), tuple(names), *times))
     return certificates
 
 
-def _first_to_end(certificates: Sequence[Certificate]) -> Certificate:
-    return min(certificates, key=lambda each: each.not_after)
+def _first_to_expire(certificates: Sequence[Certificate]) -> Certificate:
+    return min(certificates, key=lambda certificate: certificate.not_after)
 
 
 def _refusal(check: Callable[[], None]) -> str:
@@ -220,8 +224,8 @@ def _refusal(check: Callable[[], None]) -> str:
     return ""
 
 
-def _check_together(
-    server: ssl.SSLContext, client: ssl.SSLContext, what: str, who: str, host: str | None = None
+def _check_handshake(
+    server: ssl.SSLContext, client: ssl.SSLContext, subject: str, peer: str, host: str | None = None
 ) -> None:
     """Checks that the two contexts accept each other's certificates. Validity periods are left to `look` and
     `remind`, since a wrong clock must not keep a node from starting."""
@@ -239,14 +243,14 @@ def _check_together(
         if error.verify_code == X509_V_ERR_INVALID_PURPOSE:
             usage = "clientAuth" if end is called else "serverAuth"
             raise ConfigError(
-                f"{what} would be refused by {who}: {error.verify_message}. Members connect to each other "
-                f"with it, so its extended key usage must include {usage}; have it issued with both "
+                f"{subject} would be refused by {peer}: {error.verify_message}. Members connect to each "
+                f"other with it, so its extended key usage must include {usage}; have it issued with both "
                 "serverAuth and clientAuth"
             ) from error
         if error.verify_code not in (X509_V_ERR_CERT_NOT_YET_VALID, X509_V_ERR_CERT_HAS_EXPIRED):
-            raise ConfigError(f"{what} would be refused by {who}: {error.verify_message}") from error
+            raise ConfigError(f"{subject} would be refused by {peer}: {error.verify_message}") from error
     except ssl.SSLError as error:
-        raise ConfigError(f"{what}: nobody could use it: {reason_of(error)}") from error
+        raise ConfigError(f"{subject}: nobody could use it: {reason_of(error)}") from error
 
 
 # --- reload ------------------------------------------------------------------------------------------------
@@ -266,7 +270,7 @@ class Credentials:
         self._changes = Changes(files.paths)
         self._loaded = files.load()
         self._usable_from: datetime | None = None  # when a not-yet-valid certificate becomes valid
-        self._reminded = float("-inf")
+        self._warned_at = float("-inf")
         if self._loaded.refused:
             log.warning('certificate_refused use=%s reason="%s"', use, self._loaded.refused)
 
@@ -319,30 +323,30 @@ class Credentials:
         self.reloads += 1
         self.problem = ""
         self._loaded = outcome
-        self._reminded = float("-inf")
+        self._warned_at = float("-inf")
         log.info("tls_reloaded use=%s not_after=%s", self.use, time_text(outcome.certificates[0].not_after))
 
     def remind(self, now_s: float) -> None:
         """Logs once a day which certificates have expired or soon will."""
-        if now_s - self._reminded < REMIND_SECONDS:
+        if now_s - self._warned_at < WARNING_INTERVAL_SECONDS:
             return
-        self._reminded = now_s
-        for each in self.certificates:
-            left_s = each.seconds_left()
-            if left_s <= 0:
+        self._warned_at = now_s
+        for certificate in self.certificates:
+            remaining_s = certificate.seconds_left()
+            if remaining_s <= 0:
                 log.error(
                     "certificate_expired use=%s file=%s not_after=%s",
-                    each.use,
-                    each.file,
-                    time_text(each.not_after),
+                    certificate.use,
+                    certificate.file,
+                    time_text(certificate.not_after),
                 )
-            elif each.ends_soon():
+            elif certificate.ends_soon():
                 log.warning(
                     "certificate_expires use=%s file=%s not_after=%s days_left=%.1f",
-                    each.use,
-                    each.file,
-                    time_text(each.not_after),
-                    left_s / 86_400,
+                    certificate.use,
+                    certificate.file,
+                    time_text(certificate.not_after),
+                    remaining_s / 86_400,
                 )
 
 
@@ -371,7 +375,7 @@ class Security:
 
     @property
     def ports(self) -> list[Credentials]:
-        return [each for each in (self.api, self.peer) if each is not None]
+        return [credentials for credentials in (self.api, self.peer) if credentials is not None]
 
     @property
     def watched(self) -> list[Credentials | Keys]:
@@ -381,4 +385,4 @@ class Security:
     @property
     def problems(self) -> list[str]:
         """Why changed files were not loaded."""
-        return [each.problem for each in self.watched if each.problem]
+        return [watched.problem for watched in self.watched if watched.problem]

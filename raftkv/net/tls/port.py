@@ -37,13 +37,15 @@ log = logging.getLogger("raftkv.tls")
 ACCEPTS_MAX = 128  # per loop iteration, so that a flood leaves time for other work
 # A handshake blocks the loop for up to 5 ms with a long RSA key or secp384r1. After an election, hundreds of
 # clients connect at once, and the new leader must still send its heartbeats.
-HANDSHAKES_A_TURN = 4
+HANDSHAKES_PER_ITERATION = 4
 # Only the earliest addresses are compared, since comparing thousands would cost more than a handshake.
 ADDRESSES_COMPARED = 64
 SHORTEST_S = 0.001  # the shortest timeout, since asyncio rejects 0
 OUT_OF_FILES = frozenset({errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM})
 OUT_OF_FILES_PAUSE_S = 1.0
-LOOK_SECONDS_A_SOCKET = 2e-5  # between checks for closed sockets, for each socket allowed beyond SOCKETS_FEW
+SWEEP_SECONDS_PER_SOCKET = (
+    2e-5  # between checks for closed sockets, for each socket allowed beyond SOCKETS_FEW
+)
 SOCKETS_FEW = 1000  # a check takes 1/200 of that time
 # How long a closing connection waits for the other end to close TLS as well.
 SHUTDOWN_S = 2.0
@@ -70,8 +72,8 @@ def reason_of(error: BaseException) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"the certificate was refused: {error.verify_message}"
     if isinstance(error, ssl.SSLError):
-        said = error.reason or str(error)
-        return _REASONS.get(said, f"TLS: {said.lower().replace('_', ' ')}")
+        reason = error.reason or str(error)
+        return _REASONS.get(reason, f"TLS: {reason.lower().replace('_', ' ')}")
     if isinstance(
         error, ConnectionAbortedError | TimeoutError
     ):  # uvloop and asyncio raise these at the deadline
@@ -101,12 +103,12 @@ def client_certificate(transport: asyncio.BaseTransport) -> tuple[tuple[str, ...
     if known is not None:  # `workers/lent.py`: a worker process did the handshake
         return known
     connection = transport.get_extra_info("ssl_object")
-    found: Any = None if connection is None else connection.getpeercert()
-    if not found:
+    certificate: Any = None if connection is None else connection.getpeercert()
+    if not certificate:
         return None
-    names = [value for part in found["subject"] for kind, value in part if kind == "commonName"]
-    names += [value for _, value in found.get("subjectAltName", ()) if isinstance(value, str)]
-    return tuple(dict.fromkeys(names)), ssl.cert_time_to_seconds(found["notAfter"])
+    names = [value for part in certificate["subject"] for kind, value in part if kind == "commonName"]
+    names += [value for _, value in certificate.get("subjectAltName", ()) if isinstance(value, str)]
+    return tuple(dict.fromkeys(names)), ssl.cert_time_to_seconds(certificate["notAfter"])
 
 
 def bytes_taken(transport: asyncio.BaseTransport | None) -> int | None:
@@ -140,7 +142,7 @@ _TCP_BYTES_ACKED = struct.Struct("=120xQ")  # struct tcp_info in linux/tcp.h: tc
 class SecurePort:
     """Accepts TLS connections on a listening socket, and calls `make` for the protocol of each.
 
-    It allows `shaking_max` concurrent handshakes and `connections_max` open connections in total.
+    It allows `handshakes_max` concurrent handshakes and `connections_max` open connections in total.
     """
 
     def __init__(
@@ -151,7 +153,7 @@ class SecurePort:
         *,
         handshake_seconds_max: float,
         shutdown_seconds_max: float,
-        shaking_max: int,
+        handshakes_max: int,
         connections_max: int,
     ) -> None:
         listening.setblocking(False)
@@ -160,13 +162,13 @@ class SecurePort:
         self._make = make
         self._handshake_seconds_max = handshake_seconds_max
         self._shutdown_seconds_max = shutdown_seconds_max
-        self._shaking_max = shaking_max
+        self._handshakes_max = handshakes_max
         self._connections_max = connections_max
         self._open: set[socket.socket] = set()  # includes some that have closed since the last check
-        self._looked_s = 0.0
+        self._swept_at = 0.0
         self._loop = asyncio.get_running_loop()
-        self._shaking: dict[asyncio.Task[None], str] = {}  # oldest first, with address and port
-        self._shaking_from: dict[str, dict[asyncio.Task[None], None]] = {}  # the same, by address
+        self._handshakes: dict[asyncio.Task[None], str] = {}  # oldest first, with address and port
+        self._handshakes_by_host: dict[str, dict[asyncio.Task[None], None]] = {}  # the same, by address
         self._ready: dict[asyncio.Future[None], None] = {}  # handshakes that are waiting to begin
         self._has_turns = False  # `_next` will run
         self._throttled_log = ThrottledLog(log)
@@ -179,9 +181,9 @@ class SecurePort:
         return host, port
 
     @property
-    def shaking(self) -> int:
+    def handshakes(self) -> int:
         """The number of handshakes in progress."""
-        return len(self._shaking)
+        return len(self._handshakes)
 
     def close(self) -> None:
         """Stops listening and ends handshakes. Established connections belong to their protocols."""
@@ -191,12 +193,12 @@ class SecurePort:
         if self._resume is not None:
             self._resume.cancel()
         self._listening.close()
-        for task in list(self._shaking):
+        for task in list(self._handshakes):
             task.cancel()
 
     async def wait_closed(self) -> None:
-        if self._shaking:
-            await asyncio.wait(list(self._shaking))
+        if self._handshakes:
+            await asyncio.wait(list(self._handshakes))
 
     def _accept(self) -> None:
         for _ in range(ACCEPTS_MAX):
@@ -218,57 +220,57 @@ class SecurePort:
     def _begin(self, connection: socket.socket, address: str) -> None:
         connection.setblocking(False)
         full = self._is_full()
-        if full or len(self._shaking) >= self._shaking_max:
+        if full or len(self._handshakes) >= self._handshakes_max:
             oldest = self._oldest()
             if oldest is None:
                 self._refused(address, "too many connections are open")
                 connection.close()
                 return
-            self._refused(self._shaking[oldest], "too many TLS handshakes at once; this is the oldest")
+            self._refused(self._handshakes[oldest], "too many TLS handshakes at once; this is the oldest")
             self._forget(oldest)
             oldest.cancel()
         self._open.add(connection)
-        task = self._loop.create_task(self._shake(connection, address))
-        self._shaking[task] = address
-        self._shaking_from.setdefault(_host(address), {})[task] = None
+        task = self._loop.create_task(self._handshake(connection, address))
+        self._handshakes[task] = address
+        self._handshakes_by_host.setdefault(_host(address), {})[task] = None
         task.add_done_callback(partial(self._ended, connection))
 
     def _oldest(self) -> asyncio.Task[None] | None:
         """Returns the handshake to evict for a new one."""
-        some = islice(self._shaking_from.values(), ADDRESSES_COMPARED)
-        return next(iter(max(some, key=len, default=())), None)
+        candidates = islice(self._handshakes_by_host.values(), ADDRESSES_COMPARED)
+        return next(iter(max(candidates, key=len, default=())), None)
 
     def _forget(self, task: asyncio.Task[None]) -> None:
-        address = self._shaking.pop(task, None)
+        address = self._handshakes.pop(task, None)
         if address is not None:
-            others = self._shaking_from[_host(address)]
+            others = self._handshakes_by_host[_host(address)]
             del others[task]
             if not others:
-                del self._shaking_from[_host(address)]
+                del self._handshakes_by_host[_host(address)]
 
     def _is_full(self) -> bool:
         """Whether the limit is reached. Closed connections count until the next check."""
         now = self._loop.time()
-        waited = now - self._looked_s >= LOOK_SECONDS_A_SOCKET * (self._connections_max - SOCKETS_FEW)
+        waited = now - self._swept_at >= SWEEP_SECONDS_PER_SOCKET * (self._connections_max - SOCKETS_FEW)
         if len(self._open) >= self._connections_max and waited:
-            self._looked_s = now
-            self._open = {each for each in self._open if each.fileno() >= 0}
+            self._swept_at = now
+            self._open = {sock for sock in self._open if sock.fileno() >= 0}
         return len(self._open) >= self._connections_max
 
     def _ended(self, connection: socket.socket, task: asyncio.Task[None]) -> None:
         self._forget(task)
-        if task.cancelled():  # perhaps before `_shake` began
+        if task.cancelled():  # perhaps before `_handshake` began
             connection.close()
 
-    async def _shake(self, connection: socket.socket, address: str) -> None:
+    async def _handshake(self, connection: socket.socket, address: str) -> None:
         try:
-            left_s = await self._first_bytes(connection)
+            remaining_s = await self._first_bytes(connection)
             await self._turn()
             await self._loop.connect_accepted_socket(
                 self._make,
                 connection,
                 ssl=self._credentials.server,
-                ssl_handshake_timeout=left_s,
+                ssl_handshake_timeout=remaining_s,
                 ssl_shutdown_timeout=self._shutdown_seconds_max,
             )
         except OSError as error:  # ssl.SSLError and a missed deadline are OSErrors too
@@ -301,7 +303,7 @@ class SecurePort:
             self._ready.pop(turn, None)  # a connection that was closed meanwhile gives up its turn
 
     def _next(self) -> None:
-        for turn in list(islice(self._ready, HANDSHAKES_A_TURN)):
+        for turn in list(islice(self._ready, HANDSHAKES_PER_ITERATION)):
             del self._ready[turn]
             _end(turn)
         self._has_turns = bool(self._ready)
@@ -356,7 +358,7 @@ def open_port(
     backlog: int,
     handshake_seconds_max: float,
     shutdown_seconds_max: float = SHUTDOWN_S,
-    shaking_max: int,
+    handshakes_max: int,
     connections_max: int,
 ) -> SecurePort:
     """Starts listening. `shutdown_seconds_max` is how long a closing connection waits for the peer to read
@@ -367,6 +369,6 @@ def open_port(
         make,
         handshake_seconds_max=handshake_seconds_max,
         shutdown_seconds_max=shutdown_seconds_max,
-        shaking_max=shaking_max,
+        handshakes_max=handshakes_max,
         connections_max=connections_max,
     )

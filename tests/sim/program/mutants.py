@@ -89,7 +89,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "watch-crosses-restore",
         "a watch continues from a revision that a restore has discarded",
-        (Edit(history.History, "for_watchers", "if self._was_taken_back(revision):", "if False:"),),
+        (Edit(history.History, "for_watchers", "if self._was_rolled_back(revision):", "if False:"),),
         shows_in=story("disaster"),
     ),
     Mutant(
@@ -197,7 +197,7 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant(
         "settings-in-fingerprint",
         "a transaction that is repeated at a leader with other settings is taken for another one",
-        (Edit(transaction, "_meant", "VALUE_BYTES_MAX_BEFORE", "step.value_bytes_max"),),
+        (Edit(transaction, "_as_requested", "VALUE_BYTES_MAX_BEFORE", "step.value_bytes_max"),),
     ),
     Mutant(
         "absence-unnoticed",
@@ -271,8 +271,8 @@ MUTANTS: tuple[Mutant, ...] = (
         "move-overwrites-a-newer-value",
         "a move points a key at its pack although the key was written meanwhile",
         (
-            Edit(values, "_movable", "not record.mod_revision(found) == revision <=", "not revision <="),
-            Edit(values, "_movable", "record.value_length(found) == length > 0", "length > 0"),
+            Edit(values, "_movable", "not record.mod_revision(stored) == revision <=", "not revision <="),
+            Edit(values, "_movable", "record.value_length(stored) == length > 0", "length > 0"),
         ),
         shows_in=lambda shape: shape.values,
     ),
