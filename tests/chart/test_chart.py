@@ -153,7 +153,7 @@ by_values = pytest.mark.parametrize("values", [*MATRIX.values()], ids=[*MATRIX])
 
 
 @by_values
-def test_helm_finds_nothing_to_complain_about(values: Mapping[str, Any]) -> None:
+def test_helm_lint_passes(values: Mapping[str, Any]) -> None:
     report = helm_python.lint(CHART, dict(values), strict=True)
     assert (report["messages"], report["errors"]) == ([], [])
 
@@ -165,7 +165,7 @@ def schemas_are_read_once() -> None:
 
 
 @pytest.mark.parametrize("version", VERSIONS)
-def test_what_is_rendered_fits_the_schemas_of_kubernetes(version: str) -> None:
+def test_manifests_match_the_kubernetes_schemas(version: str) -> None:
     seen = set[str]()
     for values in MATRIX.values():
         for each in objects(values):
@@ -176,20 +176,20 @@ def test_what_is_rendered_fits_the_schemas_of_kubernetes(version: str) -> None:
     assert len(seen) > 50
 
 
-def test_a_misspelt_field_would_not_pass() -> None:
+def test_schema_validation_rejects_a_misspelled_field() -> None:
     statefulset = one(objects(), "StatefulSet")
     statefulset["spec"]["podManagmentPolicy"] = "Parallel"
     with pytest.raises(kubernetes_validate.ValidationError, match="podManagmentPolicy"):
         kubernetes_validate.validate(statefulset, VERSIONS[-1], strict=True)
 
 
-def test_the_versions_are_those_that_the_chart_supports() -> None:
+def test_tested_kubernetes_versions_match_the_chart() -> None:
     oldest = yaml.safe_load((CHART / "Chart.yaml").read_text())["kubeVersion"]
     assert oldest == f">={VERSIONS[0]}.0-0"
     assert {"1.25", "1.30", "1.37"} <= set(VERSIONS)
 
 
-def test_the_package_holds_all_that_it_renders_from(tmp_path: Path) -> None:
+def test_packaged_chart_is_self_contained(tmp_path: Path) -> None:
     archive = helm_python.package(CHART, destination=tmp_path)
     with tarfile.open(archive) as packed:
         names = {name.removeprefix("raftkv/") for name in packed.getnames()}
@@ -200,7 +200,7 @@ def test_the_package_holds_all_that_it_renders_from(tmp_path: Path) -> None:
             assert set(manifests) == set(render(values))
 
 
-def test_the_chart_is_of_the_release_that_is_here() -> None:
+def test_chart_version_matches_the_release() -> None:
     chart = yaml.safe_load((CHART / "Chart.yaml").read_text())
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     assert chart["appVersion"] == project["version"]
@@ -251,7 +251,7 @@ def test_the_chart_is_of_the_release_that_is_here() -> None:
     ],
     ids=str,
 )
-def test_a_bad_value_is_refused_and_told_why(values: Mapping[str, Any], said: str) -> None:
+def test_invalid_value_is_rejected_with_a_reason(values: Mapping[str, Any], said: str) -> None:
     with pytest.raises(helm_python.HelmError) as refused:
         render(values)
     assert said in str(refused.value)
@@ -261,7 +261,7 @@ def test_a_bad_value_is_refused_and_told_why(values: Mapping[str, Any], said: st
 
 
 @pytest.mark.parametrize(("replicas", "away"), [*enumerate([0, 0, 1, 1, 2, 2, 3, 3, 4], start=1)])
-def test_as_many_pods_may_be_away_as_a_majority_can_spare(replicas: int, away: int) -> None:
+def test_disruption_budget_preserves_quorum(replicas: int, away: int) -> None:
     among = objects({"replicas": replicas})
     assert one(among, "PodDisruptionBudget")["spec"]["maxUnavailable"] == away
     assert replicas - away > replicas / 2, "a majority is left"
@@ -269,7 +269,7 @@ def test_as_many_pods_may_be_away_as_a_majority_can_spare(replicas: int, away: i
 
 
 @by_values
-def test_selectors_find_the_pods_and_nothing_else(values: Mapping[str, Any]) -> None:
+def test_selectors_match_only_member_pods(values: Mapping[str, Any]) -> None:
     among = objects(values)
     labels = pod_of(among)["metadata"]["labels"]
     others = [
@@ -289,7 +289,7 @@ def test_selectors_find_the_pods_and_nothing_else(values: Mapping[str, Any]) -> 
 
 
 @by_values
-def test_every_port_says_its_protocol(values: Mapping[str, Any]) -> None:
+def test_every_port_declares_its_protocol(values: Mapping[str, Any]) -> None:
     def ports(value: Any) -> list[Mapping[str, Any]]:
         match value:
             case {"ports": list(found), **rest}:
@@ -306,7 +306,7 @@ def test_every_port_says_its_protocol(values: Mapping[str, Any]) -> None:
 
 
 @by_values
-def test_containers_can_do_no_more_than_they_must(values: Mapping[str, Any]) -> None:
+def test_containers_run_with_least_privilege(values: Mapping[str, Any]) -> None:
     among = objects(values)
     templates = [pod_of(among)["spec"], one(among, "Pod")["spec"]]
     templates += [each["spec"]["template"]["spec"] for each in among if each["kind"] == "Job"]
@@ -336,7 +336,7 @@ def test_containers_can_do_no_more_than_they_must(values: Mapping[str, Any]) -> 
     assert all(each["automountServiceAccountToken"] is False for each in accounts)
 
 
-def test_members_find_each_other_before_they_are_ready() -> None:
+def test_members_resolve_each_other_before_they_are_ready() -> None:
     among = objects()
     headless = one(among, "Service", f"{NAME}-peers")["spec"]
     assert (headless["clusterIP"], headless["publishNotReadyAddresses"]) == ("None", True)
@@ -365,7 +365,7 @@ def members_of(values: Mapping[str, Any]) -> list[str]:
 
 
 @by_values
-def test_every_setting_is_one_that_a_node_knows_and_takes(values: Mapping[str, Any]) -> None:
+def test_node_accepts_every_rendered_setting(values: Mapping[str, Any]) -> None:
     SETTING_BY_NAME["member"].parse(members_of(values))
     for name, value in settings_of(values).items():
         setting = SETTING_BY_NAME[name]
@@ -379,7 +379,7 @@ def test_every_setting_is_one_that_a_node_knows_and_takes(values: Mapping[str, A
             setting.parse(variable["value"])
 
 
-def test_settings_pass_through_as_they_were_written() -> None:
+def test_settings_are_passed_through_verbatim() -> None:
     config = {
         "value_bytes_max": 4_000_000,
         "log_format": "json",
@@ -391,7 +391,7 @@ def test_settings_pass_through_as_they_were_written() -> None:
 
 
 @pytest.mark.parametrize("setting", SETTINGS, ids=lambda setting: setting.name)
-def test_the_schema_knows_each_setting_that_the_chart_does_not_set_itself(setting: Setting) -> None:
+def test_schema_covers_every_setting_not_managed_by_the_chart(setting: Setting) -> None:
     everything = {**TLS, **TOKENS, **ENCRYPTED, "resources": {"limits": None}}
     environment = {f"RAFTKV_{setting.name.upper()}"} & set(environment_of(everything))
     if environment or setting.name in settings_of(everything) or setting.name == "join":
@@ -406,13 +406,13 @@ def test_the_schema_knows_each_setting_that_the_chart_does_not_set_itself(settin
             render({"config": {setting.name: setting.default}})
 
 
-def test_a_setting_with_several_values_is_given_several_times() -> None:
+def test_list_setting_repeats_its_flag() -> None:
     values = {"config": {"allow_host": ["a.example", "b.example"]}}
     flags = container(pod_of(objects(values)))["args"]
     assert {"--allow-host=a.example", "--allow-host=b.example"} <= set(flags)
 
 
-def test_a_switch_stands_alone_or_not_at_all() -> None:
+def test_boolean_setting_is_a_bare_flag_or_omitted() -> None:
     def flags(*, on: bool) -> list[str]:
         found: list[str] = container(pod_of(objects({"config": {"audit_required": on}})))["args"]
         return [flag for flag in found if "audit" in flag]
@@ -432,7 +432,7 @@ def test_a_switch_stands_alone_or_not_at_all() -> None:
         (None, {}, None),
     ],
 )
-def test_a_node_fills_no_more_than_its_container_has(
+def test_node_memory_fits_the_container_limit(
     limit: str | int | None, config: Mapping[str, Any], given: str | None
 ) -> None:
     values = {"resources": {"limits": {"memory": limit}}, "config": config}
@@ -448,7 +448,7 @@ def test_a_node_fills_no_more_than_its_container_has(
     ],
     ids=["drill", "audit", "service accounts"],
 )
-def test_settings_that_need_others_stop_no_upgrade(values: Mapping[str, Any]) -> None:
+def test_dependent_settings_do_not_block_an_upgrade(values: Mapping[str, Any]) -> None:
     """The job checks them before, without the nodes' volumes."""
     check = container(one(objects(values), "Job")["spec"]["template"], "settings")
     environment = {each["name"]: each["value"] for each in check["env"]}
@@ -456,7 +456,7 @@ def test_settings_that_need_others_stop_no_upgrade(values: Mapping[str, Any]) ->
     assert (done.exit_code, done.output) == (0, "the settings are valid\n")
 
 
-def test_a_change_of_scale_restarts_no_pod_and_a_change_of_settings_reaches_each_with_its_restart() -> None:
+def test_scaling_restarts_no_pod_but_changing_settings_does() -> None:
     """Settings are in the pods' template alone: a pod that is made anew gets those of its own revision."""
     three, five = objects({"replicas": 3}), objects({"replicas": 5})
     assert pod_of(three) == pod_of(five)
@@ -468,7 +468,7 @@ def test_a_change_of_scale_restarts_no_pod_and_a_change_of_settings_reaches_each
         assert before["kind"] in ("StatefulSet", "Secret", "Job") or before == after
 
 
-def test_a_member_is_called_what_its_pod_is_called() -> None:
+def test_member_is_named_after_its_pod() -> None:
     among = objects({"replicas": 2})
     members = members_of({"replicas": 2})
     assert members[1] == (
@@ -482,14 +482,14 @@ def test_a_member_is_called_what_its_pod_is_called() -> None:
 
 
 @pytest.mark.parametrize("release", ["kv", "raftkv", "my-raftkv-store", "x" * 53])
-def test_names_leave_room_for_what_kubernetes_adds(release: str) -> None:
+def test_names_leave_room_for_kubernetes_suffixes(release: str) -> None:
     for each in objects(MONITORING, name=release):
         name = each["metadata"]["name"]
         assert re.fullmatch(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?", name)
         assert len(name) <= (52 if each["kind"] == "StatefulSet" else 63)
 
 
-def test_a_name_may_look_like_another_value_of_yaml() -> None:
+def test_names_that_look_like_other_yaml_types_stay_strings() -> None:
     """Without quotes, the namespace `no` is false, and the release 42 a number."""
     names = {"clusterSecret": {"existingSecret": "123", "key": "on"}, "priorityClassName": "1e3"}
     for each in objects({**MATRIX["all"], **names}, name="42", namespace="no"):
@@ -498,7 +498,7 @@ def test_a_name_may_look_like_another_value_of_yaml() -> None:
             kubernetes_validate.validate(each, VERSIONS[-1], strict=True)
 
 
-def test_secrets_that_the_chart_makes_outlive_the_release() -> None:
+def test_generated_secrets_outlive_the_release() -> None:
     secrets = [each for each in objects({**TLS, **TOKENS}) if each["kind"] == "Secret"]
     assert len(secrets) == 4
     for each in secrets:
@@ -510,7 +510,7 @@ def test_secrets_that_the_chart_makes_outlive_the_release() -> None:
     assert secret_bytes(again, "secret") != secret_bytes(cluster, "secret"), "it is random"
 
 
-def test_secrets_that_are_there_are_kept_by_an_upgrade_and_by_another_install() -> None:
+def test_existing_secrets_survive_upgrade_and_reinstall() -> None:
     values = {**TLS, **TOKENS}
     first = objects(values, there=[])
     for options in ({"is_upgrade": True}, {"is_install": True}):
@@ -521,7 +521,7 @@ def test_secrets_that_are_there_are_kept_by_an_upgrade_and_by_another_install() 
     assert elsewhere["metadata"]["namespace"] == "other"
 
 
-def test_certificates_are_for_the_names_that_they_are_reached_by() -> None:
+def test_certificates_cover_the_service_names() -> None:
     among = objects(TLS)
     for name, wanted in (
         (f"{NAME}-tls", {f"{NAME}.prod.svc", f"*.{NAME}-peers.prod.svc", "localhost"}),
@@ -535,7 +535,7 @@ def test_certificates_are_for_the_names_that_they_are_reached_by() -> None:
         assert wanted <= set(names.get_values_for_type(x509.DNSName))
 
 
-def test_the_job_is_the_same_whatever_there_is_when_it_is_rendered() -> None:
+def test_job_renders_independently_of_cluster_state() -> None:
     """`helm rollback` runs the one that an earlier revision rendered, and Argo CD sees nothing."""
     three = objects({"replicas": 3})
     for replicas in (1, 3, 5):
@@ -548,7 +548,7 @@ def test_the_job_is_the_same_whatever_there_is_when_it_is_rendered() -> None:
         assert sum(each.startswith("--member=") for each in arguments) == replicas
 
 
-def test_the_job_needs_nothing_that_the_chart_makes() -> None:
+def test_job_does_not_depend_on_chart_resources() -> None:
     """Argo CD runs it before the first sync."""
     among = objects({**TLS, **TOKENS, **CEPH})
     spec = one(among, "Job")["spec"]["template"]["spec"]
@@ -569,14 +569,14 @@ def test_no_sidecar_outlives_a_job() -> None:
         assert metadata["annotations"]["linkerd.io/inject"] == "disabled"
 
 
-def test_members_do_not_change_while_volumes_are_restored() -> None:
+def test_membership_does_not_change_during_a_restore() -> None:
     there = objects({**RESTORE, "replicas": 3})
     assert objects({**RESTORE, "replicas": 3}, there=there)
     with pytest.raises(helm_python.HelmError, match="replicas go from 3 to 5"):
         render({**RESTORE, "replicas": 5}, there=there)
 
 
-def test_a_secret_that_exists_is_used_and_none_is_made() -> None:
+def test_existing_secret_is_used_instead_of_a_generated_one() -> None:
     among = objects(
         {
             "clusterSecret": {"existingSecret": "a"},
@@ -591,7 +591,7 @@ def test_a_secret_that_exists_is_used_and_none_is_made() -> None:
     assert used == ["a", "b", "c", "d"]
 
 
-def test_the_raft_port_is_for_members_alone() -> None:
+def test_only_members_can_reach_the_raft_port() -> None:
     among = objects({"networkPolicy": EVERY_OPTION["networkPolicy"]})
     rules = {rule["ports"][0]["port"]: rule for rule in one(among, "NetworkPolicy")["spec"]["ingress"]}
     assert set(rules) == {"api", "raft", "ops"}
@@ -604,7 +604,7 @@ def test_the_raft_port_is_for_members_alone() -> None:
     assert rules["ops"]["from"] == EVERY_OPTION["networkPolicy"]["monitoring"]
 
 
-def test_the_port_for_metrics_is_for_prometheus_alone() -> None:
+def test_only_prometheus_can_reach_the_metrics_port() -> None:
     def sources(**values: Any) -> dict[str, Any]:
         policy = one(objects({"networkPolicy": values}), "NetworkPolicy")
         return {rule["ports"][0]["port"]: rule.get("from") for rule in policy["spec"]["ingress"]}
@@ -614,7 +614,7 @@ def test_the_port_for_metrics_is_for_prometheus_alone() -> None:
     assert "ops" not in sources(monitoring=[]), "a rule without sources lets everyone in"
 
 
-def test_members_can_be_kept_from_connecting_elsewhere() -> None:
+def test_member_egress_can_be_restricted() -> None:
     def policy(**values: Any) -> Any:
         return one(objects({"networkPolicy": values}), "NetworkPolicy")["spec"]
 
@@ -628,7 +628,7 @@ def test_members_can_be_kept_from_connecting_elsewhere() -> None:
     assert policy(egress=[])["policyTypes"] == ["Ingress", "Egress"]
 
 
-def test_a_job_has_a_private_key_only_to_show_a_certificate() -> None:
+def test_job_mounts_a_private_key_only_for_client_authentication() -> None:
     def keys(**tls: bool) -> set[str]:
         spec = one(objects({"tls": {"enabled": True, **tls}}), "Job")["spec"]["template"]["spec"]
         (source,) = spec["volumes"][0]["projected"]["sources"]
@@ -638,7 +638,7 @@ def test_a_job_has_a_private_key_only_to_show_a_certificate() -> None:
     assert "tls.key" in keys(clientCertificates=True)
 
 
-def test_nodes_need_no_administrators_token_once_the_cluster_runs() -> None:
+def test_nodes_need_no_admin_token_after_bootstrap() -> None:
     values = {"auth": {"enabled": True, "inPods": False}, "persistence": {"replaceLost": False}}
     among = objects(values)
     assert "admin-token" not in json.dumps(pod_of(among))
@@ -648,19 +648,19 @@ def test_nodes_need_no_administrators_token_once_the_cluster_runs() -> None:
         objects({"auth": values["auth"]})
 
 
-def test_volumes_stay_and_stopping_takes_as_long_as_it_may() -> None:
+def test_volumes_are_retained_and_grace_period_covers_shutdown() -> None:
     spec = one(objects({"leaveSeconds": 7}), "StatefulSet")["spec"]
     assert spec["persistentVolumeClaimRetentionPolicy"] == {"whenScaled": "Retain", "whenDeleted": "Retain"}
     assert settings_of({"leaveSeconds": 7})["drain_seconds"] == "7s"
     assert spec["template"]["spec"]["terminationGracePeriodSeconds"] > 7 + 10
 
 
-def test_the_job_that_changes_members_runs_before_pods_change_and_on_nothing_else() -> None:
+def test_membership_job_runs_only_before_pods_change() -> None:
     job = one(objects(), "Job")
     assert job["metadata"]["annotations"]["helm.sh/hook"] == "pre-upgrade,pre-rollback"
 
 
-def test_kubectl_goes_to_the_node_without_being_told() -> None:
+def test_kubectl_defaults_to_the_node_container() -> None:
     pod = pod_of(objects(RESTORE))
     assert len(pod["spec"]["initContainers"]) == 1
     default = pod["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"]
@@ -675,7 +675,7 @@ def rules_of(values: Mapping[str, Any]) -> list[dict[str, Any]]:
     return [each for group in rule["spec"]["groups"] for each in group["rules"]]
 
 
-def test_the_rules_are_the_projects_own_for_this_release_alone() -> None:
+def test_alert_rules_are_scoped_to_the_release() -> None:
     original = yaml.safe_load((ROOT / "cluster" / "monitoring" / "alerts.yml").read_text())
     (group,) = original["groups"]
     for before, after in zip(group["rules"], rules_of(MONITORING), strict=True):
@@ -685,7 +685,7 @@ def test_the_rules_are_the_projects_own_for_this_release_alone() -> None:
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: apt-get install prometheus")
-def test_a_release_that_is_down_or_gone_raises_its_alert_and_not_anothers(tmp_path: Path) -> None:
+def test_unavailable_release_fires_only_its_own_alert(tmp_path: Path) -> None:
     monitor = one(objects(MONITORING), "ServiceMonitor")["spec"]
     assert monitor["jobLabel"] == "app.kubernetes.io/instance", "so the job is called as the release is"
 
@@ -726,7 +726,7 @@ def test_a_release_that_is_down_or_gone_raises_its_alert_and_not_anothers(tmp_pa
 
 
 @pytest.mark.skipif(shutil.which("promtool") is None, reason="needs promtool: apt-get install prometheus")
-def test_a_backup_that_the_charts_drill_can_not_restore_raises_an_alert(tmp_path: Path) -> None:
+def test_failed_restore_drill_fires_an_alert(tmp_path: Path) -> None:
     values = {**MONITORING, "snapshots": {"url": "s3://backups/kv"}, "drill": {"enabled": True}}
     (tmp_path / "rules.yml").write_text(yaml.safe_dump(one(objects(values), "PrometheusRule")["spec"]))
     drill = one(objects(values), "CronJob")["metadata"]["name"]
@@ -760,7 +760,7 @@ def test_a_backup_that_the_charts_drill_can_not_restore_raises_an_alert(tmp_path
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_alerts_link_to_where_their_readers_are() -> None:
+def test_alert_runbook_links_are_configurable() -> None:
     url = "https://wiki.example/operations.html"
     drill = {"snapshots": {"url": "s3://backups/kv"}, "drill": {"enabled": True}}
     values = {"monitoring": {"prometheusRule": {"enabled": True, "runbookUrl": url}}, **drill}
@@ -769,7 +769,7 @@ def test_alerts_link_to_where_their_readers_are() -> None:
         assert "runbook" not in rule["annotations"]
 
 
-def test_the_dashboard_comes_out_as_it_went_in() -> None:
+def test_dashboard_is_rendered_unchanged() -> None:
     dashboards = one(objects(MONITORING), "ConfigMap", f"{NAME}-dashboards")
     assert json.loads(dashboards["data"]["raftkv.json"]) == json.loads(
         (CHART / "files" / "dashboard.json").read_text()
@@ -777,7 +777,7 @@ def test_the_dashboard_comes_out_as_it_went_in() -> None:
     assert dashboards["metadata"]["labels"]["grafana_dashboard"] == "1"
 
 
-def test_metrics_are_read_from_every_pod_once() -> None:
+def test_every_pod_is_scraped_once() -> None:
     among = objects(MONITORING)
     monitor = one(among, "ServiceMonitor")
     selector = monitor["spec"]["selector"]["matchLabels"]
@@ -795,7 +795,7 @@ def test_metrics_are_read_from_every_pod_once() -> None:
 # --- what a person reads -------------------------------------------------------------------------------
 
 
-def test_notes_say_what_is_open_and_how_to_get_in() -> None:
+def test_notes_describe_exposure_and_access() -> None:
     notes = render()["raftkv/templates/NOTES.txt"]
     assert "WARNING: auth.enabled is false" in notes
     assert "WARNING: tls.enabled is false" in notes
@@ -806,14 +806,14 @@ def test_notes_say_what_is_open_and_how_to_get_in() -> None:
     assert "no member may be lost" in render({"replicas": 1})["raftkv/templates/NOTES.txt"]
 
 
-def test_what_is_made_from_something_else_is_up_to_date() -> None:
+def test_generated_files_are_up_to_date() -> None:
     done = subprocess.run(
         [sys.executable, ROOT / "scripts" / "chart.py", "--check"], capture_output=True, text=True
     )
     assert done.returncode == 0, done.stderr
 
 
-def test_the_schema_knows_every_value() -> None:
+def test_schema_covers_every_value() -> None:
     schema = json.loads((CHART / "values.schema.json").read_text())
     definitions = schema["definitions"]
 

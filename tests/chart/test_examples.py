@@ -46,13 +46,13 @@ def pods(among: list[Object]) -> Iterator[Object]:
                 yield each["spec"]["jobTemplate"]["spec"]["template"]["spec"]
 
 
-def test_there_is_one_for_each_common_case() -> None:
+def test_every_common_case_has_an_example() -> None:
     assert {"one-zone", "three-zones", "tls", "tokens", "external-secrets", "service-accounts"} <= set(VALUES)
     assert {"dual-stack", "argo-cd", "flux", "istio", "openshift", "restricted"} <= set(VALUES)
 
 
 @pytest.mark.parametrize("version", VERSIONS[-5:])
-def test_they_fit_the_schemas_of_the_newest_versions(version: str) -> None:
+def test_examples_match_the_newest_schemas(version: str) -> None:
     seen = set[str]()
     for name, values in VALUES.items():
         for each in objects(values):
@@ -64,7 +64,7 @@ def test_they_fit_the_schemas_of_the_newest_versions(version: str) -> None:
 
 
 @by_example
-def test_a_namespace_that_restricts_pods_takes_them(name: str) -> None:
+def test_examples_are_admitted_to_a_restricted_namespace(name: str) -> None:
     """As the Pod Security Standard `restricted` has it."""
     for spec in pods(objects(VALUES[name])):
         assert spec["securityContext"]["runAsNonRoot"] is True
@@ -77,17 +77,17 @@ def test_a_namespace_that_restricts_pods_takes_them(name: str) -> None:
             assert each["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 
 
-def test_openshift_chooses_the_ids() -> None:
+def test_openshift_assigns_user_and_group_ids() -> None:
     for spec in pods(objects(VALUES["openshift"])):
         assert set(spec["securityContext"]) == {"runAsNonRoot", "fsGroupChangePolicy", "seccompProfile"}
 
 
-def test_argo_cd_renders_the_same_each_time() -> None:
+def test_argo_cd_rendering_is_deterministic() -> None:
     first, second = (render(VALUES["argo-cd"]) for _ in range(2))
     assert first == second
 
 
-def test_argo_cd_has_before_each_sync_what_it_runs_then() -> None:
+def test_argo_cd_presync_hooks_have_their_dependencies() -> None:
     """It runs Helm's hooks for installing and for upgrading before every sync, the first one too. Nothing of
     the chart is there by then. It leaves out those for a rollback and for `helm test`."""
     before = [
@@ -108,7 +108,7 @@ def hooks_of(each: Object) -> str:
     return str(each["metadata"].get("annotations", {}).get("helm.sh/hook", ""))
 
 
-def test_flux_changes_nothing_where_nothing_changed() -> None:
+def test_flux_reconciliation_is_idempotent() -> None:
     installed = objects(VALUES["flux"], there=[], is_install=True)
     upgraded = objects(VALUES["flux"], there=copy.deepcopy(installed), is_upgrade=True)
     assert upgraded == installed

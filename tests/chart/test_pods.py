@@ -35,7 +35,7 @@ def put(space: Namespace, ordinal: int, key: str, value: bytes) -> None:
     assert status in (200, 201), body
 
 
-def test_installed_killed_scaled_up_and_down_upgraded_and_installed_again(space: Namespace) -> None:
+def test_install_kill_scale_upgrade_and_reinstall(space: Namespace) -> None:
     space.install(VALUES)
     space.wait_ready()
     space.wait(lambda: set(space.members()) == names(3))
@@ -75,7 +75,7 @@ def test_installed_killed_scaled_up_and_down_upgraded_and_installed_again(space:
         assert space.get(f"{space.url(ordinal)}/v1/kv/{key}") == (200, value)
 
 
-def test_a_pod_that_comes_without_the_upgrade_waits_and_one_that_goes_without_it_is_missed(
+def test_scaling_without_an_upgrade_does_not_change_membership(
     space: Namespace,
 ) -> None:
     space.install(VALUES)
@@ -96,7 +96,7 @@ def test_a_pod_that_comes_without_the_upgrade_waits_and_one_that_goes_without_it
     assert space.get(f"{space.url(3)}/v1/kv/still") == (200, b"there")
 
 
-def test_a_member_whose_volume_is_lost_is_replaced_by_itself(space: Namespace) -> None:
+def test_member_with_a_lost_volume_is_replaced_automatically(space: Namespace) -> None:
     space.install(VALUES)
     space.wait_ready()
     put(space, 0, "kept", b"1")
@@ -108,7 +108,7 @@ def test_a_member_whose_volume_is_lost_is_replaced_by_itself(space: Namespace) -
     assert space.get(f"{space.url(1)}/v1/kv/kept") == (200, b"1")
 
 
-def test_a_cluster_that_can_not_be_asked_does_not_keep_an_upgrade_from_mending_it(space: Namespace) -> None:
+def test_unreachable_cluster_does_not_block_an_upgrade(space: Namespace) -> None:
     space.install(VALUES)
     space.wait_ready()
     space.scale_behind_its_back(0)
@@ -116,7 +116,7 @@ def test_a_cluster_that_can_not_be_asked_does_not_keep_an_upgrade_from_mending_i
     space.wait_ready()
 
 
-def test_a_rollback_takes_no_votes_away_while_the_member_that_stays_is_away(space: Namespace) -> None:
+def test_rollback_removes_no_voters_while_the_remaining_member_is_down(space: Namespace) -> None:
     few = {**VALUES, "replicas": 1, "membership": {"timeoutSeconds": 10}}
     space.install(few)
     space.wait_ready()
@@ -132,7 +132,7 @@ def test_a_rollback_takes_no_votes_away_while_the_member_that_stays_is_away(spac
     space.wait(lambda: space.members() == {f"{NAME}-0": "leader"})
 
 
-def test_a_setting_that_a_node_would_refuse_changes_no_pod(space: Namespace) -> None:
+def test_invalid_setting_changes_no_pod(space: Namespace) -> None:
     """The schema knows each setting alone, not what they make together."""
     space.install({**VALUES, "replicas": 1})
     space.wait_ready()
@@ -150,7 +150,7 @@ def test_tokens_are_turned_on_by_an_upgrade(space: Namespace) -> None:
     assert "deleted" in space.run_test()
 
 
-def test_one_member_alone_grows_to_three_and_back(space: Namespace) -> None:
+def test_single_member_scales_to_three_and_back(space: Namespace) -> None:
     space.install({**VALUES, "replicas": 1})
     space.wait_ready()
     put(space, 0, "first", b"1")
@@ -164,7 +164,7 @@ def test_one_member_alone_grows_to_three_and_back(space: Namespace) -> None:
     assert space.get(f"{space.url(0)}/v1/kv/first") == (200, b"1")
 
 
-def test_tls_on_both_ports_and_tokens_from_the_first_start_to_a_change_of_scale(space: Namespace) -> None:
+def test_tls_and_tokens_work_from_install_through_scaling(space: Namespace) -> None:
     values = {
         **VALUES,
         "tls": {"enabled": True, "clientCertificates": True},
@@ -189,7 +189,7 @@ def test_tls_on_both_ports_and_tokens_from_the_first_start_to_a_change_of_scale(
         assert "can be read by others" not in space.log(ordinal)
 
 
-def test_empty_volumes_are_filled_from_a_snapshot_and_only_once(space: Namespace, tmp_path: Path) -> None:
+def test_empty_volumes_are_restored_from_a_snapshot_only_once(space: Namespace, tmp_path: Path) -> None:
     store = f"file://{space.shared}/store"
     with LocalCluster(
         tmp_path / "old", nodes=1, base_port=find_base_port(1), extra_args=["--snapshots", store]

@@ -68,7 +68,7 @@ def proxied(tmp_path: Path) -> Iterator[tuple[LocalCluster, int, int]]:
 
 
 @needs_nginx
-def test_watches_over_both_protocols_pass_an_ingress_as_they_happen(
+def test_ingress_does_not_buffer_watches_on_either_protocol(
     proxied: tuple[LocalCluster, int, int],
 ) -> None:
     nodes, plain, calls = proxied
@@ -86,7 +86,7 @@ def test_watches_over_both_protocols_pass_an_ingress_as_they_happen(
         assert said == ["PUT", "called", "2"]
 
 
-def test_every_service_that_a_node_has_over_grpc_has_its_path() -> None:
+def test_every_grpc_service_has_a_route() -> None:
     """But for health: that is for probes, which ask the pod itself. A Gateway's rule may have eight paths."""
     served = {path.rpartition("/")[0] for path in (*(each.path for each in methods()), WATCH)}
     served.remove("/grpc.health.v1.Health")

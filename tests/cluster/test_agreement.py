@@ -22,7 +22,7 @@ def a_state(value: bytes) -> Recovered:
     return Recovered(machine, 1, CLUSTER, None, 0, 0, 0, Target())
 
 
-def test_a_member_with_another_state_is_told_in_status_metrics_and_log(tmp_path: Path) -> None:
+def test_diverged_member_is_reported_in_status_metrics_and_log(tmp_path: Path) -> None:
     with LocalCluster(tmp_path / "nodes", base_port=find_base_port()) as cluster:
         for name in cluster.names:
             state = a_state(b"2" if name == "n2" else b"1")

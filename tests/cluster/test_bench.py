@@ -72,7 +72,7 @@ def test_bench_measures_raftkv_with_tls_and_tokens(tmp_path: Path) -> None:
         pytest.param("instruments", 6, marks=pytest.mark.soak),
     ],
 )
-def test_a_probe_plays_its_situations(tmp_path: Path, name: str, situations: int) -> None:
+def test_probe_runs_its_scenarios(tmp_path: Path, name: str, situations: int) -> None:
     """Whether its bounds hold is for a quiet machine to say."""
     words = ("--directory", str(tmp_path), "--probe", name, "--seconds", "1", "--rounds", "1")
     done = subprocess.run(
@@ -93,7 +93,7 @@ def test_a_probe_plays_its_situations(tmp_path: Path, name: str, situations: int
     "kind",
     [PlainPySyncObj, pytest.param(EtcdGateway, marks=pytest.mark.soak)],  # compiles etcd, for minutes
 )
-def test_a_peer_has_what_it_acknowledged(kind: type[PlainPySyncObj | EtcdGateway], tmp_path: Path) -> None:
+def test_peer_retains_acknowledged_writes(kind: type[PlainPySyncObj | EtcdGateway], tmp_path: Path) -> None:
     system = kind(tmp_path)
     if (lacking := system.missing()) is not None:
         pytest.skip(lacking)
@@ -107,7 +107,7 @@ def test_a_peer_has_what_it_acknowledged(kind: type[PlainPySyncObj | EtcdGateway
 
 
 @needs_wrk
-def test_requests_that_fail_make_a_sample_that_does_not_count(tmp_path: Path) -> None:
+def test_failed_requests_invalidate_a_sample(tmp_path: Path) -> None:
     """Reads of keys that nobody wrote: every answer is a 404."""
 
     class Misdirected(PlainPySyncObj):

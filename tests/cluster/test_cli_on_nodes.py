@@ -55,7 +55,7 @@ def raftkv(
     )
 
 
-def test_a_value_goes_in_and_out_on_every_node(nodes: LocalCluster) -> None:
+def test_value_round_trips_on_every_node(nodes: LocalCluster) -> None:
     value = bytes(range(256)) * 100
     assert raftkv(nodes, "kv", "put", "dir/a key", "-", stdin=value).returncode == 0
     for name in nodes.names:
@@ -80,7 +80,7 @@ def test_arguments_may_be_any_bytes(nodes: LocalCluster) -> None:
     assert (refused.returncode, b"is not UTF-8" in refused.stderr) == (2, True)
 
 
-def test_conditions_fail_with_4_and_leave_the_value(nodes: LocalCluster) -> None:
+def test_failed_condition_exits_with_4_and_keeps_the_value(nodes: LocalCluster) -> None:
     assert raftkv(nodes, "kv", "cas", "cas", "one", "--absent").returncode == 0
     assert raftkv(nodes, "kv", "cas", "cas", "two", "--absent").returncode == 4
     assert raftkv(nodes, "kv", "cas", "cas", "two", "--expected", "other").returncode == 4
@@ -113,7 +113,7 @@ def test_append_incr_txn_list_and_del(nodes: LocalCluster) -> None:
     assert raftkv(nodes, "kv", "list", "ops/").stdout.splitlines()[1:] == []
 
 
-def test_the_client_speaks_every_call(client: SyncClient) -> None:
+def test_client_supports_every_operation(client: SyncClient) -> None:
     first = client.put("c/a//b ü", b"1", content_type="text/x", if_revision=0)
     assert first.created
     again = client.put("c/a//b ü", b"2", if_revision=first.revision, previous=True)
@@ -155,7 +155,7 @@ def test_the_client_speaks_every_call(client: SyncClient) -> None:
     assert len(client.cluster()["members"]) == 3
 
 
-def test_the_same_idempotency_key_is_answered_and_not_done_again(client: SyncClient) -> None:
+def test_repeated_idempotency_key_replays_the_response(client: SyncClient) -> None:
     first = client.append("idem", b"x", idempotency_key="once")
     again = client.append("idem", b"x", idempotency_key="once")
     assert (first.replayed, again.replayed) == (False, True)
@@ -165,7 +165,7 @@ def test_the_same_idempotency_key_is_answered_and_not_done_again(client: SyncCli
         client.append("idem", b"y", idempotency_key="once")
 
 
-def test_status_and_snapshots_are_shown(nodes: LocalCluster) -> None:
+def test_status_and_snapshots_are_printed(nodes: LocalCluster) -> None:
     shown = raftkv(nodes, "status", "-o", "json")
     assert shown.returncode == 0
     assert sorted(node["role"] for node in json.loads(shown.stdout)["nodes"]) == [
@@ -200,7 +200,7 @@ def test_every_snapshot_command_works_through_a_node(nodes: LocalCluster, tmp_pa
     assert raftkv(nodes, "snapshot", "download", made[0], str(tmp_path / "none"), only="n2").returncode == 3
 
 
-def test_refused_lines_of_an_import_are_told_and_the_rest_is_written(nodes: LocalCluster) -> None:
+def test_import_reports_rejected_lines_and_writes_the_rest(nodes: LocalCluster) -> None:
     lines = [{"key": "mixed/1", "value": "a"}, {"key": "mixed/2"}, {"key": "mixed/3", "value": "c"}]
     done = raftkv(nodes, "kv", "import", "-", stdin="\n".join(map(json.dumps, lines)).encode())
     assert done.returncode == 2
@@ -209,7 +209,7 @@ def test_refused_lines_of_an_import_are_told_and_the_rest_is_written(nodes: Loca
     assert raftkv(nodes, "kv", "list", "mixed/", "--keys-only").stdout.count(b"mixed/") == 2
 
 
-def test_an_import_that_fails_says_how_many_lines_were_written(nodes: LocalCluster) -> None:
+def test_failed_import_reports_lines_written(nodes: LocalCluster) -> None:
     lines = b'{"key": "broken/1", "value": "a"}\n{"key": "broken/2", "value": "b"}\n{"key": \n'
     done = raftkv(nodes, "kv", "import", "-", stdin=lines)
     assert done.returncode == 2
@@ -217,7 +217,7 @@ def test_an_import_that_fails_says_how_many_lines_were_written(nodes: LocalClust
     assert raftkv(nodes, "kv", "list", "broken/", "--keys-only").stdout.count(b"broken/") == 2
 
 
-def test_an_interrupted_import_says_it_too(nodes: LocalCluster, client: SyncClient) -> None:
+def test_interrupted_import_reports_lines_written(nodes: LocalCluster, client: SyncClient) -> None:
     words = ["kv", "import", "-", "--endpoints", nodes.api_url("n1")]
     importing = subprocess.Popen(
         [sys.executable, "-m", "raftkv", *words],
@@ -236,7 +236,7 @@ def test_an_interrupted_import_says_it_too(nodes: LocalCluster, client: SyncClie
     assert re.search(b"failed after [01] lines were written: interrupted", said), said
 
 
-def test_a_lock_is_released_when_its_process_is_asked_to_end(nodes: LocalCluster, client: SyncClient) -> None:
+def test_lock_is_released_when_its_process_is_terminated(nodes: LocalCluster, client: SyncClient) -> None:
     """Others waited until its lease ended. So a service that was restarted waited for itself."""
     words = ["lock", "ended", "--ttl", "300", "--endpoints", ",".join(nodes.api_urls())]
     with subprocess.Popen([sys.executable, "-m", "raftkv", *words], stdout=subprocess.PIPE) as holding:
@@ -304,9 +304,7 @@ def source(path: Path) -> dict[str, bytes]:
     return values
 
 
-def test_an_import_survives_two_leaders_and_comes_out_of_every_node_equal(
-    nodes: LocalCluster, tmp_path: Path
-) -> None:
+def test_import_survives_leader_failures_and_all_nodes_agree(nodes: LocalCluster, tmp_path: Path) -> None:
     """Each line is written exactly once: every key is at version 1. The file is a pipe that gives the next
     part once a leader was killed, so that no import is over before."""
     values = source(tmp_path / "load.ndjson")
@@ -366,7 +364,7 @@ def wait_for_keys(nodes: LocalCluster, least: int, loading: threading.Thread) ->
     return None
 
 
-def test_an_export_goes_back_in(nodes: LocalCluster, client: SyncClient, tmp_path: Path) -> None:
+def test_export_can_be_imported(nodes: LocalCluster, client: SyncClient, tmp_path: Path) -> None:
     client.put("round/a", b"\x00\xff", content_type="image/png")
     client.put("round/b", "text")
     path = tmp_path / "round.ndjson"
@@ -380,7 +378,7 @@ def test_an_export_goes_back_in(nodes: LocalCluster, client: SyncClient, tmp_pat
     assert client.get("round/b").value == b"text"
 
 
-def test_what_an_import_can_not_bring_back_is_told(nodes: LocalCluster, client: SyncClient) -> None:
+def test_data_that_import_cannot_restore_is_reported(nodes: LocalCluster, client: SyncClient) -> None:
     client.put("told/a", "1")
     client.put("told/b", "2", ttl_s=600)
     export = raftkv(nodes, "kv", "export", "--prefix", "told/", "--with-end").stdout.splitlines(keepends=True)
@@ -390,7 +388,7 @@ def test_what_an_import_can_not_bring_back_is_told(nodes: LocalCluster, client: 
     assert b"the file lacks 1 lines" in done.stderr
 
 
-def test_a_paused_leader_costs_a_write_time_and_not_its_outcome(nodes: LocalCluster) -> None:
+def test_paused_leader_delays_a_write_without_failing_it(nodes: LocalCluster) -> None:
     leader = nodes.wait_leader()
     with SyncClient(nodes.api_urls(), timeout_s=30) as client:
         client.put("paused", "before")

@@ -100,7 +100,7 @@ def inspected(docker: Docker, name: str) -> dict[str, Any]:
     return found
 
 
-def test_the_image_is_small_and_says_what_it_is(docker: Docker, image: str) -> None:
+def test_image_is_small_and_labeled(docker: Docker, image: str) -> None:
     found = inspected(docker, image)
     say(f"image of {found['Size'] / 1e6:.0f} MB")
     assert found["Size"] < SIZE_BYTES_MAX
@@ -123,7 +123,7 @@ for folder, _, names in os.walk("/"):
 """
 
 
-def test_the_image_has_only_what_a_node_and_a_person_in_its_container_use(docker: Docker, image: str) -> None:
+def test_image_contains_only_what_nodes_and_operators_need(docker: Docker, image: str) -> None:
     told = docker.run("run", "--rm", "--user=0", "--entrypoint=python3", image, "-c", LISTED)
     files: dict[str, bool] = dict(json.loads(line) for line in told.splitlines())
     assert [path for path, borrows_rights in files.items() if borrows_rights] == []
@@ -135,7 +135,7 @@ def test_the_image_has_only_what_a_node_and_a_person_in_its_container_use(docker
     assert [path for path in files if "build-ca" in path or path.startswith("/src/")] == []
 
 
-def test_the_bill_of_materials_names_both_kinds_of_packages(docker: Docker, image: str) -> None:
+def test_sbom_lists_debian_and_python_packages(docker: Docker, image: str) -> None:
     text = docker.run("run", "--rm", "--entrypoint", "cat", image, "/usr/share/sbom/raftkv.cdx.json")
     assert JsonStrictValidator(SchemaVersion.V1_6).validate_str(text) is None
     document = json.loads(text)
@@ -177,7 +177,9 @@ def lone(docker: Docker, image: str) -> Iterator[tuple[str, str, float]]:
     docker.run("rm", "--force", "--volumes", name)
 
 
-def test_a_node_runs_locked_up_and_keeps_its_data(docker: Docker, lone: tuple[str, str, float]) -> None:
+def test_node_runs_in_a_locked_down_container_and_keeps_its_data(
+    docker: Docker, lone: tuple[str, str, float]
+) -> None:
     name, url, began = lone
     wait_for("ready", lambda: status_of(f"{url}/readyz") == 200)
     say(f"docker run to ready: {time.monotonic() - began:.2f} s")
@@ -199,7 +201,7 @@ def test_a_node_runs_locked_up_and_keeps_its_data(docker: Docker, lone: tuple[st
         assert client.get("hello").value == b"world"
 
 
-def test_a_signal_counts_from_the_first_moment(docker: Docker, lone: tuple[str, str, float]) -> None:
+def test_signal_is_handled_during_startup(docker: Docker, lone: tuple[str, str, float]) -> None:
     """Pid 1 ignores what it has no handler for, and Python takes a moment to set one."""
     name, _, _ = lone
     docker.run("kill", "--signal=TERM", name)
@@ -322,7 +324,7 @@ def compose(docker: Docker, image: str) -> Iterator[Compose]:
             compose.run("down", "--volumes", "--timeout", "20")
 
 
-def test_three_nodes_are_healthy_and_share_a_secret_that_they_made(compose: Compose) -> None:
+def test_three_nodes_are_healthy_and_share_a_generated_secret(compose: Compose) -> None:
     compose.wait_healthy(*NAMES)
     found = {compose.run("exec", "-T", name, "cat", "/run/raftkv/secret") for name in NAMES}
     assert len(found) == 1
@@ -330,7 +332,7 @@ def test_three_nodes_are_healthy_and_share_a_secret_that_they_made(compose: Comp
     assert compose.run("exec", "-T", "n1", "ls", "/run/raftkv").split() == ["secret"]
 
 
-def test_any_node_takes_a_write_from_the_host_and_from_inside(compose: Compose) -> None:
+def test_any_node_accepts_writes_from_host_and_container(compose: Compose) -> None:
     for name in NAMES:
         with SyncClient(compose.url(name)) as client:
             client.put(f"written-at/{name}", name.encode())
@@ -341,7 +343,7 @@ def test_any_node_takes_a_write_from_the_host_and_from_inside(compose: Compose) 
 
 
 @pytest.mark.soak  # the demo below kills a container, and tests/fault does the rest to processes
-async def test_one_container_killed_one_paused_one_disconnected(compose: Compose) -> None:
+async def test_cluster_survives_a_killed_paused_or_disconnected_container(compose: Compose) -> None:
     """Under load; then all are restarted. What the clients saw is linearizable, and all nodes agree."""
     recorder = Recorder(time.monotonic)
     random = Random(1)
@@ -439,7 +441,7 @@ def test_the_failover_demo_loses_nothing(compose: Compose) -> None:
 
 
 @pytest.mark.soak
-def test_a_snapshot_goes_into_the_ceph_of_the_profile(compose: Compose) -> None:
+def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
     """The nodes run long before it and find it; it comes back with all it had."""
     compose.build("raftkv-ceph:dev", "--file", "cluster/images/ceph/Dockerfile", ".")
     began = time.monotonic()
@@ -459,7 +461,7 @@ def test_a_snapshot_goes_into_the_ceph_of_the_profile(compose: Compose) -> None:
 
 
 @pytest.mark.soak
-def test_the_postman_collection_holds(compose: Compose) -> None:
+def test_postman_collection_passes(compose: Compose) -> None:
     """From the host, where the addresses that nodes advertise mean nothing; the store is that of the test
     before. The leader is asked, since it has the operations that publish."""
     if shutil.which("node") is None or shutil.which("npm") is None:
@@ -488,7 +490,7 @@ def _made(compose: Compose) -> bool:
 
 
 @pytest.mark.soak
-def test_prometheus_of_the_profile_scrapes_every_node(compose: Compose) -> None:
+def test_prometheus_profile_scrapes_every_node(compose: Compose) -> None:
     compose.build("raftkv-prometheus:dev", "cluster/images/prometheus")
     compose.wait_ready()
     compose.run("up", "--detach", "prometheus")
@@ -506,7 +508,7 @@ def test_prometheus_of_the_profile_scrapes_every_node(compose: Compose) -> None:
     assert sum(len(group["rules"]) for group in groups) > 0
 
 
-def test_every_file_that_compose_mounts_is_there(compose: Compose) -> None:
+def test_every_file_mounted_by_compose_exists(compose: Compose) -> None:
     """Docker makes a directory of what is missing. Grafana's image can't be had here: this is all of it."""
     text = (ROOT / "docker-compose.cluster.yml").read_text()
     sources = re.findall(r"- (\./[^:]+):", text)

@@ -70,7 +70,7 @@ async def test_a_watch_misses_and_repeats_nothing_while_nodes_die(ready: LocalCl
             assert [(each.revision, each.key, each.value) for each in found] == written
 
 
-async def test_initial_is_followed_by_what_changes(ready: LocalCluster) -> None:
+async def test_watch_sends_initial_state_then_changes(ready: LocalCluster) -> None:
     async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
         await client.put("i/1", "1")
         await client.put("i/2", "2")
@@ -82,7 +82,7 @@ async def test_initial_is_followed_by_what_changes(ready: LocalCluster) -> None:
         assert (last.type, last.key, last.cause) == ("delete", "i/1", "deleted")
 
 
-async def test_a_lock_outlives_the_leader_and_goes_in_order(ready: LocalCluster) -> None:
+async def test_lock_survives_failover_and_is_granted_in_order(ready: LocalCluster) -> None:
     async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
         order: list[tuple[str, int]] = []
 
@@ -112,7 +112,7 @@ async def test_a_lock_outlives_the_leader_and_goes_in_order(ready: LocalCluster)
             await client.put("l/last", "late", lock=lock)
 
 
-async def test_who_waits_with_plain_http_goes_on_at_the_next_leader(ready: LocalCluster) -> None:
+async def test_plain_http_waiter_resumes_on_the_next_leader(ready: LocalCluster) -> None:
     """Its claim stayed behind, and held up everybody else until its lease ended."""
     async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
         leader = ready.wait_leader()
@@ -135,7 +135,7 @@ async def test_who_waits_with_plain_http_goes_on_at_the_next_leader(ready: Local
         connection.close()
 
 
-async def test_who_hangs_up_at_a_follower_leaves_the_queue(ready: LocalCluster) -> None:
+async def test_waiter_that_disconnects_from_a_follower_is_dequeued(ready: LocalCluster) -> None:
     """Its place stayed until its lease ended, and held up everybody behind it."""
     leader = ready.wait_leader()
     follower = next(name for name in ready.names if name != leader)
@@ -151,7 +151,7 @@ async def test_who_hangs_up_at_a_follower_leaves_the_queue(ready: LocalCluster) 
             pass
 
 
-async def test_who_loses_its_lock_is_interrupted(ready: LocalCluster) -> None:
+async def test_holder_is_interrupted_when_its_lock_is_lost(ready: LocalCluster) -> None:
     async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
 
         async def lose() -> None:
@@ -171,7 +171,7 @@ async def test_an_election_is_announced(ready: LocalCluster) -> None:
         assert await client.leader_of("db") is None
 
 
-async def test_a_key_with_a_time_to_live_goes(ready: LocalCluster) -> None:
+async def test_key_with_a_ttl_expires(ready: LocalCluster) -> None:
     async with client_of(ready) as client, asyncio.timeout(2 * PATIENCE_S):
         await client.put("t", "1", ttl_s=0.5)
         async for change in client.watch("t", initial=True):
@@ -182,7 +182,7 @@ async def test_a_key_with_a_time_to_live_goes(ready: LocalCluster) -> None:
             await client.get("t")
 
 
-async def test_each_job_of_a_queue_is_done_once_though_a_worker_dies(ready: LocalCluster) -> None:
+async def test_each_queued_job_completes_once_despite_a_worker_crash(ready: LocalCluster) -> None:
     jobs, workers = 200, 4
     async with client_of(ready) as client, asyncio.timeout(4 * PATIENCE_S):
         queue = client.queue("q")

@@ -49,7 +49,7 @@ def raftkv(*words: str) -> subprocess.CompletedProcess[str]:
     return subprocess.run([sys.executable, "-m", "raftkv", *words], capture_output=True, text=True)
 
 
-def test_data_directories_are_encrypted_node_by_node_and_keys_change(tmp_path: Path) -> None:
+def test_rolling_encryption_and_key_rotation(tmp_path: Path) -> None:
     old, new = secrets.token_hex(32), secrets.token_hex(32)
     with Nodes(tmp_path) as nodes:
         nodes.keep(old, encrypts=False)

@@ -30,12 +30,12 @@ PAGES = [
 ]
 
 
-def test_pages_with_examples_are_there() -> None:
+def test_pages_with_examples_exist() -> None:
     assert {"index.md", "http.md", "client.md"} <= {page.name for page in PAGES}
 
 
 @pytest.mark.parametrize("page", PAGES, ids=lambda page: page.name)
-def test_every_example_prints_what_the_page_says(page: Path, tmp_path: Path) -> None:
+def test_every_example_prints_its_documented_output(page: Path, tmp_path: Path) -> None:
     text = page.read_text()
     starts = any(UP.match(example.text) for example in examples(text))
     with Walk(tmp_path, environment={"PATH": PATH}, base_port=find_base_port(NODES)) as walk:

@@ -19,7 +19,7 @@ def drills_of(cluster: LocalCluster, what: str) -> dict[str, Any]:
     return {name: drill[what] for name, drill in found.items() if drill.get(what)}
 
 
-def test_a_follower_restores_the_backup_and_tells_of_damage(tmp_path: Path) -> None:
+def test_follower_restores_the_backup_and_reports_corruption(tmp_path: Path) -> None:
     store = tmp_path / "store"
     arguments = ("--snapshots", store.as_uri(), "--drill-interval", f"{INTERVAL_S}s")
     key = {"RAFTKV_BACKUP_KEY": "ab" * 32}

@@ -27,7 +27,7 @@ def count_cut(cluster: LocalCluster) -> int:
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plain", "tls"])
-def test_drips_are_cut_and_idle_connections_are_kept(tmp_path: Path, tls: bool) -> None:
+def test_slow_requests_are_closed_and_idle_connections_are_kept(tmp_path: Path, tls: bool) -> None:
     limit = ("--header-seconds-max", str(HEADER_SECONDS))
     with LocalCluster(tmp_path, nodes=1, base_port=find_base_port(1), tls=tls, extra_args=limit) as cluster:
         cluster.start_all()

@@ -83,7 +83,7 @@ def test_each_folder_is_a_complete_secured_configuration(hosts: list[str], membe
         (["--renew", "--port", "9400"], "only to a new cluster"),
     ],
 )
-def test_bad_input_is_named_and_nothing_is_written(words: list[str], message: str) -> None:
+def test_bad_input_is_reported_and_nothing_is_written(words: list[str], message: str) -> None:
     result = run("init", *words)
     assert result.exit_code == 2
     assert message in result.stderr
@@ -127,7 +127,7 @@ def test_systemd_accepts_the_unit_and_rates_it_as_hardened() -> None:
 
 @pytest.mark.slow
 @pytest.mark.parametrize("whole", [False, pytest.param(True, marks=pytest.mark.soak)])
-def test_the_page_leads_from_five_commands_to_a_restore(tmp_path: Path, whole: bool) -> None:
+def test_documented_setup_and_restore_work(tmp_path: Path, whole: bool) -> None:
     """Only the `whole` page includes the rolling restart, and the second addition of the fourth node."""
     if reason := network.unavailable():
         pytest.skip(reason)

@@ -179,7 +179,7 @@ SNAPSHOT_OFTEN = ("--snapshot-entries-max", "50")
     [*BATTERY, *(pytest.param(each, marks=pytest.mark.soak) for each in PARTS)],
     ids=lambda scenario: scenario.name,
 )
-async def test_every_append_exactly_once_and_the_history_linearizable(
+async def test_appends_apply_exactly_once_and_history_is_linearizable(
     scenario: Scenario, tmp_path: Path
 ) -> None:
     if scenario.partitions and WHY_NO_PARTITIONS is not None:
@@ -264,7 +264,7 @@ async def test_progress_in_the_majority_and_none_in_the_minority(tmp_path: Path)
 
 
 @needs_partitions
-async def test_a_leader_cut_off_gives_way_and_its_tail_is_not_acknowledged(tmp_path: Path) -> None:
+async def test_partitioned_leader_steps_down_without_acknowledging_its_tail(tmp_path: Path) -> None:
     """The old leader takes a write that it can't commit; what the others commit meanwhile stands."""
     async with world(tmp_path) as made:
         assert made.links is not None
@@ -287,7 +287,7 @@ async def test_a_leader_cut_off_gives_way_and_its_tail_is_not_acknowledged(tmp_p
 
 @needs_partitions
 @pytest.mark.parametrize("way", ["deaf", "mute"])
-async def test_a_one_way_cut_of_the_leader_does_not_stop_the_cluster(way: str, tmp_path: Path) -> None:
+async def test_one_way_partition_of_the_leader_does_not_stop_the_cluster(way: str, tmp_path: Path) -> None:
     async with world(tmp_path) as made:
         assert made.links is not None
         leader = await made.leader()

@@ -10,7 +10,7 @@ from tests.contract.large_values import THREE_PARTS
 from tests.unit.test_cli import run
 
 
-def test_a_follower_takes_a_large_value_and_another_node_continues_its_download(tmp_path):
+def test_follower_accepts_a_large_value_and_another_node_resumes_its_download(tmp_path):
     flags = ["--values-in-store", "--snapshots", (tmp_path / "store").as_uri()]
     value = THREE_PARTS * 4  # This is more than the sockets can buffer.
     with LocalCluster(tmp_path / "nodes", base_port=find_base_port(), extra_args=flags) as nodes:

@@ -33,7 +33,7 @@ def test_no_module_needs_a_name_that_python_lacks_on_macos() -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_a_cluster_runs_without_what_only_linux_has(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_cluster_runs_without_linux_only_features(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("PYTHONPATH", str(ROOT / "tests" / "cluster" / "macos"))
     assert run("-c", "import os; print(hasattr(os, 'fdatasync'))") == "False\n"
     port = find_base_port()

@@ -364,7 +364,7 @@ async def complaints(client: Client) -> tuple[str, str]:
 
 
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.name)
-async def test_a_check_names_the_mistake(site: Site, mistake: Mistake) -> None:
+async def test_check_identifies_the_misconfiguration(site: Site, mistake: Mistake) -> None:
     mistake.make(site)
     if mistake.check:
         assert re.search(mistake.cause, "\n".join(await check_errors(site)))

@@ -94,7 +94,7 @@ def test_the_reference_lists_exactly_what_nodes_expose(nodes: LocalCluster) -> N
     assert {"raftkv_peer_lag", "raftkv_archive_age_seconds"} <= exposed(families(nodes, leader))
 
 
-def test_what_is_done_is_counted(nodes: LocalCluster) -> None:
+def test_operations_are_counted(nodes: LocalCluster) -> None:
     leader = nodes.wait_leader()
     with SyncClient(nodes.api_url(leader), tls=nodes.client_tls) as client:
         client.put("first", b"")
@@ -122,7 +122,7 @@ def test_what_is_done_is_counted(nodes: LocalCluster) -> None:
     assert grown("raftkv_http_request_seconds", counted, method="GET", **key) == 20
 
 
-def test_a_restart_is_no_burst_of_commands(nodes: LocalCluster) -> None:
+def test_restart_does_not_count_replayed_commands(nodes: LocalCluster) -> None:
     """The node applies its journal again, which would be one for Prometheus."""
     _, follower = (
         name for name in nodes.names if name != nodes.wait_leader()
@@ -136,7 +136,7 @@ def test_a_restart_is_no_burst_of_commands(nodes: LocalCluster) -> None:
     assert value(found, "raftkv_commands_applied") < 5
 
 
-def test_numbers_agree_with_the_status(nodes: LocalCluster) -> None:
+def test_metrics_agree_with_the_status(nodes: LocalCluster) -> None:
     for name in nodes.names:
         status = nodes.status(name)
         assert status is not None
@@ -164,7 +164,7 @@ def expressions() -> list[tuple[str, str]]:
     return of_panels + [(rule["alert"], rule["expr"]) for rule in RULES]
 
 
-def test_every_metric_of_a_panel_or_a_rule_is_there(nodes: LocalCluster) -> None:
+def test_every_metric_in_a_panel_or_rule_exists(nodes: LocalCluster) -> None:
     with SyncClient(nodes.api_urls(), tls=nodes.client_tls) as client:
         client.put("a", b"1")
         client.create_snapshot()
@@ -262,7 +262,7 @@ def put(nodes: LocalCluster, name: str, key: str, **headers: str) -> int:
 
 
 @pytest.mark.skipif(shutil.which("prometheus") is None, reason="needs prometheus: apt-get install prometheus")
-def test_every_panel_shows_something_and_no_alert_fires(nodes: LocalCluster, tmp_path: Path) -> None:
+def test_every_panel_has_data_and_no_alert_fires(nodes: LocalCluster, tmp_path: Path) -> None:
     leader = nodes.wait_leader()
     follower = next(name for name in nodes.names if name != leader)
 

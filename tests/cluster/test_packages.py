@@ -12,7 +12,7 @@ from tests.campaigns import packages
 RECORDS = 1000
 
 
-def test_a_share_of_the_package_index_survives_kills_of_the_leader(tmp_path: Path) -> None:
+def test_package_index_sample_survives_leader_kills(tmp_path: Path) -> None:
     if shutil.which("apt-cache") is None:
         pytest.skip("needs apt-cache, of Debian")
     index = packages.read_index(RECORDS)

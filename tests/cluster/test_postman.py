@@ -59,7 +59,7 @@ def walk(url: str, *options: str, **environment: str) -> subprocess.CompletedPro
     indirect=["local"],
     ids=lambda each: str(each),
 )
-def test_the_whole_collection_holds_on_a_live_cluster(local: LocalCluster, role: str, tmp_path: Path) -> None:
+def test_collection_passes_on_a_live_cluster(local: LocalCluster, role: str, tmp_path: Path) -> None:
     leader = local.wait_leader()
     name = leader if role == "leader" else next(each for each in local.names if each != leader)
     report = tmp_path / "report.json"
@@ -152,7 +152,7 @@ def disagreements(execution: Mapping[str, Any]) -> Iterator[str]:
         yield f"{what}: {error.json_path}: {error.message}"
 
 
-def test_a_planted_disagreement_is_found() -> None:
+def test_injected_mismatch_is_detected() -> None:
     def execution(code: int, body: object, *headers: str) -> dict[str, Any]:
         return {
             "item": {"name": "planted"},
@@ -184,7 +184,7 @@ class Wrong(BaseHTTPRequestHandler):
         pass
 
 
-def test_a_server_that_answers_otherwise_fails() -> None:
+def test_nonconforming_server_fails_the_collection() -> None:
     with ThreadingHTTPServer(("127.0.0.1", 0), Wrong) as server:
         thread = Thread(target=server.serve_forever)
         thread.start()

@@ -14,7 +14,7 @@ from tests.cluster.test_up import Up
 USUAL_UMASK = 0o022  # lets everyone read new files
 
 
-def test_nothing_that_it_writes_can_be_read_by_others(tmp_path: Path) -> None:
+def test_written_files_are_unreadable_by_other_users(tmp_path: Path) -> None:
     root = tmp_path / "all"
     root.mkdir(mode=0o700)
     data, port = tmp_path / "data", find_base_port()

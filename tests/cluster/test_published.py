@@ -100,7 +100,7 @@ class Writer:
                 self.acknowledged += 1
 
 
-def test_the_leader_publishes_by_itself_and_on_demand_through_any_node(published: Published) -> None:
+def test_leader_publishes_automatically_and_on_demand_through_any_node(published: Published) -> None:
     nodes, client = published.nodes, published.client
     with Writer(nodes.api_urls()) as writer:
         wait_until(lambda: writer.acknowledged > 450, "writes go through")
@@ -117,7 +117,7 @@ def test_the_leader_publishes_by_itself_and_on_demand_through_any_node(published
     assert states.count("standby") == 2
 
 
-def test_with_the_osd_paused_writes_go_on_the_journal_stays_bounded_and_it_catches_up(
+def test_paused_osd_blocks_neither_writes_nor_compaction_and_publishing_resumes(
     published: Published,
 ) -> None:
     nodes, ceph = published.nodes, published.ceph
@@ -149,7 +149,9 @@ def test_nodes_stop_in_time_while_the_store_hangs(published: Published) -> None:
     assert [nodes.stop(name, timeout_s=60) for name in nodes.names] == [0, 0, 0]  # and the store still hangs
 
 
-def test_a_killed_publisher_leaves_nothing_half_and_the_next_leader_goes_on(published: Published) -> None:
+def test_killed_publisher_leaves_no_partial_snapshot_and_the_next_leader_resumes(
+    published: Published,
+) -> None:
     with Writer(published.nodes.api_urls()):
         for _ in range(2):
             kill_while_publishing(published)

@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[2]
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
-def test_every_command_of_readme_prints_what_readme_says(tmp_path: Path) -> None:
+def test_every_readme_command_prints_its_documented_output(tmp_path: Path) -> None:
     told: list[str] = []
     try:
         walk = newcomer(tmp_path, told.append)
@@ -25,7 +25,7 @@ def test_every_command_of_readme_prints_what_readme_says(tmp_path: Path) -> None
     assert sum(line.startswith("$ ") for line in told) >= 10
 
 
-def test_the_first_steps_are_at_most_eight() -> None:
+def test_quick_start_has_at_most_eight_steps() -> None:
     """With `git clone` and the console. How long they take depends on the machine: `scripts/walk` tells."""
     start, _ = start_and_rest((ROOT / "README.md").read_text())
     assert len([*examples(start)]) + 2 <= 8
@@ -35,7 +35,7 @@ def page(*lines: str) -> str:
     return "\n".join(["```sh", *lines, "```", ""])
 
 
-def test_a_page_that_is_wrong_is_found(tmp_path: Path) -> None:
+def test_incorrect_page_is_detected(tmp_path: Path) -> None:
     with Walk(tmp_path) as walk:
         assert walk.through(page("echo $((1 + 1))  # 2", "false || echo no", "# no")) == 2
         with pytest.raises(Failed, match=r"should print\n3\nand printed\n2"):
@@ -46,7 +46,7 @@ def test_a_page_that_is_wrong_is_found(tmp_path: Path) -> None:
             walk.through(page("scripts/up"))
 
 
-def test_what_is_left_out_is_told_with_its_reason(tmp_path: Path) -> None:
+def test_skipped_commands_are_reported_with_a_reason(tmp_path: Path) -> None:
     told: list[str] = []
     with Walk(tmp_path, left_out={r"^rm\b": "it deletes"}, say=told.append) as walk:
         walk.through(page("rm -rf nothing", "echo b  # b"))
@@ -54,7 +54,7 @@ def test_what_is_left_out_is_told_with_its_reason(tmp_path: Path) -> None:
     assert told == ["left out: rm -rf nothing\n    it deletes", "$ echo b"]
 
 
-def test_other_ports_stand_in_where_those_of_the_page_are_taken(tmp_path: Path) -> None:
+def test_busy_ports_are_replaced_with_free_ones(tmp_path: Path) -> None:
     with Walk(tmp_path, base_port=12340) as walk:
         assert walk.with_ports("http://127.0.0.1:8400,http://127.0.0.1:8420") == (
             "http://127.0.0.1:12340,http://127.0.0.1:12360"

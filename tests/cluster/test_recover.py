@@ -29,7 +29,7 @@ def recover(*words: str) -> subprocess.CompletedProcess[str]:
 
 
 @pytest.mark.parametrize("compacted", [False, True])
-def test_the_newest_disk_that_is_left_becomes_a_cluster(
+def test_cluster_recovers_from_the_newest_surviving_disk(
     old: LocalCluster, tmp_path: Path, compacted: bool
 ) -> None:
     with SyncClient(old.api_urls()) as client:

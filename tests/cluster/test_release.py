@@ -96,7 +96,7 @@ def test_a_cluster_runs_from_the_wheel_alone(release: Path, tmp_path: Path) -> N
             assert walk.through(FIRST_STEPS) == 3
 
 
-def test_the_client_alone_brings_few_packages_and_does_all_that_its_page_says(
+def test_client_only_install_has_few_dependencies_and_works_as_documented(
     release: Path, tmp_path: Path
 ) -> None:
     (wheel,) = release.glob("raftkv_client-*.whl")
@@ -194,9 +194,7 @@ def node(root: Path, machine: str) -> Iterator[SyncClient]:
     shutil.which("qemu-aarch64-static") is None, reason="see scripts/release for what it needs"
 )
 @pytest.mark.parametrize("machine", MACHINES)
-def test_a_node_of_the_image_keeps_its_data_on_each_kind_of_machine(
-    image: Path, machine: str, tmp_path: Path
-) -> None:
+def test_image_keeps_its_data_on_each_architecture(image: Path, machine: str, tmp_path: Path) -> None:
     unpack(image, machine, tmp_path)
     with node(tmp_path, machine) as client:
         client.put("hello", machine.encode())

@@ -55,19 +55,19 @@ def end_to_end(url: str, tmp_path: Path, **environment: str) -> list[packages.Pa
 
 
 @pytest.mark.soak  # a directory is also what the store that can read nothing is
-def test_all_disks_lost_and_back_from_a_directory(tmp_path: Path) -> None:
+def test_restore_from_a_directory_after_losing_all_disks(tmp_path: Path) -> None:
     end_to_end((tmp_path / "store").as_uri(), tmp_path)
 
 
-def test_all_disks_lost_and_back_from_ceph(tmp_path: Path, ceph: Ceph) -> None:
+def test_restore_from_ceph_after_losing_all_disks(tmp_path: Path, ceph: Ceph) -> None:
     end_to_end(ceph.url(ceph.new_location()), tmp_path)
 
 
-def test_all_disks_lost_and_back_from_s3(tmp_path: Path, s3: S3Server) -> None:
+def test_restore_from_s3_after_losing_all_disks(tmp_path: Path, s3: S3Server) -> None:
     end_to_end(s3.new_url(), tmp_path)
 
 
-def test_all_disks_lost_and_back_from_a_store_that_can_read_nothing(tmp_path: Path) -> None:
+def test_restore_from_an_encrypted_store_after_losing_all_disks(tmp_path: Path) -> None:
     keys, url = tmp_path / "backup-keys", (tmp_path / "store").as_uri()
     keys.touch(0o600)
     keys.write_text(raftkv("backup", "new-key").stdout)
@@ -98,7 +98,7 @@ def published(machine: Machine, tmp_path: Path) -> str:
     return (tmp_path / "store").as_uri()
 
 
-def test_up_restores_first_where_it_is_told_to(tmp_path: Path, store: str) -> None:
+def test_up_restores_before_starting_when_requested(tmp_path: Path, store: str) -> None:
     base_port = find_base_port()
     words = ("--data-dir", str(tmp_path / "up"), "--base-port", str(base_port), "--restore-from", store)
     output = (tmp_path / "up.out").open("wb")
@@ -122,7 +122,7 @@ def test_up_restores_first_where_it_is_told_to(tmp_path: Path, store: str) -> No
     assert "is not empty" in again.stderr
 
 
-def test_a_drill_says_that_the_backup_is_one(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_drill_confirms_that_a_backup_is_restorable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The new nodes' first entry removes outcomes that were kept for long enough, and a lock ends soon. The
     settings of a node beside them don't matter."""
     machine = a_machine(1)
@@ -171,7 +171,7 @@ def test_members_for_several_machines_are_restored_one_by_one(tmp_path: Path, st
         assert {status["keys"] for status in statuses if status} == {a_machine(1).keys}
 
 
-def test_a_revoked_token_does_not_come_back(tmp_path: Path) -> None:
+def test_revoked_token_stays_revoked_after_a_restore(tmp_path: Path) -> None:
     url, base_port = (tmp_path / "store").as_uri(), find_base_port()
     arguments = ("--snapshots", url)
     with LocalCluster(tmp_path / "old", base_port=base_port, auth=True, extra_args=arguments) as old:
@@ -233,7 +233,7 @@ def archived_index(cluster: LocalCluster) -> int:
     return archive["index"] if archive else 0
 
 
-def test_with_every_disk_gone_only_the_last_second_is(tmp_path: Path) -> None:
+def test_losing_all_disks_loses_only_the_last_second(tmp_path: Path) -> None:
     """Writers go on while two leaders are killed, then everything is at once. What comes back is what was
     acknowledged, in order, up to what the store was said to have; never a write without one before it. That
     it has all within a second is for `test_log_archive.py`, whose seconds don't depend on the machine."""

@@ -12,7 +12,7 @@ from raftkv.client import SyncClient, Unavailable
 QUOTA = 200_000
 
 
-def test_a_quota_and_a_floor_hold_and_clear(tmp_path: Path) -> None:
+def test_quota_and_free_space_floor_are_enforced_and_clear(tmp_path: Path) -> None:
     port = find_base_port(1)
     with LocalCluster(tmp_path, nodes=1, base_port=port, extra_args=("--quota-bytes", str(QUOTA))) as cluster:
         cluster.start("n1")

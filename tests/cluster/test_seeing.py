@@ -38,7 +38,7 @@ def raftkv(nodes: LocalCluster, *arguments: str, through: str = "n1") -> subproc
     )
 
 
-def test_top_shows_what_all_nodes_did_between_two_looks(nodes: LocalCluster) -> None:
+def test_top_shows_activity_of_all_nodes_between_two_samples(nodes: LocalCluster) -> None:
     with SyncClient(nodes.api_urls()) as client:
         client.put("seen", b"x")
     process = subprocess.Popen(
@@ -72,7 +72,7 @@ def test_top_shows_what_all_nodes_did_between_two_looks(nodes: LocalCluster) -> 
     assert all(name in drawn.stdout for name in (*nodes.names, "PUT/s", "BEHIND", "SYNC/s"))
 
 
-def test_top_lives_on_a_terminal_until_it_is_interrupted(nodes: LocalCluster) -> None:
+def test_top_refreshes_on_a_terminal_until_interrupted(nodes: LocalCluster) -> None:
     ours, theirs = os.openpty()
     process = subprocess.Popen(
         [
@@ -108,7 +108,7 @@ def test_top_lives_on_a_terminal_until_it_is_interrupted(nodes: LocalCluster) ->
     assert all(name.encode() in drawn for name in nodes.names)
 
 
-def test_doctor_finds_real_nodes_sound(nodes: LocalCluster) -> None:
+def test_doctor_reports_real_nodes_as_healthy(nodes: LocalCluster) -> None:
     with SyncClient(nodes.api_urls()) as client:
         client.put("seen", b"x")
     shown = raftkv(nodes, "doctor", "-o", "json")
@@ -165,7 +165,7 @@ def health(
     return shown
 
 
-def test_health_is_the_exit_code(nodes: LocalCluster) -> None:
+def test_health_is_reported_by_the_exit_code(nodes: LocalCluster) -> None:
     well = health(nodes, 0)
     assert well.stdout.partition(":")[0] == "healthy"
     leader = nodes.wait_leader()
@@ -183,7 +183,7 @@ def test_health_is_the_exit_code(nodes: LocalCluster) -> None:
     health(nodes, 0, "-q")
 
 
-def test_every_command_says_the_same_of_a_lost_quorum(nodes: LocalCluster) -> None:
+def test_all_commands_report_quorum_loss_consistently(nodes: LocalCluster) -> None:
     leader = nodes.wait_leader()
     frozen = [name for name in nodes.names if name != leader]
     for name in frozen:

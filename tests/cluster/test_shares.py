@@ -97,14 +97,14 @@ def ask(
     return answer.status, data
 
 
-def test_idle_connections_make_room(cluster: LocalCluster, held: ExitStack) -> None:
+def test_idle_connections_are_evicted(cluster: LocalCluster, held: ExitStack) -> None:
     for _ in range(CONNECTIONS_MAX + 50):
         held.enter_context(connect(cluster, "n1"))
     assert ask(cluster, "n1", "GET /v1/kv/none")[0] == 404
     assert ask(cluster, "n1", "GET /livez")[0] == 200
 
 
-def test_slow_exports_make_room(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
+def test_slow_exports_are_evicted(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
     token = admin.create_token("reader", [("read", "")])["token"]
     for _ in range(EXPORTS_MAX):
         slow = held.enter_context(connect(cluster, "n1"))
@@ -115,7 +115,7 @@ def test_slow_exports_make_room(cluster: LocalCluster, admin: SyncClient, held: 
     assert json.loads(data.splitlines()[-1])["count"] == 11
 
 
-def test_idle_batches_make_room_on_the_way_to_the_leader(
+def test_idle_forwarded_batches_are_evicted(
     cluster: LocalCluster, admin: SyncClient, follower: str, held: ExitStack
 ) -> None:
     token = admin.create_token("writer", [("write", "w/")])["token"]
@@ -129,7 +129,7 @@ def test_idle_batches_make_room_on_the_way_to_the_leader(
     assert (status, json.loads(data)["status"]) == (200, 200)
 
 
-def test_waiting_for_locks_keeps_no_other_write_from_the_leader(
+def test_lock_waiters_do_not_block_forwarded_writes(
     cluster: LocalCluster, admin: SyncClient, follower: str, held: ExitStack
 ) -> None:
     token = admin.create_token("locker", [("read", ""), ("write", "")])["token"]
@@ -142,7 +142,9 @@ def test_waiting_for_locks_keeps_no_other_write_from_the_leader(
         assert ask(cluster, follower, "POST /v1/kv/n?op=incr&timeout=5s")[0] == 200
 
 
-def test_made_up_secrets_keep_no_token_out(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
+def test_invalid_tokens_do_not_lock_out_valid_ones(
+    cluster: LocalCluster, admin: SyncClient, held: ExitStack
+) -> None:
     """As after a restart: the node has not seen these tokens yet. The first one's hash is slow."""
     assert cluster.token is not None
     first = cluster.token.split("_")[1]
@@ -154,7 +156,7 @@ def test_made_up_secrets_keep_no_token_out(cluster: LocalCluster, admin: SyncCli
         assert ask(cluster, "n1", "GET /v1/kv/none", token)[0] == 404
 
 
-def test_unfinished_bodies_make_room(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
+def test_incomplete_bodies_are_evicted(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
     token = admin.create_token("drip", [("write", "w/")])["token"]
     slow = [held.enter_context(connect(cluster, "n1")) for _ in range(2 * MEMORY_BYTES_MAX // len(MIB))]
     for each in slow:
@@ -164,7 +166,9 @@ def test_unfinished_bodies_make_room(cluster: LocalCluster, admin: SyncClient, h
     assert ask(cluster, "n1", "PUT /v1/kv/whole", body=MIB)[0] in (200, 201)
 
 
-def test_unread_answers_fill_no_memory(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
+def test_unread_responses_do_not_exhaust_memory(
+    cluster: LocalCluster, admin: SyncClient, held: ExitStack
+) -> None:
     token = admin.create_token("lister", [("read", "large/")])["token"]
     pid = cluster.pid("n1")
     assert pid is not None
@@ -177,9 +181,7 @@ def test_unread_answers_fill_no_memory(cluster: LocalCluster, admin: SyncClient,
     assert resident_bytes(pid) - before < 8 * MEMORY_BYTES_MAX
 
 
-def test_lists_that_are_asked_for_at_once_come_one_after_another(
-    cluster: LocalCluster, admin: SyncClient, held: ExitStack
-) -> None:
+def test_concurrent_lists_are_serialized(cluster: LocalCluster, admin: SyncClient, held: ExitStack) -> None:
     """They filled the leader's memory, and kept it from its followers until another node led."""
     token = admin.create_token("hungry", [("read", "large/")])["token"]
     leader = cluster.wait_leader()
@@ -202,7 +204,7 @@ def test_lists_that_are_asked_for_at_once_come_one_after_another(
         assert time.monotonic() < deadline, "it reads none of its answers, and gets more and more"
 
 
-def test_probes_are_answered_though_both_ports_are_full_of_connections(
+def test_probes_succeed_when_both_ports_are_at_their_connection_limit(
     tmp_path_factory: pytest.TempPathFactory, held: ExitStack
 ) -> None:
     base_port = find_base_port(2)
@@ -220,7 +222,7 @@ def test_probes_are_answered_though_both_ports_are_full_of_connections(
         assert get(single.api_url("n1") + "/livez")[0] == 200
 
 
-def test_nobody_uses_up_anothers_idempotency_keys(cluster: LocalCluster, admin: SyncClient) -> None:
+def test_client_cannot_exhaust_idempotency_keys_of_another(cluster: LocalCluster, admin: SyncClient) -> None:
     first, second = (
         admin.create_token(name, [("read", f"{name}/"), ("write", f"{name}/")])["token"]
         for name in ("t1", "t2")
@@ -238,7 +240,9 @@ def test_nobody_uses_up_anothers_idempotency_keys(cluster: LocalCluster, admin: 
     assert [admin.get(f"{name}/n").value for name in ("t1", "t2")] == [b"2", b"2"]
 
 
-def test_strangers_can_not_hide_an_insider_in_the_audit_log(cluster: LocalCluster, admin: SyncClient) -> None:
+def test_unauthenticated_requests_cannot_hide_an_insider_in_the_audit_log(
+    cluster: LocalCluster, admin: SyncClient
+) -> None:
     insider: dict[str, Any] = admin.create_token("insider", [("read", "mine/")])
     audit, refusals = cluster.data_dir / "audit.log", 5
     wanted = f"denied who={insider['id']}:insider"

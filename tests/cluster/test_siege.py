@@ -18,7 +18,7 @@ HOLDING = (
 )
 
 
-def test_clients_that_hold_all_they_can_keep_nobody_from_working(tmp_path: Path) -> None:
+def test_resource_hogs_do_not_starve_other_clients(tmp_path: Path) -> None:
     with cluster_of(tmp_path, MEMORY_BYTES_MAX) as cluster:
         cluster.start_all()
         cluster.wait_ready()

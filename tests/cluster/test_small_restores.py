@@ -52,7 +52,7 @@ def values(client: SyncClient, prefix: str) -> dict[str, bytes | None]:
     return {item.key: item.value for item in client.list(prefix)}
 
 
-def test_a_deleted_prefix_is_found_and_comes_back_by_the_command_that_is_shown(
+def test_deleted_prefix_is_found_and_restored_by_the_suggested_command(
     nodes: LocalCluster, url: str, client: SyncClient, tmp_path: Path
 ) -> None:
     for number in range(KEYS):
@@ -83,7 +83,7 @@ def test_a_deleted_prefix_is_found_and_comes_back_by_the_command_that_is_shown(
     assert values(client, "app/") == before | {"app/007": b"written since"}
 
 
-def test_a_key_that_somebody_writes_while_the_question_is_open_is_left_alone(
+def test_key_written_during_the_confirmation_prompt_is_not_overwritten(
     nodes: LocalCluster, url: str, client: SyncClient, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     for key in ("open/a", "open/b"):

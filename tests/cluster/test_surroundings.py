@@ -124,7 +124,7 @@ def test_the_history_shows_the_right_time_after_the_clock_is_corrected(tmp_path:
 
 
 @pytest.mark.skipif(not Path("/usr/sbin/nginx").exists(), reason="needs nginx: apt-get install nginx")
-def test_streams_pass_an_nginx_that_has_nothing_but_proxy_pass(node: LocalCluster, tmp_path: Path) -> None:
+def test_streams_pass_through_nginx_with_only_proxy_pass(node: LocalCluster, tmp_path: Path) -> None:
     port = node.base_port + 10
     temporary = "".join(
         f"{use}_temp_path {tmp_path}/{use};" for use in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi")
@@ -154,7 +154,7 @@ def test_streams_pass_an_nginx_that_has_nothing_but_proxy_pass(node: LocalCluste
             nginx.terminate()
 
 
-def test_systemd_is_told_when_the_node_waits_is_ready_and_stops(tmp_path: Path) -> None:
+def test_systemd_is_notified_of_waiting_readiness_and_shutdown(tmp_path: Path) -> None:
     address = f"raftkv-test-{os.getpid()}"
     with (
         socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as manager,

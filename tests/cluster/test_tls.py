@@ -144,7 +144,9 @@ MATRIX: dict[str, tuple[object, object]] = {
 
 
 @pytest.mark.parametrize("caller", MATRIX)
-def test_a_caller_with(caller: str, nodes: LocalCluster, certificates: Certificates) -> None:
+def test_both_ports_verify_the_client_certificate(
+    caller: str, nodes: LocalCluster, certificates: Certificates
+) -> None:
     on_api, on_raft = MATRIX[caller]
     pairs = {**certificates.pairs(), "the member's own": certificates.authority.node("n2")}
     context: ssl.SSLContext | None = None
@@ -181,7 +183,7 @@ def test_a_caller_with(caller: str, nodes: LocalCluster, certificates: Certifica
 
 
 @pytest.mark.parametrize("what", ["another CA", "another host", "expired"])
-async def test_a_client_refuses_a_node_that_shows(
+async def test_client_rejects_an_invalid_server_certificate(
     what: str, nodes: LocalCluster, certificates: Certificates, tmp_path: Path
 ) -> None:
     """A listener in a node's place; nothing of the request reaches it."""
@@ -234,7 +236,7 @@ def test_without_a_scheme_a_ca_file_means_https(nodes: LocalCluster) -> None:
     assert raftkv(nodes, "kv", "put", "bare", "v", RAFTKV_ENDPOINTS=bare).returncode == 0
 
 
-def test_files_that_are_wrong_are_wrong_usage(nodes: LocalCluster, tmp_path: Path) -> None:
+def test_invalid_tls_files_are_usage_errors(nodes: LocalCluster, tmp_path: Path) -> None:
     absent = raftkv(nodes, "kv", "get", "a", RAFTKV_CA_FILE=str(tmp_path / "absent.pem"))
     assert (absent.returncode, b"absent.pem" in absent.stderr) == (2, True)
 
@@ -263,7 +265,7 @@ def test_a_follower_redirects_and_forwards_to_https(nodes: LocalCluster) -> None
     connection.close()
 
 
-def test_members_find_each_other_again_after_kill_9(nodes: LocalCluster) -> None:
+def test_members_reconnect_after_sigkill(nodes: LocalCluster) -> None:
     leader = nodes.wait_leader()
     with SyncClient(nodes.api_urls(), tls=nodes.client_tls) as client:
         client.put("before", b"v")
@@ -348,7 +350,9 @@ def renew_each(nodes: LocalCluster, certificates: Certificates) -> None:
         assert max(left) < 31 * 86_400
 
 
-def test_a_broken_file_changes_nothing_but_the_alarm(nodes: LocalCluster, certificates: Certificates) -> None:
+def test_invalid_certificate_file_only_raises_an_alarm(
+    nodes: LocalCluster, certificates: Certificates
+) -> None:
     shown = serial(nodes, "n2")
     right = [(nodes.tls_dir / f"n2{suffix}").read_bytes() for suffix in (".pem", ".key")]
     stranger = certificates.stranger.node("n2")
@@ -366,7 +370,7 @@ def test_a_broken_file_changes_nothing_but_the_alarm(nodes: LocalCluster, certif
     assert serial(nodes, "n2") == shown
 
 
-def test_a_member_with_an_expired_certificate_is_kept_out_until_it_is_renewed(
+def test_member_with_an_expired_certificate_is_rejected_until_renewal(
     nodes: LocalCluster, certificates: Certificates
 ) -> None:
     leader = nodes.wait_leader()

@@ -74,7 +74,7 @@ def run(cluster: LocalCluster, *words: str, token: str | None = None) -> Result:
     return CliRunner().invoke(cli, arguments, env={"RAFTKV_TOKEN": token, **files}, catch_exceptions=False)
 
 
-def test_a_token_that_only_reads_costs_nobody_the_leader(cluster: LocalCluster) -> None:
+def test_read_only_token_cannot_depose_the_leader(cluster: LocalCluster) -> None:
     """It asks for 128 values of 1 MiB at once, again and again, each time under an idempotency key."""
     with admin_of(cluster) as admin:
         admin.put("large", b"x" * (1 << 20))
@@ -91,7 +91,7 @@ def test_a_token_that_only_reads_costs_nobody_the_leader(cluster: LocalCluster) 
         admin.revoke_token(reader["id"])
 
 
-def test_the_first_token_is_made_once_and_others_by_it(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_first_token_is_created_once_and_creates_others(cluster: LocalCluster, tmp_path: Path) -> None:
     assert cluster.token is not None
     listed = run(cluster, "token", "list", "-o", "json", token=cluster.token)
     (first,) = [json.loads(line) for line in listed.stdout.splitlines()]
@@ -117,7 +117,7 @@ def test_the_first_token_is_made_once_and_others_by_it(cluster: LocalCluster, tm
     assert (last.exit_code, "last_admin" in last.stderr) == (2, True)
 
 
-def test_every_command_that_asks_a_node_takes_a_token(cluster: LocalCluster) -> None:
+def test_every_remote_command_accepts_a_token(cluster: LocalCluster) -> None:
     assert cluster.token is not None
     commands = (
         ("status", "-o", "json"),
@@ -137,7 +137,7 @@ def test_every_command_that_asks_a_node_takes_a_token(cluster: LocalCluster) -> 
         assert refused.exit_code != 0, (words, refused.stdout)
 
 
-def test_a_token_counts_on_every_node_at_once_and_no_more_when_revoked(cluster: LocalCluster) -> None:
+def test_token_creation_and_revocation_apply_immediately_on_every_node(cluster: LocalCluster) -> None:
     with admin_of(cluster) as admin:
         for _ in range(5):
             made = admin.create_token("w", [("read", "w/"), ("write", "w/")])
@@ -154,7 +154,7 @@ def test_a_token_counts_on_every_node_at_once_and_no_more_when_revoked(cluster: 
                         client.put("w/x", b"v")
 
 
-def test_a_role_counts_at_once_on_every_node(cluster: LocalCluster) -> None:
+def test_role_applies_immediately_on_every_node(cluster: LocalCluster) -> None:
     with admin_of(cluster) as admin:
         admin.set_role("on-call", ["operator"])
         made = admin.create_token("alice", ["on-call"])
@@ -177,7 +177,7 @@ def test_a_role_counts_at_once_on_every_node(cluster: LocalCluster) -> None:
         admin.revoke_token(made["id"])
 
 
-def test_an_identity_is_let_in_by_every_node_and_no_more_when_revoked(
+def test_identity_is_accepted_by_every_node_until_revoked(
     cluster: LocalCluster, issuer: Issuer, tmp_path: Path
 ) -> None:
     assert cluster.token is not None
@@ -200,7 +200,7 @@ def test_an_identity_is_let_in_by_every_node_and_no_more_when_revoked(
         client.close()
 
 
-def test_what_a_limited_administrator_makes_ends_with_its_token(cluster: LocalCluster) -> None:
+def test_grants_by_a_limited_administrator_end_with_its_token(cluster: LocalCluster) -> None:
     """Otherwise it could make an administrator for the time after its end."""
     with admin_of(cluster) as admin:
         made = admin.create_token("tenant", [("admin", "t/")], expires_in_s=3600)
@@ -218,7 +218,7 @@ def test_what_a_limited_administrator_makes_ends_with_its_token(cluster: LocalCl
                 assert status_of(lambda client=client: client.put("t/x", b"v")) == status
 
 
-def test_tokens_outlive_kills_and_come_with_a_snapshot(cluster: LocalCluster) -> None:
+def test_tokens_survive_kills_and_are_included_in_snapshots(cluster: LocalCluster) -> None:
     with admin_of(cluster) as admin:
         made = admin.create_token("kept", [("read", "")], expires_in_s=3600)
         admin.put("k", b"v")
@@ -252,7 +252,7 @@ def test_the_audit_file_can_be_rotated(cluster: LocalCluster) -> None:
         time.sleep(0.01)
 
 
-def test_no_secret_is_anywhere_in_the_clear(cluster: LocalCluster, tmp_path: Path) -> None:
+def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -> None:
     """Tokens, planted in all that a client can send, the cluster's secret and private keys are looked for
     in everything that the nodes write and say."""
     admin_token, bundle = cluster.token, tmp_path / "bundle.tar.gz"

@@ -68,7 +68,7 @@ def is_running(pid: int) -> bool:
     return True
 
 
-def test_every_node_takes_every_request(nodes: LocalCluster) -> None:
+def test_every_node_serves_every_request(nodes: LocalCluster) -> None:
     for name in nodes.names:
         with client_of(nodes, name) as client:
             written = client.put(f"from/{name}", "1")
@@ -84,7 +84,7 @@ def test_every_node_takes_every_request(nodes: LocalCluster) -> None:
     assert [None if status is None else status["workers"] for status in statuses] == [WORKERS] * 3
 
 
-def test_a_worker_that_dies_takes_only_its_connections_with_it(nodes: LocalCluster) -> None:
+def test_worker_crash_closes_only_its_own_connections(nodes: LocalCluster) -> None:
     """The client repeats what the death leaves in doubt, and nothing happens twice. There is no election:
     a busy machine may cause one, but not each time."""
     for attempt in range(3):
@@ -104,7 +104,7 @@ def test_a_worker_that_dies_takes_only_its_connections_with_it(nodes: LocalClust
     raise AssertionError("there was an election each time")
 
 
-async def test_a_watch_goes_on_at_another_worker(nodes: LocalCluster) -> None:
+async def test_watch_resumes_on_another_worker(nodes: LocalCluster) -> None:
     name = nodes.wait_leader()
     async with AsyncExitStack() as stack, asyncio.timeout(HANG_S):
         client = await stack.enter_async_context(
@@ -124,7 +124,7 @@ async def test_a_watch_goes_on_at_another_worker(nodes: LocalCluster) -> None:
     wait_until(lambda: len(workers_of(nodes, name)) == WORKERS, "no new worker")
 
 
-def test_workers_end_with_a_node_that_was_killed(nodes: LocalCluster) -> None:
+def test_workers_exit_when_their_node_is_killed(nodes: LocalCluster) -> None:
     name = next(each for each in nodes.names if each != nodes.wait_leader())
     wait_until(lambda: (nodes.status(name) or {}).get("workers") == WORKERS, "a worker is missing")
     workers = workers_of(nodes, name)

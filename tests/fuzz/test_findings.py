@@ -25,7 +25,7 @@ def checked(text: bytes) -> bytes:
 
 
 @pytest.mark.parametrize("inside", [NOT_UTF8, DEEP])
-def test_a_manifest_with_a_right_checksum_around_nonsense_is_damaged(inside: bytes) -> None:
+def test_malformed_manifest_with_a_valid_checksum_is_corrupt(inside: bytes) -> None:
     text = MANIFEST.partition(b"\n")[0]
     with pytest.raises(SnapshotDamaged):
         decode_manifest(checked(text.replace(b'"1f0c2a77', inside, 1)))
@@ -34,7 +34,7 @@ def test_a_manifest_with_a_right_checksum_around_nonsense_is_damaged(inside: byt
 
 
 @pytest.mark.parametrize("inside", [NOT_UTF8, DEEP])
-def test_a_store_s_catalogue_with_a_right_checksum_around_nonsense_is_damaged(inside: bytes) -> None:
+def test_malformed_catalogue_with_a_valid_checksum_is_corrupt(inside: bytes) -> None:
     text = b'{"cluster":' + inside
     with pytest.raises(SnapshotDamaged):
         catalogue.decode(text + b"\n" + hashlib.sha256(text).hexdigest().encode())
@@ -43,14 +43,14 @@ def test_a_store_s_catalogue_with_a_right_checksum_around_nonsense_is_damaged(in
         format_1.catalogues({"s/1": text + b"\n" + digest})
 
 
-def test_a_command_with_a_field_nested_without_end_is_refused() -> None:
+def test_command_with_a_deeply_nested_field_is_rejected() -> None:
     put = msgspec.msgpack.decode(encode(Put(b"a", b"1")))
     deep = msgspec.msgpack.encode([*put, None])[:-1] + b"\x91" * 5000 + b"\xc0"
     with pytest.raises(ValueError, match="unreadable command"):
         decode_entry(encode_entry(0, [deep]))
 
 
-def test_a_queue_of_outcomes_that_names_none_is_refused() -> None:
+def test_outcome_queue_without_a_matching_outcome_is_rejected() -> None:
     for name in (b"cnobody", b"nobody"):
         pages = [Page(Section.QUEUE, [bytes(16) + (b"c" if name[:1] == b"c" else b"p")], [name])]
         with pytest.raises(ValueError, match="queue of outcomes"):

@@ -14,7 +14,7 @@ INPUTS = 8_000  # times a target's share
 
 
 @pytest.mark.parametrize("target", TARGETS.values(), ids=TARGETS)
-def test_any_bytes_are_read_or_refused_within_bounds(target: Target) -> None:
+def test_arbitrary_bytes_are_parsed_or_rejected_within_bounds(target: Target) -> None:
     watch = Watch(target)
     for data in itertools.islice(inputs(target.samples(), seed=1), int(INPUTS * target.share)):
         watch.run(data)

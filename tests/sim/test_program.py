@@ -66,7 +66,7 @@ def test_rare_story_breaks_no_guarantee(name: str) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
 
 
-def test_one_seed_is_one_run() -> None:
+def test_same_seed_gives_the_same_run() -> None:
     seed = first_seed(lambda shape: shape.workers and shape.busy and shape.story == "faults")
     first, second = (simulate("--program", "--seed", str(seed), "--hashes").stdout for _ in range(2))
 

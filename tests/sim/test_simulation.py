@@ -37,7 +37,7 @@ def test_no_seed_violates_an_invariant(nodes: int, seeds: int) -> None:
 
 
 @pytest.mark.parametrize(("nodes", "seeds"), [(3, 14), (5, 10)])
-def test_no_seed_violates_an_invariant_while_members_come_and_go(nodes: int, seeds: int) -> None:
+def test_no_seed_violates_an_invariant_during_membership_changes(nodes: int, seeds: int) -> None:
     done = simulate("--members", "--nodes", str(nodes), "--seeds", str(seeds))
 
     assert done.returncode == 0, done.stdout + done.stderr
@@ -61,7 +61,7 @@ def test_no_seed_violates_an_invariant_when_the_state_outgrows_the_log() -> None
         assert re.search(rf"[1-9]\d* {what}", done.stdout), f"{what}: never in {done.stdout}"
 
 
-def test_a_restore_gives_what_was_asked_for_or_says_what_can_be_had() -> None:
+def test_restore_reaches_the_target_or_reports_what_is_available() -> None:
     """Every disk is lost, and the store had faults of its own."""
     done = simulate("--backups", "--start", "16", "--seeds", "24")
 
@@ -71,7 +71,7 @@ def test_a_restore_gives_what_was_asked_for_or_says_what_can_be_had() -> None:
         assert re.search(rf"[1-9]\d* {what}", done.stdout), f"{what}: never in {done.stdout}"
 
 
-def test_one_seed_is_one_run() -> None:
+def test_same_seed_gives_the_same_run() -> None:
     first, second = (simulate("--seeds", "6", "--start", "20", "--hashes").stdout for _ in range(2))
 
     hashes = [line for line in first.splitlines() if line.startswith("seed ")]

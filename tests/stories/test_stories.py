@@ -10,12 +10,12 @@ from tests.stories.replay import STORIES, replayed
 
 
 @pytest.mark.parametrize("story", STORIES, ids=lambda story: story.stem)
-def test_it_goes_as_it_is_told(story: Path) -> None:
+def test_story_matches_its_transcript(story: Path) -> None:
     told = story.read_text()
     assert replayed(told) == told, "if this is how it should go: .venv/bin/python -m tests.stories"
 
 
-def test_a_story_that_is_wrong_is_found() -> None:
+def test_incorrect_story_is_detected() -> None:
     told = STORIES[0].read_text()
     assert replayed(told.replace("n1                leader", "n2                leader")) == told
     with pytest.raises(ValueError, match="is no command"):
