@@ -566,7 +566,7 @@ async def test_large_responses_are_built_as_the_client_reads(node: Node) -> None
         await until(lambda: any(each._stalled for each in node.api.connections))
         (served,) = node.api.connections
         assert len(served.unanswered) > 10
-        assert all(context.answer is None for context in served.unanswered)
+        assert all(each.response is None for each in served.unanswered)
         for _ in range(60):
             assert (await connection.reply()).body == large
 
