@@ -1,7 +1,7 @@
-"""A node's consensus without a cluster: commands are applied at once to a real state machine.
+"""Consensus without a cluster: commands are applied immediately to a real state machine.
 
-Stands in for `node/raft_node.py` where a test is about HTTP. What a cluster does to a node (another leader,
-no leader, a write that never commits) is set by hand.
+It replaces `node/raft_node.py` in HTTP tests. Cluster events (another leader, no leader, a write that never
+commits) are simulated by hand.
 """
 
 from __future__ import annotations
@@ -61,10 +61,10 @@ class LocalConsensus:
         self.read_lease = False
         self.read_error: Exception | None = None
         self.propose_error: Exception | None = None
-        self.commit_error: RaftkvError | None = None  # once, in place of a result
+        self.commit_error: RaftkvError | None = None  # raised once instead of a result
         self.log_time_ms = 0
         self.inherited_index = 0
-        self.given_up = 0  # commands that nobody waits for any more, and that may yet be applied
+        self.given_up = 0  # abandoned commands that may yet be applied
         self.proposed: list[Command] = []
         members = tuple(Member(each, f"10.0.0.{each[1:]}:1", f"http://10.0.0.{each[1:]}") for each in NAMES)
         self.membership = Membership("c" * 32, members, tuple((each, each * 16) for each in NAMES))
@@ -79,7 +79,7 @@ class LocalConsensus:
         self.archive: ArchiveStatus | None = None
 
     def keep_history(self, bytes_max: int = 1 << 20, *, level: int = 2) -> None:
-        """As a cluster does once all its members have reached that level."""
+        """Enables the history, as a cluster does once all members reach that level."""
         begin = BeginTerm if level >= 5 else KeepHistory
         index = self.machine.applied_index + 1
         self.machine.apply(index, 0, begin(1_000, bytes_max, 3_600_000, 1_767_225_600_000))
@@ -140,11 +140,11 @@ class LocalConsensus:
         return applied
 
     def tick(self) -> None:
-        """As a node does all the time."""
+        """Runs the periodic work of a node."""
         self.deadlines.tick()
 
     def pass_time(self, seconds: float) -> None:
-        """For leases alone."""
+        """Advances time for leases only."""
         self.deadlines._now += seconds
 
     def _propose_end(self, command: bytes) -> None:
@@ -182,7 +182,7 @@ class LocalConsensus:
         return self.read_lease
 
     async def _round(self) -> None:
-        for _ in range(20):  # a round to a majority takes a while, and others go on meanwhile
+        for _ in range(20):  # a quorum round trip takes time, and other tasks run meanwhile
             await asyncio.sleep(0)
 
     async def _unconfirmed(self, timeout_s: float) -> None:
@@ -250,7 +250,7 @@ class LocalConsensus:
 
 
 class LocalSnapshots:
-    """They have no bytes, but where a `reader` has them."""
+    """Snapshots without data, unless a `reader` provides it."""
 
     def __init__(self, node: LocalConsensus) -> None:
         self._node = node
@@ -263,7 +263,7 @@ class LocalSnapshots:
         if self._node.read_error is not None:
             raise NotReady("the store is away")
         index = self._node.machine.applied_index
-        made = Manifest(
+        manifest = Manifest(
             id=f"s{index}",
             cluster="c" * 32,
             index=index,
@@ -281,8 +281,8 @@ class LocalSnapshots:
             sha256="0" * 64,
             chunks=(),
         )
-        self._made.append(made)
-        return made
+        self._made.append(manifest)
+        return manifest
 
     async def listed(self) -> Sequence[Listed]:
         return [Listed(each) for each in self._made]

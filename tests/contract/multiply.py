@@ -1,4 +1,4 @@
-"""`multiply`: an operation that is none of raftkv's. `test_new_operation.py` adds it, as a commit would."""
+"""`multiply`, a sample operation that `test_new_operation.py` adds to a copy of raftkv."""
 
 from __future__ import annotations
 

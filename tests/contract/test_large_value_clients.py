@@ -28,9 +28,9 @@ def bucket():
 @pytest.fixture
 def node(bucket):
     with SyncClient("http://127.0.0.1:1") as starter:
-        made = starter.run(start_large_node(bucket, Limits()))
-        yield made
-        starter.run(made.close())
+        node = starter.run(start_large_node(bucket, Limits()))
+        yield node
+        starter.run(node.close())
 
 
 @pytest.fixture
@@ -209,8 +209,8 @@ def test_commands_show_size_and_digest(cli, client):
     client.put("a", LARGE)
     for words in (("kv", "list"), ("kv", "get", "--prefix", "a"), ("watch", "a", "--initial", "--count", 1)):
         assert f"{len(LARGE)} bytes, sha256 {SHA256}" in cli(*words).stdout
-        shown = json.loads(cli(*words, "-o", "json").stdout)
-        assert (shown["size"], shown["sha256"], "value" in shown) == (len(LARGE), SHA256, False)
+        output = json.loads(cli(*words, "-o", "json").stdout)
+        assert (output["size"], output["sha256"], "value" in output) == (len(LARGE), SHA256, False)
     for words in (("edit", "a"), ("diff", "a", "text")):
         assert "too large" in cli("kv", *words).stderr
 

@@ -104,19 +104,19 @@ def test_every_response_describes_its_headers() -> None:
             raise
 
 
-def check_headers(method: str, status: int, answer: dict[str, Any]) -> None:
-    headers = answer["headers"].keys()
+def check_headers(method: str, status: int, response: dict[str, Any]) -> None:
+    headers = response["headers"].keys()
     assert headers >= {"Raftkv-Revision", "Raftkv-Served-By", "Raftkv-Leader", "Raftkv-Term", "Request-Id"}
     if status in (202, 307):
         assert "Location" in headers
-    if status in (429, 503) or "in_flight" in answer.get("x-codes", ()):
+    if status in (429, 503) or "in_flight" in response.get("x-codes", ()):
         assert "Retry-After" in headers
     if status == 405:
         assert "Allow" in headers
-    if status == 304 or "precondition_failed" in answer.get("x-codes", ()):
+    if status == 304 or "precondition_failed" in response.get("x-codes", ()):
         assert "ETag" in headers
     if status >= 400 and method != "head":
-        (content,) = answer["content"].values()
-        assert content["examples"].keys() == set(answer["x-codes"])
+        (content,) = response["content"].values()
+        assert content["examples"].keys() == set(response["x-codes"])
     if method == "head":
-        assert "content" not in answer
+        assert "content" not in response

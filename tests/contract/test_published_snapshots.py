@@ -1,4 +1,4 @@
-"""What a store that a cluster publishes to promises, whatever it stands on: a directory, or a real Ceph."""
+"""The contract of published snapshots, on a directory and on a real Ceph."""
 
 from __future__ import annotations
 
@@ -60,7 +60,7 @@ def remote(place: Place, clock: Clock) -> PublishedSnapshots:
 
 
 def objects_of(place: Place) -> set[str]:
-    """The names that the catalogue's snapshots have, and the registers."""
+    """Returns the object names of the catalogue's snapshots and of the registers."""
     catalogue = BackupStore(place.bucket()).catalogue(CLUSTER)
     names = {name for each in catalogue.snapshots for name in each.objects() if name != each.pin_object}
     return names | {"store", f"{CLUSTER}.catalogue"}
@@ -69,118 +69,118 @@ def objects_of(place: Place) -> set[str]:
 # --- publishing and reading ------------------------------------------------------------------------------
 
 
-def test_a_published_snapshot_loads_as_the_machine_that_it_was_made_of(
+def test_a_published_snapshot_restores_the_original_machine(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
     machine = a_machine(1)
-    made = publish(local, machine)
-    assert len(made.chunks) > 3
-    assert remote.publish(local, made.id, term=3, publisher="n1").snapshot == made.id
+    manifest = publish(local, machine)
+    assert len(manifest.chunks) > 3
+    assert remote.publish(local, manifest.id, term=3, publisher="n1").snapshot == manifest.id
     for each in (remote, opened(place.bucket())):
-        assert manifests(each) == [made]
-        assert encode_manifest(each.manifest(made.id)) == encode_manifest(made)
-        assert dump(load_machine(each, made.id)) == dump(machine)
-        assert verify(each, made.id) == made
-        check(each, made)
+        assert manifests(each) == [manifest]
+        assert encode_manifest(each.manifest(manifest.id)) == encode_manifest(manifest)
+        assert dump(load_machine(each, manifest.id)) == dump(machine)
+        assert verify(each, manifest.id) == manifest
+        check(each, manifest)
     assert place.names() == objects_of(place)
 
 
 def test_an_empty_machine_is_published_too(remote: PublishedSnapshots, local: DirectoryStore) -> None:
-    made = publish(local, Machine())
-    remote.publish(local, made.id, term=1, publisher="n1")
-    assert dump(load_machine(remote, made.id)) == b""
+    manifest = publish(local, Machine())
+    remote.publish(local, manifest.id, term=1, publisher="n1")
+    assert dump(load_machine(remote, manifest.id)) == b""
 
 
 def test_publishing_again_changes_nothing(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
-    made = publish(local, a_machine(1, 5))
-    remote.publish(local, made.id, term=3, publisher="n1")
+    manifest = publish(local, a_machine(1, 5))
+    remote.publish(local, manifest.id, term=3, publisher="n1")
     before = remote.catalogue()
-    remote.publish(local, made.id, term=4, publisher="n2")
+    remote.publish(local, manifest.id, term=4, publisher="n2")
     assert remote.catalogue() == before
 
 
 def test_list_is_oldest_first(remote: PublishedSnapshots, local: DirectoryStore) -> None:
     assert remote.list() == []
-    made = [publish(local, a_machine(1, keys)) for keys in (7, 30, 3)]
-    for each in made:
+    published = [publish(local, a_machine(1, keys)) for keys in (7, 30, 3)]
+    for each in published:
         remote.publish(local, each.id, term=3, publisher="n1")
-    assert manifests(remote) == sorted(made, key=lambda each: each.index)
+    assert manifests(remote) == sorted(published, key=lambda each: each.index)
 
 
-def test_a_chunk_is_read_in_parts_however_it_is_stored(
+def test_a_chunk_is_read_in_parts_in_any_storage_format(
     remote: PublishedSnapshots, local: DirectoryStore, monkeypatch: pytest.MonkeyPatch, place: Place
 ) -> None:
     monkeypatch.setattr(snapshots_module, "OBJECT_BYTES_MAX", 300)
     monkeypatch.setattr(backup_store, "OBJECT_BYTES_MAX", 300)
     machine = a_machine(1)
-    made = publish(local, machine)
-    assert max(chunk.bytes for chunk in made.chunks) > 600
-    remote.publish(local, made.id, term=3, publisher="n1")
-    assert len(place.names()) > len(made.chunks) + 4
-    for number in range(len(made.chunks)):
-        whole = local.read_chunk(made.id, number)
-        parts = [remote.read_chunk(made.id, number, at, 70) for at in range(0, len(whole), 70)]
+    manifest = publish(local, machine)
+    assert max(chunk.bytes for chunk in manifest.chunks) > 600
+    remote.publish(local, manifest.id, term=3, publisher="n1")
+    assert len(place.names()) > len(manifest.chunks) + 4
+    for number in range(len(manifest.chunks)):
+        whole = local.read_chunk(manifest.id, number)
+        parts = [remote.read_chunk(manifest.id, number, at, 70) for at in range(0, len(whole), 70)]
         assert b"".join(parts) == whole
-        assert remote.read_chunk(made.id, number, len(whole), 70) == b""
-    assert dump(load_machine(remote, made.id)) == dump(machine)
+        assert remote.read_chunk(manifest.id, number, len(whole), 70) == b""
+    assert dump(load_machine(remote, manifest.id)) == dump(machine)
     with pytest.raises(SnapshotMissing):
-        remote.read_chunk(made.id, len(made.chunks))
+        remote.read_chunk(manifest.id, len(manifest.chunks))
 
 
 @pytest.mark.parametrize("name", ["", "..", "../secret", "x", "s/x", "0000000000000001-00000001-r1"])
-def test_an_id_from_outside_names_nothing_else(remote: PublishedSnapshots, name: str) -> None:
-    for ask in (remote.manifest, remote.delete, lambda name: remote.read_chunk(name, 0)):
+def test_an_untrusted_id_cannot_name_other_objects(remote: PublishedSnapshots, name: str) -> None:
+    for method in (remote.manifest, remote.delete, lambda name: remote.read_chunk(name, 0)):
         with pytest.raises(SnapshotMissing):
-            ask(name)
+            method(name)
 
 
-def test_rot_on_the_local_disk_is_never_published(
+def test_local_corruption_is_never_published(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place, tmp_path: Path
 ) -> None:
-    made = publish(local, a_machine(1))
-    path = tmp_path / "local" / made.chunks[2].name
+    manifest = publish(local, a_machine(1))
+    path = tmp_path / "local" / manifest.chunks[2].name
     good = path.read_bytes()
     for bad in (good[:-1], good[:40] + bytes((good[40] ^ 4,)) + good[41:], good + b"x"):
         path.write_bytes(bad)
         with pytest.raises(SnapshotDamaged, match=str(path)):
-            remote.publish(local, made.id, term=3, publisher="n1")
+            remote.publish(local, manifest.id, term=3, publisher="n1")
     assert manifests(remote) == []
     assert place.names() == objects_of(place)
     path.write_bytes(good)
-    remote.publish(local, made.id, term=3, publisher="n1")
+    remote.publish(local, manifest.id, term=3, publisher="n1")
 
 
-def test_a_disk_that_cannot_be_read_here_is_not_blamed_on_the_store(
+def test_a_local_read_error_is_not_blamed_on_the_store(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place, tmp_path: Path
 ) -> None:
-    made = publish(local, a_machine(1))
-    path = tmp_path / "local" / made.chunks[1].name
+    manifest = publish(local, a_machine(1))
+    path = tmp_path / "local" / manifest.chunks[1].name
     path.unlink()
     path.mkdir()  # reading it is an error of the file system, even for root
     with pytest.raises(SnapshotDamaged, match=f"{path}: it can't be read"):
-        remote.publish(local, made.id, term=3, publisher="n1")
+        remote.publish(local, manifest.id, term=3, publisher="n1")
     assert place.names() == objects_of(place)
 
 
 # --- deleting and retention ------------------------------------------------------------------------------
 
 
-def test_a_deleted_snapshot_is_gone_whole(
+def test_delete_removes_the_entire_snapshot(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
     kept, gone = publish(local, a_machine(1, 5)), publish(local, a_machine(1, 9))
     for each in (kept, gone):
         remote.publish(local, each.id, term=3, publisher="n1")
     remote.delete(gone.id)
-    for ask in (remote.manifest, remote.delete, lambda name: remote.read_chunk(name, 0)):
+    for method in (remote.manifest, remote.delete, lambda name: remote.read_chunk(name, 0)):
         with pytest.raises(SnapshotMissing, match=gone.id):
-            ask(gone.id)
+            method(gone.id)
     assert manifests(remote) == [kept]
     assert place.names() == objects_of(place)
     assert [each.snapshot for each in remote.catalogue().uploads] == [kept.id]
-    # And may come again, under the same id.
+    # It can be published again under the same id.
     remote.publish(local, gone.id, term=3, publisher="n1")
     verify(remote, gone.id)
 
@@ -191,59 +191,61 @@ def made_at(local: DirectoryStore, log_time_s: float, keys: int) -> Manifest:
     return publish(local, machine)
 
 
-def test_of_the_newest_so_many_stay(remote: PublishedSnapshots, local: DirectoryStore, place: Place) -> None:
-    made = [publish(local, a_machine(1, keys)) for keys in range(3, 10)]
-    for each in made:
+def test_retention_keeps_the_newest_snapshots(
+    remote: PublishedSnapshots, local: DirectoryStore, place: Place
+) -> None:
+    published = [publish(local, a_machine(1, keys)) for keys in range(3, 10)]
+    for each in published:
         remote.publish(local, each.id, term=3, publisher="n1")
     gone = remote.prune(Newest(5), term=3)
-    assert gone.snapshots == tuple(each.id for each in made[:2])
-    assert manifests(remote) == made[2:]
+    assert gone.snapshots == tuple(each.id for each in published[:2])
+    assert manifests(remote) == published[2:]
     assert place.names() == objects_of(place)
 
 
-def test_retention_is_by_log_time_whatever_clocks_say(
+def test_retention_uses_log_time_not_wall_clocks(
     remote: PublishedSnapshots, local: DirectoryStore, clock: Clock, place: Place
 ) -> None:
     """A clock that is a year ahead must not make all backups old."""
-    made = [made_at(local, 10 * keys, keys) for keys in range(3, 10)]
-    for each in made:
+    published = [made_at(local, 10 * keys, keys) for keys in range(3, 10)]
+    for each in published:
         remote.publish(local, each.id, term=3, publisher="n1")
     clock.now_s += 366 * 86_400
     remote.prune(Window(1_000), term=3, now_log_ms=95_000)
-    assert manifests(remote) == made
+    assert manifests(remote) == published
     remote.prune(Window(20), term=3, now_log_ms=95_000)
-    assert manifests(remote) == made[-3:]  # the first of them is the state at the window's beginning
+    assert manifests(remote) == published[-3:]  # the first of them is the state at the window's beginning
     assert place.names() == objects_of(place)
 
 
 def test_a_pinned_snapshot_stays(remote: PublishedSnapshots, local: DirectoryStore, place: Place) -> None:
-    made = [publish(local, a_machine(1, keys)) for keys in (3, 4, 5)]
-    for each in made:
+    published = [publish(local, a_machine(1, keys)) for keys in (3, 4, 5)]
+    for each in published:
         remote.publish(local, each.id, term=3, publisher="n1")
-    remote.pin(made[0].id, "before the move")
+    remote.pin(published[0].id, "before the move")
     remote.prune(Newest(1))
     with pytest.raises(BadRequest, match="before the move"):  # as a prune through a node does it
-        remote.delete(made[0].id)
+        remote.delete(published[0].id)
     assert [each.pinned for each in remote.catalogue().snapshots] == ["before the move", ""]
-    remote.pin(made[0].id, "")
+    remote.pin(published[0].id, "")
     remote.prune(Newest(1))
-    assert manifests(remote) == made[-1:]
+    assert manifests(remote) == published[-1:]
     assert place.names() == objects_of(place)
 
 
-def test_nothing_goes_on_the_strength_of_a_damaged_snapshot(
+def test_a_damaged_snapshot_does_not_justify_pruning_others(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
-    made = [publish(local, a_machine(1, keys)) for keys in (20, 30, 40, 50)]
-    for each in made:
+    published = [publish(local, a_machine(1, keys)) for keys in (20, 30, 40, 50)]
+    for each in published:
         remote.publish(local, each.id, term=3, publisher="n1")
     for upload in remote.catalogue().snapshots[2:]:
         place.overwrite(upload.chunk_objects(1)[0], b"rot")
     remote.prune(Newest(1))
     listed = remote.list()
-    assert [each.manifest.id for each in listed] == [each.id for each in made[1:]]
+    assert [each.manifest.id for each in listed] == [each.id for each in published[1:]]
     assert [bool(each.damage) for each in listed] == [False, True, True]
-    verify(remote, made[1].id)
+    verify(remote, published[1].id)
     # The next good one makes up for all of them.
     newest = publish(local, a_machine(1, 60))
     remote.publish(local, newest.id, term=3, publisher="n1")
@@ -251,19 +253,19 @@ def test_nothing_goes_on_the_strength_of_a_damaged_snapshot(
     assert manifests(remote) == [newest]
 
 
-def test_clusters_in_one_store_have_nothing_to_do_with_each_other(
+def test_clusters_in_one_store_are_isolated(
     remote: PublishedSnapshots, local: DirectoryStore, clock: Clock
 ) -> None:
-    made = publish(local, a_machine(1, 5))
-    remote.publish(local, made.id, term=3, publisher="n1")
+    manifest = publish(local, a_machine(1, 5))
+    remote.publish(local, manifest.id, term=3, publisher="n1")
     other = PublishedSnapshots(BackupStore(remote._bucket, clock), "ab" * 16)
     assert other.list() == []
     clock.now_s += 1e6
     other.prune(Newest(1), term=99)
     other.prune(Window(1), term=99, now_log_ms=1 << 60)
-    assert manifests(remote) == [made]
+    assert manifests(remote) == [manifest]
     with pytest.raises(SnapshotMissing):
-        other.delete(made.id)
+        other.delete(manifest.id)
 
 
 # --- one publisher ---------------------------------------------------------------------------------------
@@ -271,7 +273,7 @@ def test_clusters_in_one_store_have_nothing_to_do_with_each_other(
 
 @dataclass
 class Source:
-    """A local store, at one of whose reads something happens."""
+    """A local store that runs a hook at one of its reads."""
 
     local: DirectoryStore
     at: int
@@ -310,13 +312,13 @@ def test_a_deposed_leader_can_neither_finish_nor_begin_nor_prune(
     assert place.names() == objects_of(place)
 
 
-def test_a_publication_that_is_broken_off_leaves_nothing(
+def test_an_aborted_publication_leaves_nothing(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
-    made = publish(local, a_machine(1))
+    manifest = publish(local, a_machine(1))
     going = [True, True, True, False]
     with pytest.raises(StoreFenced, match="was interrupted"):
-        remote.publish(local, made.id, term=3, publisher="n1", should_continue=lambda: going.pop(0))
+        remote.publish(local, manifest.id, term=3, publisher="n1", should_continue=lambda: going.pop(0))
     assert manifests(remote) == []
     assert place.names() == objects_of(place)
 
@@ -328,13 +330,13 @@ T = TypeVar("T")
 
 
 class Killed(BaseException):
-    """The process is gone: nothing more of it runs."""
+    """Simulates the death of the process."""
 
 
 @dataclass
 class Faulty:
-    """A bucket of which operation number `at` fails, before or after it took effect. Each object of a `write`
-    counts as one. From a kill on, nothing more is done."""
+    """A bucket whose operation number `at` fails, before or after it takes effect. Each object of a `write`
+    counts as one operation. Nothing runs after a kill."""
 
     inner: Bucket
     at: int
@@ -395,7 +397,7 @@ def away() -> StoreUnavailable:
 
 
 def workload(bucket: Bucket, local: DirectoryStore, made: list[Manifest], clock: Clock) -> None:
-    """A leader's life: publishes, prunes what is beyond two, deletes."""
+    """Acts as a leader: publishes, prunes down to two snapshots, and deletes."""
     store = opened(bucket, clock)
     for each in made:
         store.publish(local, each.id, term=3, publisher="n1")
@@ -405,20 +407,20 @@ def workload(bucket: Bucket, local: DirectoryStore, made: list[Manifest], clock:
 
 @pytest.mark.parametrize("after", [False, True], ids=["before", "after"])
 @pytest.mark.parametrize("error", [Killed, away], ids=["killed", "away"])
-def test_at_every_operation_nothing_half_is_listed_and_no_orphan_survives_the_next_prune(
+def test_a_failure_at_any_operation_leaves_no_partial_snapshot_or_lasting_orphan(
     tmp_path: Path,
     clock: Clock,
     error: Callable[[], BaseException],
     after: bool,
 ) -> None:
     local = DirectoryStore.open(tmp_path / "local")
-    made = [publish(local, a_machine(1, keys)) for keys in (40, 41, 42)]  # the last one shares chunks
+    published = [publish(local, a_machine(1, keys)) for keys in (40, 41, 42)]  # the last one shares chunks
     counting = Faulty(DirectoryBucket(tmp_path / "count"), 0, False, error)
-    workload(counting, local, made, clock)
+    workload(counting, local, published, clock)
     assert counting.operations >= 30
     assert any(each.lent for each in opened(counting.inner, clock).catalogue().uploads)
     for at in range(1, counting.operations + 1):
-        _fails_at(Directory(tmp_path / f"at{at}"), local, made, clock, at, after, error)
+        _fails_at(Directory(tmp_path / f"at{at}"), local, published, clock, at, after, error)
 
 
 @pytest.mark.parametrize("error", [Killed, away], ids=["killed", "away"])
@@ -426,12 +428,12 @@ def test_at_every_operation_on_a_real_ceph(
     ceph: Ceph, tmp_path: Path, clock: Clock, error: Callable[[], BaseException]
 ) -> None:
     local = DirectoryStore.open(tmp_path / "local")
-    made = [publish(local, a_machine(1, keys)) for keys in (40, 41, 42)]  # the last one shares chunks
+    published = [publish(local, a_machine(1, keys)) for keys in (40, 41, 42)]  # the last one shares chunks
     counting = Faulty(DirectoryBucket(tmp_path / "count"), 0, False, error)
-    workload(counting, local, made, clock)
+    workload(counting, local, published, clock)
     for at in range(1, counting.operations + 1, 2):
         place = Rados(ceph, ceph.new_location())
-        _fails_at(place, local, made, clock, at, bool(at & 2), error)
+        _fails_at(place, local, published, clock, at, bool(at & 2), error)
         place.opened.close()
 
 
@@ -448,7 +450,7 @@ def _fails_at(
     with contextlib.suppress(Killed, StoreUnavailable):
         workload(faulty, local, made, clock)
     assert faulty.operations >= at
-    # The next leader, in the next term: it looks, prunes, publishes.
+    # The next term's leader lists, prunes and publishes.
     successor = opened(place.bucket(), clock)
     listed = manifests(successor)
     for each in listed:
@@ -458,7 +460,7 @@ def _fails_at(
     assert place.names() == objects_of(place), f"operation {at}"
     successor.publish(local, made[-1].id, term=4, publisher="n2")
     assert manifests(successor)[-1] == made[-1]
-    # What timed out may still come true within the hour; after that it is forgotten as well.
+    # A timed-out write may still take effect within the hour. After that it is forgotten too.
     clock.now_s += GRACE_MS / 1000 + 1
     successor.prune(Newest(2), term=4)
     left = [each for each in successor.catalogue().uploads if each.state != "whole" and not each.lent]
@@ -466,13 +468,13 @@ def _fails_at(
     assert place.names() == objects_of(place)
 
 
-def test_a_write_that_arrives_after_it_was_given_up_is_swept_again(
+def test_a_late_write_of_an_abandoned_attempt_is_swept(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place, clock: Clock
 ) -> None:
-    made = publish(local, a_machine(1))
+    manifest = publish(local, a_machine(1))
     late = Faulty(place.bucket(), 4, False, away)
     with pytest.raises(StoreUnavailable):
-        opened(late, clock).publish(local, made.id, term=3, publisher="n1")
+        opened(late, clock).publish(local, manifest.id, term=3, publisher="n1")
     remote.prune(term=3)
     assert place.names() == objects_of(place)
     (attempt,) = remote.catalogue().uploads
@@ -483,14 +485,14 @@ def test_a_write_that_arrives_after_it_was_given_up_is_swept_again(
     assert place.names() == objects_of(place)
 
 
-def test_a_prune_by_hand_spares_an_attempt_that_may_be_alive(
+def test_a_manual_prune_keeps_a_possibly_live_attempt(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place, clock: Clock
 ) -> None:
-    made = publish(local, a_machine(1))
+    manifest = publish(local, a_machine(1))
     bystander = opened(place.bucket(), clock)
     source = Source(local, 3, lambda: bystander.prune(Newest(1)))
-    remote.publish(source, made.id, term=3, publisher="n1")
-    assert manifests(remote) == [made]
+    remote.publish(source, manifest.id, term=3, publisher="n1")
+    assert manifests(remote) == [manifest]
     killed = Faulty(place.bucket(), 4, False, Killed)
     other = publish(local, a_machine(1, 50))
     with pytest.raises(Killed):
@@ -505,7 +507,7 @@ def test_a_prune_by_hand_spares_an_attempt_that_may_be_alive(
 
 
 def damages(rng: random.Random, good: bytes) -> bytes:
-    """One flipped bit, a cut, or something more at the end."""
+    """Damages the data by a flipped bit, by truncation, or by trailing bytes."""
     kind = rng.randrange(4)
     if kind < 2 and good:
         at = rng.randrange(len(good))
@@ -518,8 +520,8 @@ def damages(rng: random.Random, good: bytes) -> bytes:
 def test_every_flip_and_truncation_is_found_before_data_is_served(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
-    made = publish(local, a_machine(1))
-    remote.publish(local, made.id, term=3, publisher="n1")
+    manifest = publish(local, a_machine(1))
+    remote.publish(local, manifest.id, term=3, publisher="n1")
     rounds = 1_000 if isinstance(place, Directory) else 30 if isinstance(place, S3) else 150
     rng = random.Random(11)
     (attempt,) = remote.catalogue().snapshots
@@ -530,62 +532,64 @@ def test_every_flip_and_truncation_is_found_before_data_is_served(
         place.overwrite(name, damages(rng, good))
         fresh = opened(place.bucket())
         with pytest.raises(SnapshotDamaged):
-            load_machine(fresh, made.id)
+            load_machine(fresh, manifest.id)
         with pytest.raises(SnapshotDamaged):
-            verify(fresh, made.id)
+            verify(fresh, manifest.id)
         if name == names[0]:
             (listed,) = fresh.list()
-            assert (listed.manifest.id, bool(listed.damage)) == (made.id, True)
+            assert (listed.manifest.id, bool(listed.damage)) == (manifest.id, True)
         place.overwrite(name, good)
-    verify(opened(place.bucket()), made.id)
+    verify(opened(place.bucket()), manifest.id)
 
 
-def test_another_manifest_in_its_place_is_damage(
+def test_a_swapped_manifest_is_reported_as_damage(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
-    """One that agrees with itself, and has the same id and as many chunks."""
-    made = publish(local, a_machine(1))
-    remote.publish(local, made.id, term=3, publisher="n1")
+    """The replacement is self-consistent, and has the same id and number of chunks."""
+    manifest = publish(local, a_machine(1))
+    remote.publish(local, manifest.id, term=3, publisher="n1")
     (attempt,) = remote.catalogue().snapshots
-    place.overwrite(attempt.manifest_object, encode_manifest(msgspec.structs.replace(made, log_time_ms=1)))
-    for ask in (remote.manifest, lambda name: load_machine(remote, name)):
+    place.overwrite(
+        attempt.manifest_object, encode_manifest(msgspec.structs.replace(manifest, log_time_ms=1))
+    )
+    for method in (remote.manifest, lambda name: load_machine(remote, name)):
         with pytest.raises(SnapshotDamaged, match="not the manifest that the catalogue knows"):
-            ask(made.id)
+            method(manifest.id)
 
 
 def test_a_lost_object_is_damage_and_never_a_shorter_list(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
-    made = publish(local, a_machine(1))
-    remote.publish(local, made.id, term=3, publisher="n1")
+    manifest = publish(local, a_machine(1))
+    remote.publish(local, manifest.id, term=3, publisher="n1")
     (attempt,) = remote.catalogue().snapshots
     place.bucket().remove(attempt.chunk_objects(1))
     with pytest.raises(SnapshotDamaged, match="chunk 1 is gone"):
-        load_machine(remote, made.id)
+        load_machine(remote, manifest.id)
     place.bucket().remove([attempt.manifest_object])
     assert "it is gone" in remote.list()[0].damage
     with pytest.raises(SnapshotDamaged, match="it is gone"):
-        remote.manifest(made.id)
-    remote.delete(made.id)
+        remote.manifest(manifest.id)
+    remote.delete(manifest.id)
     assert manifests(remote) == []
 
 
-def test_a_lost_or_damaged_catalogue_is_made_again(
+def test_a_lost_or_damaged_catalogue_is_rebuilt(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place, clock: Clock
 ) -> None:
-    made = [publish(local, a_machine(1, keys)) for keys in (20, 30)]
-    for each in made:
+    published = [publish(local, a_machine(1, keys)) for keys in (20, 30)]
+    for each in published:
         remote.publish(local, each.id, term=3, publisher="n1")
-    remote.pin(made[0].id, "a reason")
+    remote.pin(published[0].id, "a reason")
     killed = Faulty(place.bucket(), 4, False, Killed)
     with pytest.raises(Killed):
         opened(killed, clock).publish(local, publish(local, a_machine(1, 40)).id, term=3, publisher="n1")
     name = f"{CLUSTER}.catalogue"
     for damage in (lambda: place.bucket().remove([name]), lambda: place.overwrite(name, b"rot")):
         damage()
-        assert manifests(remote) == made
+        assert manifests(remote) == published
         assert [each.pinned for each in remote.catalogue().snapshots] == ["a reason", ""]
-        verify(remote, made[1].id)
+        verify(remote, published[1].id)
         clock.now_s += ABANDONED_MS / 1000 + 1
         remote.prune(term=4)
         assert [each.state for each in remote.catalogue().uploads][:2] == ["whole", "whole"]
@@ -593,18 +597,18 @@ def test_a_lost_or_damaged_catalogue_is_made_again(
         assert place.names() == expected
 
 
-def test_a_lost_record_is_made_again_and_another_store_is_refused(
+def test_a_lost_record_is_rebuilt_and_another_store_is_rejected(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place, tmp_path: Path
 ) -> None:
     store = BackupStore(place.bucket())
     identity = store.identify(CLUSTER, None)
     assert store.identify(CLUSTER, identity) == identity
-    made = publish(local, a_machine(1, 5))
-    remote.publish(local, made.id, term=3, publisher="n1")
+    manifest = publish(local, a_machine(1, 5))
+    remote.publish(local, manifest.id, term=3, publisher="n1")
     place.bucket().remove(["store"])
     assert store.clusters() == [CLUSTER]
     assert store.identify(CLUSTER, identity) == identity
-    assert manifests(remote) == [made]
+    assert manifests(remote) == [manifest]
     elsewhere = BackupStore(DirectoryBucket(tmp_path / "not mounted"))
     with pytest.raises(StoreUnavailable, match="is the right file system mounted") as caught:
         elsewhere.check(CLUSTER, identity)

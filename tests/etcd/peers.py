@@ -1,4 +1,4 @@
-"""A real etcd, and what speaks to it and to a node of ours alike."""
+"""A real etcd, and a client that works with both etcd and raftkv."""
 
 from __future__ import annotations
 
@@ -43,40 +43,44 @@ class Caller:
 
     async def auth(self, method: str, **fields: Any) -> Any:
         """Calls a method of the Auth service, as `ask` does."""
-        found = AUTH_METHODS[method]
-        return await self.ask(found.path, found.request(**fields), found.response)
+        spec = AUTH_METHODS[method]
+        return await self.ask(spec.path, spec.request(**fields), spec.response)
 
-    async def ask(self, path: str, asked: Message, answer: type[Message], *, timeout_s: float = 20.0) -> Any:
-        """The answer, or `(code, message)` of a refusal."""
+    async def ask(
+        self, path: str, request: Message, response_type: type[Message], *, timeout_s: float = 20.0
+    ) -> Any:
+        """Returns the response, or `(code, message)` for an error."""
         call = self._channel.unary_unary(
-            path, request_serializer=type(asked).SerializeToString, response_deserializer=answer.FromString
+            path,
+            request_serializer=type(request).SerializeToString,
+            response_deserializer=response_type.FromString,
         )
         try:
-            return await call(asked, timeout=timeout_s, metadata=self._metadata)
+            return await call(request, timeout=timeout_s, metadata=self._metadata)
         except grpc.aio.AioRpcError as error:
             return error.code().value[0], error.details()
 
-    async def ask_json(self, path: str, asked: Message) -> dict[str, Any]:
-        """The gateway's answer, without what no two clusters share."""
-        body = json.dumps(MessageToDict(asked, preserving_proto_field_name=True))
+    async def ask_json(self, path: str, request: Message) -> dict[str, Any]:
+        """Returns the gateway's response without cluster-specific fields."""
+        body = json.dumps(MessageToDict(request, preserving_proto_field_name=True))
         async with self._session.post(f"http://{self._address}{path}", data=body) as answer:
-            made: dict[str, Any] = await answer.json(content_type=None)
-        told = made.get("result", made)  # a stream's has it there
+            response: dict[str, Any] = await answer.json(content_type=None)
+        told = response.get("result", response)  # streams wrap it in "result"
         for name in ("cluster_id", "member_id", "raft_term"):
             told.get("header", {}).pop(name, None)
         for name in ("leases", "keys"):
-            made.get(name, []).sort(key=str)
-        if "grantedTTL" in made:
-            del made["TTL"]  # how much is left depends on the moment
-        return made
+            response.get(name, []).sort(key=str)
+        if "grantedTTL" in response:
+            del response["TTL"]  # the remaining time varies
+        return response
 
-    async def first(self, path: str, asked: Message, answer: type[Message]) -> Any:
-        """The first message of a stream, or `(code, message)` of a refusal."""
-        call = self.stream(path, type(asked), answer)
+    async def first(self, path: str, request: Message, response_type: type[Message]) -> Any:
+        """Returns the first message of a stream, or `(code, message)` for an error."""
+        call = self.stream(path, type(request), response_type)
         try:
             async with asyncio.timeout(20):
-                await call.write(asked)
-                if not isinstance(asked, WatchRequest):
+                await call.write(request)
+                if not isinstance(request, WatchRequest):
                     await call.done_writing()
                 return await call.read()
         except grpc.aio.AioRpcError as error:
@@ -84,18 +88,18 @@ class Caller:
         finally:
             call.cancel()
 
-    async def first_json(self, path: str, asked: Message) -> str:
-        """The first line of an answer without an end."""
-        body = json.dumps(MessageToDict(asked, preserving_proto_field_name=True))
+    async def first_json(self, path: str, request: Message) -> str:
+        """Returns the first line of an endless response."""
+        body = json.dumps(MessageToDict(request, preserving_proto_field_name=True))
         async with (
             asyncio.timeout(20),
             self._session.post(f"http://{self._address}{path}", data=body) as answer,
         ):
             return (await answer.content.readline()).decode()
 
-    def stream(self, path: str, asked: type[Message], answer: type[Message]) -> Any:
+    def stream(self, path: str, request: type[Message], response_type: type[Message]) -> Any:
         call = self._channel.stream_stream(
-            path, request_serializer=asked.SerializeToString, response_deserializer=answer.FromString
+            path, request_serializer=request.SerializeToString, response_deserializer=response_type.FromString
         )
         return call(metadata=self._metadata)
 

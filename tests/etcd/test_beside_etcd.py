@@ -299,9 +299,9 @@ class Requests:
         self._leader = etcd.LeaderKey()
         self._readable: list[int] = []  # revisions since the last compaction
 
-    def learn(self, request: Message, answer: Any) -> None:
+    def learn(self, request: Message, response: Any) -> None:
         """Uses etcd's response to choose later requests."""
-        self.revision = max(self.revision, answer.header.revision)
+        self.revision = max(self.revision, response.header.revision)
         self._readable.append(self.revision)
         if isinstance(request, etcd.LeaseGrantRequest):
             self._leases.add(request.ID)
@@ -310,7 +310,7 @@ class Requests:
         elif isinstance(request, etcd.CompactionRequest):
             self._readable = []
         elif isinstance(request, etcd.CampaignRequest):
-            self._leader = answer.leader
+            self._leader = response.leader
 
     def draw(self) -> tuple[str, Message, type[Message]]:
         kind = self._random.choices(
@@ -486,11 +486,11 @@ def comparable(request: Message, response: Any) -> str:
     return re.sub(r" lease: -?\d+", "", text) if "keys_only" in line(request) else text
 
 
-def shown(answer: Any) -> str:
+def shown(response: Any) -> str:
     """Returns the response without cluster-specific fields."""
-    if not isinstance(answer, Message):
-        return str(answer)
-    kept = type(answer).FromString(answer.SerializeToString())
+    if not isinstance(response, Message):
+        return str(response)
+    kept = type(response).FromString(response.SerializeToString())
     for name in ("cluster_id", "member_id", "raft_term"):
         kept.header.ClearField(name)
     if isinstance(kept, etcd.AuthenticateResponse):
