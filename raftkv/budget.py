@@ -18,7 +18,7 @@ from __future__ import annotations
 from itertools import islice
 from typing import Final, Protocol
 
-LOOKS_MAX: Final = 256  # eviction candidates examined per caller; this takes 20 µs
+EVICTION_CANDIDATES_MAX: Final = 256  # eviction candidates examined per caller; this takes 20 µs
 
 
 class Holder(Protocol):
@@ -122,7 +122,7 @@ class Budget:
     def _evict_one(self, caller: str, excluded: Part, *, busy: bool) -> bool:
         """Tries to evict one of the caller's parts. Busy ones are eligible only if `busy` is set."""
         parts = self._parts.get(caller, {})
-        candidates = [part for part in islice(parts, LOOKS_MAX) if part is not excluded]
+        candidates = [part for part in islice(parts, EVICTION_CANDIDATES_MAX) if part is not excluded]
         working = []
         for part in candidates:
             if not part.holder.is_idle:

@@ -256,7 +256,7 @@ def client_settings() -> dict[str, Any]:
 def exit_on_error() -> Iterator[None]:
     """Exits with the matching code if a request fails."""
     try:
-        with retries_shown():
+        with report_retries():
             yield
     except ClientError as error:
         fail(error)
@@ -270,7 +270,7 @@ def exit_on_error() -> Iterator[None]:
 
 
 @contextmanager
-def retries_shown() -> Iterator[None]:
+def report_retries() -> Iterator[None]:
     """Reports on stderr why requests are being retried."""
     log, retries = logging.getLogger("raftkv.client"), _Retries()
     log.addHandler(retries)

@@ -15,7 +15,7 @@ from cluster.commands.connection import (
     output_option,
 )
 from cluster.commands.output import print_json, print_table
-from cluster.diagnosis.health import EXIT_CODES, Health, document, judge
+from cluster.diagnosis.health import EXIT_CODES, Health, assess_health, document
 from cluster.diagnosis.survey import Node, survey
 from raftkv.client import Client
 
@@ -71,7 +71,7 @@ def health(as_json: bool, quiet: bool, output: str, endpoints: tuple[str, ...], 
     Every node is asked for a linearizable read, which needs a majority.
     """
     nodes = survey_cluster(endpoints, timeout_s, ready=True)
-    result = judge(nodes)
+    result = assess_health(nodes)
     if quiet:
         pass
     elif as_json or output == "json":

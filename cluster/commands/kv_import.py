@@ -26,7 +26,7 @@ from cluster.commands.connection import (
     describe,
     exit_code_of,
     output_option,
-    retries_shown,
+    report_retries,
 )
 from cluster.commands.import_plan import Plan
 from cluster.commands.output import escaped, print_json
@@ -136,7 +136,7 @@ class _Import:
         from cluster.formats.source import read
 
         try:
-            with self._progress, retries_shown():
+            with self._progress, report_retries():
                 asyncio.run(self._send(read(source, name, format, self._warn), connect))
         except FormatError as error:
             reason, code = str(error), EXIT_OTHER if isinstance(error, Damaged) else EXIT_USAGE

@@ -22,7 +22,7 @@ from cluster.commands.group import Group
 from cluster.commands.health import exit_with, survey_cluster
 from cluster.commands.output import print_json, print_table
 from cluster.commands.reconcile import reconcile
-from cluster.diagnosis.health import best_informed, judge
+from cluster.diagnosis.health import assess_health, best_informed
 from cluster.diagnosis.survey import NODE_SECONDS
 from raftkv.client import SyncClient
 from raftkv.errors import RaftkvError
@@ -62,7 +62,7 @@ Exit code 5 if there is no quorum, or no node can be reached.""",
 def list_(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
     """Show every member as the leader sees it: role, addresses, how far behind, reachable or not."""
     nodes = survey_cluster(endpoints, min(timeout_s, NODE_SECONDS))
-    health, best = judge(nodes), best_informed(nodes)
+    health, best = assess_health(nodes), best_informed(nodes)
     members = [] if best is None else best.status["peers"]
     if output == "json":
         print_json(

@@ -46,7 +46,7 @@ Exit code 0 if the status is 200, otherwise 1."""
 def probe(what: str, address: str | None, timeout_s: float) -> None:
     """Ask the node on this machine whether it is alive, ready or started. The exit code has the answer."""
     try:
-        host, port = parse_address(address) if address is not None else address_beside(os.environ)
+        host, port = parse_address(address) if address is not None else local_address(os.environ)
     except ValueError as error:
         raise click.UsageError(f"{error}; expected HOST:PORT") from None
     connection = http.client.HTTPConnection(host, port, timeout=timeout_s)
@@ -81,7 +81,7 @@ def local_tls_context(environment: Mapping[str, str]) -> ssl.SSLContext | None:
     return context
 
 
-def address_beside(environment: Mapping[str, str]) -> Address:
+def local_address(environment: Mapping[str, str]) -> Address:
     """Returns the address of the local node that the environment configures. Raises ValueError."""
     text = environment.get("RAFTKV_OPS_LISTEN") or environment.get("RAFTKV_API") or "127.0.0.1:8400"
     host, port = parse_address(text)

@@ -9,7 +9,7 @@ import click
 from cluster.commands.connection import connection_options, output_option
 from cluster.commands.health import exit_with, survey_cluster
 from cluster.commands.output import print_json, print_table, size
-from cluster.diagnosis.health import judge
+from cluster.diagnosis.health import assess_health
 from cluster.diagnosis.survey import NODE_SECONDS, Node
 
 _FIELDS = ("name", "role", "leader", "term", "commit_index", "applied_index", "revision", "keys", "bytes")
@@ -41,7 +41,7 @@ def status(output: str, endpoints: tuple[str, ...], timeout_s: float) -> None:
             print_table((*_COLUMNS, *_VALUE_COLUMNS), ([*_row(node), *_value_cells(node)] for node in nodes))
         else:
             print_table(_COLUMNS, map(_row, nodes))
-    exit_with(judge(nodes))
+    exit_with(assess_health(nodes))
 
 
 def _values(node: Node) -> dict[str, Any] | None:

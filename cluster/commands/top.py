@@ -23,7 +23,7 @@ from rich.text import Text
 from cluster.commands.connection import client_settings, connection_options, output_option
 from cluster.commands.duration import Duration
 from cluster.commands.output import print_json, size
-from cluster.diagnosis.health import State, best_informed, judge
+from cluster.diagnosis.health import State, assess_health, best_informed
 from cluster.diagnosis.survey import NODE_SECONDS, Between, Node, Readings, survey
 from raftkv.client import Client
 
@@ -71,22 +71,22 @@ async def _top(
 ) -> None:
     async with Client(endpoints, timeout_s=timeout_s, patient=False, **client_settings()) as client:
         watch = Watch(client, timeout_s)
-        await watch.look()
+        await watch.sample()
         if once or as_json:
             while True:
                 await asyncio.sleep(interval_s)
-                cluster = await watch.look()
+                cluster = await watch.sample()
                 if as_json:
                     print_json(asdict(cluster))
                 else:
-                    Console().print(drawn(cluster, watch.history))
+                    Console().print(render(cluster, watch.history))
                 if once:
                     return
         with Live(screen=True, auto_refresh=False) as live:
             while True:
                 await asyncio.sleep(interval_s)
-                cluster = await watch.look()
-                live.update(drawn(cluster, watch.history), refresh=True)
+                cluster = await watch.sample()
+                live.update(render(cluster, watch.history), refresh=True)
 
 
 # --- measurements ----------------------------------------------------------------------------------------
@@ -175,7 +175,7 @@ class Watch:
         self._before: dict[str, Readings] = {}
         self.history = History()
 
-    async def look(self) -> ClusterNow:
+    async def sample(self) -> ClusterNow:
         nodes = await survey(self._client, timeout_s=self._timeout_s, metrics=True)
         first = not self._before
         now = cluster_now(nodes, self._before)
@@ -186,7 +186,7 @@ class Watch:
 
 
 def cluster_now(nodes: Sequence[Node], before: Mapping[str, Readings]) -> ClusterNow:
-    health, best = judge(nodes), best_informed(nodes)
+    health, best = assess_health(nodes), best_informed(nodes)
     lags = {peer["name"]: peer["lag"] for peer in ([] if best is None else best.status["peers"])}
     rows = tuple(node_now(node, before.get(node.url), lags.get(node.name)) for node in nodes)
     return ClusterNow(
@@ -276,7 +276,7 @@ OWN_ROUTES = ("/v1/status", "/metrics", "/livez", "/readyz", "/startupz")
 _ROLE_STYLES = {"leader": "bold green", "follower": "cyan", "candidate": "bold yellow", "learner": "magenta"}
 
 
-def drawn(now: ClusterNow, history: History) -> RenderableType:
+def render(now: ClusterNow, history: History) -> RenderableType:
     return Panel(
         Group(*_parts(now, history)),
         title="[bold]raftkv top[/]",

@@ -30,7 +30,7 @@ from raftkv.config.settings import SETTING_BY_NAME
 from raftkv.system.text_files import read_text
 
 LOG_BYTES_MAX = 4 << 20  # from the end of each log
-STRUCK = "<redacted>"
+REDACTED = "<redacted>"
 PACKAGES = (
     "raftkv",
     "pysyncobj",
@@ -52,10 +52,10 @@ async def gather(client: Client, logs: Sequence[Path], configs: Sequence[Path]) 
     ):
         files |= {f"nodes/{name}/{file}": content for file, content in node_files.items()}
     for number, path in enumerate(logs):
-        files[f"logs/{number}-{path.name}"] = struck(tail(path)).encode()
+        files[f"logs/{number}-{path.name}"] = redact(tail(path)).encode()
     for number, path in enumerate(configs):
-        files[f"config/{number}-{path.name}.json"] = _json(settings_told(tomllib.loads(read_text(path))))
-    files["config/environment.json"] = _json(environment_told(os.environ))
+        files[f"config/{number}-{path.name}.json"] = _json(redact_settings(tomllib.loads(read_text(path))))
+    files["config/environment.json"] = _json(redact_environment(os.environ))
     files["manifest.json"] = _json(manifest(nodes, sorted(files)))
     return files
 
@@ -69,14 +69,14 @@ async def _node_files(client: Client, node: Node) -> dict[str, bytes]:
     if not node.responded:
         return node_files
     node_files["status.json"] = _json(node.status)
-    node_files["clock.json"] = _json({"offset_s": node.offset_s, "answered_s": node.answered_s})
+    node_files["clock.json"] = _json({"offset_s": node.offset_s, "answered_s": node.latency_s})
     for file, call in (("cluster.json", client.cluster), ("limits.json", client.limits)):
         try:
             node_files[file] = _json(await call(node.url, timeout_s=NODE_SECONDS))
         except ClientError as error:
             node_files[file] = _json({"error": str(error)})
     try:
-        node_files["metrics.txt"] = struck(await client.metrics(node.url, timeout_s=NODE_SECONDS)).encode()
+        node_files["metrics.txt"] = redact(await client.metrics(node.url, timeout_s=NODE_SECONDS)).encode()
     except ClientError as error:
         node_files["metrics.txt"] = f"# {error}\n".encode()
     return node_files
@@ -122,13 +122,13 @@ def packed(files: Mapping[str, bytes], root: str, now: float) -> bytes:
 # --- removing secrets ------------------------------------------------------------------------------------
 
 
-def settings_told(document: Mapping[str, Any]) -> dict[str, Any]:
+def redact_settings(document: Mapping[str, Any]) -> dict[str, Any]:
     """Returns settings from TOML or the environment without secrets. Redacts the values of unknown names, and
     cuts a store's URL at `?`. No setting is itself a secret, and the files that they name are not read."""
     redacted: dict[str, Any] = {}
     for name, value in document.items():
         if name not in SETTING_BY_NAME:
-            redacted[name] = STRUCK
+            redacted[name] = REDACTED
         elif name in ("snapshots", "mirror"):
             redacted[name] = str(value).partition("?")[0]
         elif isinstance(value, list):
@@ -138,8 +138,8 @@ def settings_told(document: Mapping[str, Any]) -> dict[str, Any]:
     return redacted
 
 
-def environment_told(environment: Mapping[str, str]) -> dict[str, Any]:
-    return settings_told(
+def redact_environment(environment: Mapping[str, str]) -> dict[str, Any]:
+    return redact_settings(
         {
             name.removeprefix(ENVIRONMENT_PREFIX).lower(): value
             for name, value in environment.items()
@@ -149,7 +149,7 @@ def environment_told(environment: Mapping[str, str]) -> dict[str, Any]:
 
 
 def _without_user(text: str) -> str:
-    return re.sub(r"://[^/@\s]*@", f"://{STRUCK}@", text)
+    return re.sub(r"://[^/@\s]*@", f"://{REDACTED}@", text)
 
 
 _PATTERNS = (
@@ -158,34 +158,34 @@ _PATTERNS = (
         re.compile(
             r"-----BEGIN [A-Z ]*PRIVATE KEY-----.*?(?:-----END [A-Z ]*PRIVATE KEY-----|\Z)", re.DOTALL
         ),
-        STRUCK,
+        REDACTED,
     ),
-    (re.compile(r"(?i)\b(bearer|basic)\s+[A-Za-z0-9._~+/=-]+"), rf"\1 {STRUCK}"),
+    (re.compile(r"(?i)\b(bearer|basic)\s+[A-Za-z0-9._~+/=-]+"), rf"\1 {REDACTED}"),
     # name=value, name: value and "name": "value", if the name sounds like a secret.
     (
         re.compile(
             r"(?i)([\"']?\b[\w-]*(?:secret|token|password|passwd|authorization|api[_-]?key|keyring[_-]?key)"
             r"(?![_-]?file)\b[\"']?\s*[=:]\s*)(\"[^\"]*\"|'[^']*'|\S+)"
         ),
-        rf"\1{STRUCK}",
+        rf"\1{REDACTED}",
     ),
-    (re.compile(r"://[^/@\s\"']*@"), f"://{STRUCK}@"),
+    (re.compile(r"://[^/@\s\"']*@"), f"://{REDACTED}@"),
     # Keys: in an audit file, in a metric's label, in paths and in queries.
-    (re.compile(r"^.*\bdata_access\b.*$", re.MULTILINE), f"data_access {STRUCK}"),
-    (re.compile(r"(\bprefix=\")(?:[^\"\\]|\\.)+"), rf"\1{STRUCK}"),
-    (re.compile(r"(/v1/kv/)[^\s?\"'}{]+"), rf"\1{STRUCK}"),
-    (re.compile(r"([?&](?:key|prefix|start|end|cursor)=)[^\s&\"']+"), rf"\1{STRUCK}"),
-    (re.compile(r"\brkv_([0-9a-z]+)_[0-9A-Za-z_-]+"), rf"rkv_\1_{STRUCK}"),  # a token's id is no secret
+    (re.compile(r"^.*\bdata_access\b.*$", re.MULTILINE), f"data_access {REDACTED}"),
+    (re.compile(r"(\bprefix=\")(?:[^\"\\]|\\.)+"), rf"\1{REDACTED}"),
+    (re.compile(r"(/v1/kv/)[^\s?\"'}{]+"), rf"\1{REDACTED}"),
+    (re.compile(r"([?&](?:key|prefix|start|end|cursor)=)[^\s&\"']+"), rf"\1{REDACTED}"),
+    (re.compile(r"\brkv_([0-9a-z]+)_[0-9A-Za-z_-]+"), rf"rkv_\1_{REDACTED}"),  # a token's id is no secret
     # Hex or base64 that is long enough to be a secret. A cluster's id has only 32 digits.
-    (re.compile(r"\b[0-9a-fA-F]{40,}\b"), STRUCK),
+    (re.compile(r"\b[0-9a-fA-F]{40,}\b"), REDACTED),
     (
         re.compile(r"(?<![\w/+])(?=[\w+/]*\d)(?=[\w+/]*[A-Z])(?=[\w+/]*[a-z])[A-Za-z0-9+/_]{40,}={0,2}"),
-        STRUCK,
+        REDACTED,
     ),
 )
 
 
-def struck(text: str) -> str:
+def redact(text: str) -> str:
     """Redacts anything that looks like a secret or a key, erring on the side of removing too much."""
     for pattern, instead in _PATTERNS:
         text = pattern.sub(instead, text)

@@ -14,7 +14,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
-from cluster.diagnosis.health import access_problems, backup_problem, judge, store_of
+from cluster.diagnosis.health import access_problems, assess_health, backup_problem, store_of
 from cluster.diagnosis.survey import Between, Node, Readings, quantile
 from raftkv.journal.disk import sync_data
 from raftkv.service.resources import memory_limit
@@ -150,7 +150,7 @@ def node_checks(nodes: Sequence[Node], limits: Mapping[str, Any]) -> Iterator[Ch
     for node in reachable:
         yield from (Check(f"{node.name}: alarm", "fail", alarm["detail"]) for alarm in alarms_of(node))
         if node.readings is not None:
-            checks = (room_of(node), *readings_checks(node.readings, limits, node.earlier))
+            checks = (capacity_check(node), *readings_checks(node.readings, limits, node.earlier))
             yield from (check._replace(name=f"{node.name}: {check.name}") for check in checks)
 
 
@@ -187,7 +187,7 @@ def link_check(node: Node) -> Check:
 
 
 def members_check(nodes: Sequence[Node]) -> Check:
-    health = judge(nodes)
+    health = assess_health(nodes)
     if health.state == "down":
         return Check("members", "fail", health.summary)
     if health.voters == 1:
@@ -280,7 +280,7 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
     if not timed:
         return Check("clocks", "ok", "no node reports its time")
     first, last = (extreme(timed, key=lambda node: node.offset_s) for extreme in (min, max))
-    skew, uncertainty = last.offset_s - first.offset_s, (first.answered_s + last.answered_s) / 2
+    skew, uncertainty = last.offset_s - first.offset_s, (first.latency_s + last.latency_s) / 2
     detail = f"at most {skew * 1000:.0f} ms apart, ± {uncertainty * 1000:.0f}"
     if skew - uncertainty > CLOCK_S_MAX:
         return Check(
@@ -291,7 +291,7 @@ def clocks_check(nodes: Sequence[Node]) -> Check:
     return Check("clocks", "ok", detail)
 
 
-def room_of(node: Node) -> Check:
+def capacity_check(node: Node) -> Check:
     """Reports the node's own alarms about quota, disk and memory."""
     raised = {
         alarm["name"]: alarm["detail"] for alarm in node.status["alarms"] if alarm["name"] in ROOM_ALARMS
@@ -308,17 +308,17 @@ def readings_checks(
 ) -> Iterator[Check]:
     """Checks one node's metrics. `earlier` holds its readings from a few seconds before."""
     checks = (
-        fsync_of(now, earlier),
+        fsync_check(now, earlier),
         loop_lag_check(now, earlier),
         round_trip_check(now),
-        memory_of(now),
-        files_of(now, limits),
-        certificates_of(now),
+        available_memory_check(now),
+        open_files_check(now, limits),
+        certificate_expiry_check(now),
     )
     yield from (check for check in checks if check is not None)
 
 
-def fsync_of(now: Readings, earlier: Readings | None) -> Check | None:
+def fsync_check(now: Readings, earlier: Readings | None) -> Check | None:
     detail, longest_s = durations(now, earlier, "raftkv_journal_sync_seconds")
     if not detail:
         return None
@@ -348,7 +348,7 @@ def round_trip_check(now: Readings) -> Check | None:
     return Check("round trip", "ok", detail)
 
 
-def memory_of(now: Readings) -> Check | None:
+def available_memory_check(now: Readings) -> Check | None:
     """Counts all memory use, including worker processes and other programs on the machine or container."""
     remaining, limit = now.sum("raftkv_memory_available_bytes"), now.sum("raftkv_memory_limit_bytes")
     if remaining is None or not limit:
@@ -363,7 +363,7 @@ def memory_of(now: Readings) -> Check | None:
     return Check("memory", "ok", detail)
 
 
-def files_of(now: Readings, limits: Mapping[str, Any]) -> Check | None:
+def open_files_check(now: Readings, limits: Mapping[str, Any]) -> Check | None:
     used, limit = now.sum("raftkv_process_open_fds"), now.sum("raftkv_process_max_fds")
     if used is None or not limit:
         return None
@@ -383,7 +383,7 @@ def connections_max(limits: Mapping[str, Any]) -> int:
     )
 
 
-def certificates_of(now: Readings) -> Check | None:
+def certificate_expiry_check(now: Readings) -> Check | None:
     remaining = now.by("raftkv_tls_certificate_expiry_seconds", "use")
     if not remaining:
         return None

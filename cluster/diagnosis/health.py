@@ -1,7 +1,8 @@
 """Derives a cluster's health from the status of its nodes. PURE.
 
-`raftkv status`, `member list`, `cluster health`, `doctor` and `top` all report the result of `judge`, so they
-can't contradict each other. Reachability and failure tolerance come from the nodes (`raft/quorum.py`).
+`raftkv status`, `member list`, `cluster health`, `doctor` and `top` all report the result of `assess_health`,
+so they can't contradict each other. Reachability and failure tolerance come from the nodes
+(`raft/quorum.py`).
 
 - healthy: every member serves linearizable reads, all peer links are up, and no alarm is raised.
 - degraded: the cluster works, but is not healthy.
@@ -36,7 +37,7 @@ class Health:
     failures_tolerated: int
 
 
-def judge(nodes: Sequence[Node]) -> Health:
+def assess_health(nodes: Sequence[Node]) -> Health:
     best = best_informed(nodes)
     status = {} if best is None else best.status
     leader, term = status.get("leader"), int(status.get("term", 0))
@@ -44,7 +45,7 @@ def judge(nodes: Sequence[Node]) -> Health:
     voters, reachable, tolerated = len(quorum["voters"]), quorum["reachable"], max(0, quorum["tolerance"])
     problems = tuple(_problems(nodes))
     state: State = "down"
-    if best is None and any(node.turned_away for node in nodes):
+    if best is None and any(node.access_denied for node in nodes):
         summary = "nothing is known: the nodes require a token with permission for this; give --token-file"
     elif best is None:
         summary = f"none of {len(nodes)} nodes can be reached"

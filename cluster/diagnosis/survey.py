@@ -111,8 +111,8 @@ def quantile(share: float, bounds: Sequence[float], counts: Sequence[float]) -> 
 class Node:
     """A node's responses, or the error. `url` is where it was queried, and `name` is "" if unknown.
 
-    `offset_s` is how far its clock is ahead of this machine's, give or take half of `answered_s`.
-    `ready_error` is None if a linearizable read succeeded or none was tried. `turned_away` means that the
+    `offset_s` is how far its clock is ahead of this machine's, give or take half of `latency_s`.
+    `ready_error` is None if a linearizable read succeeded or none was tried. `access_denied` means that the
     node rejected the request as unauthorized. `earlier` holds readings from a few seconds before.
     """
 
@@ -120,10 +120,10 @@ class Node:
     name: str = ""
     status: Mapping[str, Any] = field(default_factory=dict)
     error: str = ""
-    answered_s: float = 0.0
+    latency_s: float = 0.0
     offset_s: float = 0.0
     ready_error: str | None = None
-    turned_away: bool = False
+    access_denied: bool = False
     readings: Readings | None = None
     earlier: Readings | None = None
 
@@ -151,22 +151,22 @@ async def survey(
         return await query_node(client, Node(url, name), timeout_s=timeout_s, ready=ready, metrics=metrics)
 
     nodes = list(await asyncio.gather(*(query(url) for url in client.endpoints)))
-    missing = unasked(nodes)
+    missing = unqueried(nodes)
     nodes += await asyncio.gather(*(query(url, name) for name, url in missing.items()))
     return in_order(nodes)
 
 
-def unasked(nodes: Iterable[Node]) -> dict[str, str]:
+def unqueried(nodes: Iterable[Node]) -> dict[str, str]:
     """Returns the URL, by name, of each listed member that has not been queried."""
     nodes = list(nodes)
     queried = {node.name for node in nodes if node.responded}
     urls = {node.url for node in nodes}
-    found: dict[str, str] = {}
+    pending_urls: dict[str, str] = {}
     for node in nodes:
         for peer in node.status.get("peers", ()):
             if peer["name"] not in queried and peer["client_url"] not in (*urls, ""):  # "": not started yet
-                found[peer["name"]] = peer["client_url"]
-    return found
+                pending_urls[peer["name"]] = peer["client_url"]
+    return pending_urls
 
 
 def in_order(nodes: Sequence[Node]) -> list[Node]:
@@ -187,15 +187,15 @@ async def query_node(client: Client, node: Node, *, timeout_s: float, ready: boo
     try:
         node.status = await client.status(node.url, timeout_s=timeout_s)
         node.name = str(node.status["name"])
-        node.answered_s = time.monotonic() - started_at
+        node.latency_s = time.monotonic() - started_at
         if "time" in node.status:
-            node.offset_s = node.status["time"] - (started_wall + node.answered_s / 2)
+            node.offset_s = node.status["time"] - (started_wall + node.latency_s / 2)
         if metrics:
             text = await client.metrics(node.url, timeout_s=timeout_s)
             node.readings = Readings(text, time.monotonic())
     except ClientError as error:
         node.error = str(error)
-        node.turned_away = error.problem.code in ("unauthenticated", "forbidden")
+        node.access_denied = error.problem.code in ("unauthenticated", "forbidden")
         return node
     if ready:
         try:

@@ -38,7 +38,9 @@ def read(text: str, warn: Warn) -> Iterator[Record]:
         if isinstance(document, dict):
             for record in flatten(document):
                 yield (
-                    record._replace(place=f"{record.place} in document {number}") if documents[1:] else record
+                    record._replace(location=f"{record.location} in document {number}")
+                    if documents[1:]
+                    else record
                 )
         elif isinstance(document, list):
             yield from read_records(document, None, warn)

@@ -474,13 +474,13 @@ class Newest:
 
 @dataclass(frozen=True, slots=True)
 class Superseded:
-    """`upload` may be removed once `heir`, which replaces it, was read back completely."""
+    """`upload` may be removed once `successor`, which replaces it, was read back completely."""
 
     upload: Upload
-    heir: Upload
+    successor: Upload
 
 
-def doomed(
+def prunable(
     catalogue: Catalogue, keep: Window | Newest, now_log_ms: int, now_ms: int = 0
 ) -> tuple[list[Superseded], int]:
     """Returns the snapshots that may be removed, and the index up to which the log may be removed. Damaged

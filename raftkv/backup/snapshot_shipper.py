@@ -243,7 +243,7 @@ class SnapshotShipper:
                     target.id,
                     term=term,
                     publisher=self._node,
-                    should_continue=lambda: self._going_on(term),
+                    should_continue=lambda: self._should_continue(term),
                 )
             result = uploaded = target
         elif stored is not None and requested:
@@ -270,7 +270,7 @@ class SnapshotShipper:
             None,
         )
 
-    def _going_on(self, term: int) -> bool:
+    def _should_continue(self, term: int) -> bool:
         self._progress_at = self._clock()
         return self._term == term and not self._stopped
 

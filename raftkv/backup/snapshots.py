@@ -243,11 +243,13 @@ class PublishedSnapshots:
                 if snapshot.snapshot in damage:
                     catalogue = _with_verdict(catalogue, snapshot.snapshot, damage[snapshot.snapshot])
             now_log_ms = max([now_log_ms, *(snapshot.log_time_ms for snapshot in catalogue.snapshots)])
-            doomed, log_index = decisions.doomed(catalogue, keep, now_log_ms, self._store.now_ms())
-            heir = next((superseded.heir for superseded in doomed if not superseded.heir.verified), None)
-            if heir is None:
-                return [superseded.upload for superseded in doomed], log_index
-            damage[heir.snapshot] = self.verify(heir.snapshot)
+            prunable, log_index = decisions.prunable(catalogue, keep, now_log_ms, self._store.now_ms())
+            successor = next(
+                (superseded.successor for superseded in prunable if not superseded.successor.verified), None
+            )
+            if successor is None:
+                return [superseded.upload for superseded in prunable], log_index
+            damage[successor.snapshot] = self.verify(successor.snapshot)
 
     def verify(self, snapshot: str) -> str:
         """Reads the snapshot back, and returns what is wrong with it, or "". The catalogue records the result

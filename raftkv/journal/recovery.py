@@ -292,7 +292,7 @@ class _Scan:
 
     def _classify(self, at: int) -> tuple[What, str, FrameHead | None]:
         try:
-            return look(self._data, at, self._used, self.header.seed, self.sequence)
+            return classify(self._data, at, self._used, self.header.seed, self.sequence)
         except Unreadable as error:
             raise damaged(self.name, at, str(error), newer=error.newer) from error
 
@@ -320,7 +320,7 @@ def _used_bytes(data: bytes) -> int:
     return begin + len(data[begin:end].rstrip(b"\0"))
 
 
-def look(data: bytes, at: int, used: int, seed: int, expected: int) -> tuple[What, str, FrameHead | None]:
+def classify(data: bytes, at: int, used: int, seed: int, expected: int) -> tuple[What, str, FrameHead | None]:
     """What lies at `at`, the reason in words, and the frame's head if that is whole. From `used` on, all
     bytes are zero. Raises Unreadable for a whole frame of another version."""
     if used <= at:

@@ -34,7 +34,7 @@ from raftkv.kv.operations import EndLease, RenewLeases
 
 STEP_S_MAX = 0.25  # ticks come every 20 ms
 READ_A_TICK = 5_000
-ENDS_A_TICK_MAX = 200  # each may delete thousands of keys
+EXPIRIES_PER_TICK_MAX = 200  # each may delete thousands of keys
 RETRY_S = 0.1
 GRACE_S = 2.0
 # The time since the last entry is lost when the leader changes. Within these bounds, checkpoints keep that
@@ -142,7 +142,7 @@ class Deadlines:
         if self._leads and self._machine().level:
             self._checkpoint()
         queue = self._queue
-        for _ in range(ENDS_A_TICK_MAX):
+        for _ in range(EXPIRIES_PER_TICK_MAX):
             if not self._leads or not queue or queue[0][0] > self._now:
                 return
             _, lease = heapq.heappop(queue)

@@ -173,7 +173,7 @@ class NodeServer:
             watcher = Watcher(security.watched)
             watcher.start()
             stack.callback(watcher.stop)
-            self._on_reload.append(watcher.look_now)
+            self._on_reload.append(watcher.poll_now)
 
     def _open_audit(self, stack: AsyncExitStack) -> Audit:
         config, file = self.config, None

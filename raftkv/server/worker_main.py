@@ -99,7 +99,7 @@ async def run(start: Start) -> None:
     security = security_of(config)
     watcher = Watcher(security.watched)
     watcher.start()
-    loop.add_signal_handler(signal.SIGHUP, watcher.look_now)
+    loop.add_signal_handler(signal.SIGHUP, watcher.poll_now)
     notes = notes_of(config)
     for keys in security.keys:
         keys.on_change.append(hide_in_log)

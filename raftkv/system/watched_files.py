@@ -109,7 +109,7 @@ class Keys:
 
 
 class Watcher:
-    """Checks the files once a second, and at once when `look_now` is called (on SIGHUP)."""
+    """Checks the files once a second, and at once when `poll_now` is called (on SIGHUP)."""
 
     def __init__(self, watched: Sequence[Watched], *, look_seconds: float = POLL_SECONDS) -> None:
         self._watched = tuple(watched)
@@ -125,7 +125,7 @@ class Watcher:
         self._warn()
         self._thread.start()
 
-    def look_now(self) -> None:
+    def poll_now(self) -> None:
         self._force = True
         self._wake.set()
 

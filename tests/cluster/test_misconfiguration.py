@@ -19,7 +19,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 
 from cluster.certificate_authority import Pair
 from cluster.diagnosis.checks import node_checks
-from cluster.diagnosis.health import judge
+from cluster.diagnosis.health import assess_health
 from cluster.diagnosis.survey import survey
 from cluster.local import find_base_port
 from cluster.local.nodes import get
@@ -360,7 +360,7 @@ async def complaints(client: Client) -> tuple[str, str]:
     """Returns the problems that `raftkv status` prints, and the checks of `raftkv doctor` that aren't ok."""
     nodes = await survey(client, timeout_s=0.5)
     doctor = [check.detail for check in node_checks(nodes, {}) if check.state != "ok"]
-    return "\n".join(judge(nodes).problems), "\n".join(doctor)
+    return "\n".join(assess_health(nodes).problems), "\n".join(doctor)
 
 
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda mistake: mistake.name)

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from rich.console import Console
 
-from cluster.commands.top import Watch, drawn
+from cluster.commands.top import Watch, render
 from cluster.local import LocalCluster, find_base_port
 from loadtest.bench.load import wrk
 from loadtest.bench.requests import Case, requests
@@ -41,13 +41,13 @@ async def drawing(cluster: LocalCluster) -> str:
     loads = asyncio.gather(*load)
     async with Client(cluster.api_urls()) as client:
         watch = Watch(client, 2.0)
-        await watch.look()
+        await watch.sample()
         for _ in range(LOOKS):
             await asyncio.sleep(1)
-            now = await watch.look()
+            now = await watch.sample()
     await loads
     console = Console(record=True, width=COLUMNS, file=io.StringIO(), force_terminal=True)
-    console.print(drawn(now, watch.history))
+    console.print(render(now, watch.history))
     return self_contained(console.export_svg(title="raftkv top", unique_id="raftkv-top"))
 
 

@@ -11,7 +11,7 @@ import pytest
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from raftkv.backup.catalogue import Catalogue, Newest, Upload, Window, doomed
+from raftkv.backup.catalogue import Catalogue, Newest, Upload, Window, prunable
 from raftkv.client import Client, Problem
 from raftkv.client.retry import Accept, Attempts
 from raftkv.config.limits import Limits
@@ -75,7 +75,7 @@ def test_snapshots_go_by_count_and_by_age_but_the_newest_stays(keep: Newest, rem
         return Upload(name=name, snapshot=name, time_ms=index * 10_000, **common)
 
     catalogue = Catalogue(cluster="c").with_uploads(*map(upload, (1, 2, 3, 4)))
-    gone, _ = doomed(catalogue, keep, now_log_ms=0, now_ms=50_000)
+    gone, _ = prunable(catalogue, keep, now_log_ms=0, now_ms=50_000)
     assert [each.upload.index for each in gone] == removed
 
 

@@ -415,7 +415,7 @@ def test_hung_store_is_reported_but_slow_store_is_not(node: Node, monkeypatch: p
     node.advance()
     for _ in range(5):
         node.now_s += HANGING_S - 1
-        node.archiver._going_on(1)  # a chunk was uploaded
+        node.archiver._should_continue(1)  # a chunk was uploaded
         assert node.archiver.status().state == "publishing"
     node.now_s += HANGING_S + 1
     status = node.archiver.status()

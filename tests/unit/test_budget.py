@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.budget import LOOKS_MAX, Budget, Part
+from raftkv.budget import EVICTION_CANDIDATES_MAX, Budget, Part
 
 
 @dataclass(eq=False)
@@ -81,9 +81,9 @@ def test_unevictable_parts_stay_and_oversized_requests_evict_nothing() -> None:
 
 
 def test_an_idle_part_is_found_behind_many_busy_ones() -> None:
-    budget = Budget(LOOKS_MAX + 1)
+    budget = Budget(EVICTION_CANDIDATES_MAX + 1)
     idle = Holding(is_idle=True)
-    taken(budget, "a", *(Holding() for _ in range(LOOKS_MAX)), idle)
+    taken(budget, "a", *(Holding() for _ in range(EVICTION_CANDIDATES_MAX)), idle)
     assert budget.take("a", Holding()) is None
     assert budget.take("a", Holding()) is not None
     assert idle.ended

@@ -10,11 +10,11 @@ import pytest
 
 from cluster.diagnosis.bundle import (
     LOG_BYTES_MAX,
-    STRUCK,
-    environment_told,
+    REDACTED,
     packed,
-    settings_told,
-    struck,
+    redact,
+    redact_environment,
+    redact_settings,
     tail,
 )
 
@@ -51,9 +51,9 @@ MHcCAQEEIIrYSSNQFaA2Hwf1duRSxKtLYX5CB04fSeQ6tF1aY/PuoAoGCCqGSM49
     ],
 )
 def test_secrets_and_keys_are_redacted(line: str, gone: str) -> None:
-    redacted = struck(line)
+    redacted = redact(line)
     assert gone not in redacted
-    assert STRUCK in redacted
+    assert REDACTED in redacted
 
 
 @pytest.mark.parametrize(
@@ -70,11 +70,11 @@ def test_secrets_and_keys_are_redacted(line: str, gone: str) -> None:
     ],
 )
 def test_diagnostic_text_is_kept(line: str) -> None:
-    assert struck(line) == line
+    assert redact(line) == line
 
 
 def test_only_known_settings_are_included_from_the_config_file() -> None:
-    included = settings_told(
+    included = redact_settings(
         {
             "name": "n1",
             "secret_file": "/etc/raftkv/secret",
@@ -94,14 +94,14 @@ def test_only_known_settings_are_included_from_the_config_file() -> None:
         500,
     )
     assert included["snapshots"] == "rados://raftkv/prod"
-    assert included["something"] == STRUCK
+    assert included["something"] == REDACTED
 
 
 def test_only_known_settings_are_included_from_the_environment() -> None:
-    included = environment_told(
+    included = redact_environment(
         {"RAFTKV_NAME": "n1", "RAFTKV_SECRET": SECRET, "RAFTKV_TOKEN": "t", "HOME": "/root"}
     )
-    assert included == {"name": "n1", "secret": STRUCK, "token": STRUCK}
+    assert included == {"name": "n1", "secret": REDACTED, "token": REDACTED}
 
 
 def test_long_log_is_cut_to_its_last_complete_lines(tmp_path: Path) -> None:

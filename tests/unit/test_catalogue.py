@@ -14,8 +14,8 @@ from raftkv.backup.catalogue import (
     Stretch,
     Upload,
     Window,
-    doomed,
     is_worth_sending,
+    prunable,
 )
 from raftkv.snapshot.codec import snapshot_id
 from tests.unit.snapshot_samples import CLUSTER
@@ -45,7 +45,7 @@ def a_catalogue(*minutes: int, log: tuple[Stretch, ...] = (Stretch(2),)) -> Cata
 
 
 def gone(catalogue: Catalogue, window_minutes: int, now: int) -> list[int]:
-    expired, _ = doomed(catalogue, Window(window_minutes * 60), now * MINUTE_MS)
+    expired, _ = prunable(catalogue, Window(window_minutes * 60), now * MINUTE_MS)
     return sorted(snapshot.upload.revision for snapshot in expired)
 
 
@@ -54,7 +54,9 @@ def test_few_snapshots_cover_every_moment_of_a_week() -> None:
     catalogue = a_catalogue()
     for now in range(0, 3 * week, 10):
         catalogue = catalogue.with_uploads(a_snapshot(now))
-        old = {snapshot.upload.name for snapshot in doomed(catalogue, Window(week * 60), now * MINUTE_MS)[0]}
+        old = {
+            snapshot.upload.name for snapshot in prunable(catalogue, Window(week * 60), now * MINUTE_MS)[0]
+        }
         catalogue = replace(
             catalogue, uploads=tuple(snapshot for snapshot in catalogue.uploads if snapshot.name not in old)
         )
@@ -84,8 +86,11 @@ def test_snapshots_next_to_a_log_gap_are_retained() -> None:
 def test_corrupt_snapshots_do_not_count() -> None:
     catalogue = a_catalogue(0, 10, 20, 30)
     broken = replace(catalogue.snapshots[3], damage="rot")
-    expired, log_index = doomed(catalogue.with_uploads(broken), Newest(1), 0)
-    assert [(snapshot.upload.revision, snapshot.heir.revision) for snapshot in expired] == [(0, 20), (10, 20)]
+    expired, log_index = prunable(catalogue.with_uploads(broken), Newest(1), 0)
+    assert [(snapshot.upload.revision, snapshot.successor.revision) for snapshot in expired] == [
+        (0, 20),
+        (10, 20),
+    ]
     assert log_index == 201
 
 

@@ -11,6 +11,7 @@ import pytest
 from cluster.diagnosis.checks import (
     Check,
     backup_check,
+    capacity_check,
     clocks_check,
     disk_key_check,
     file_system_check,
@@ -19,7 +20,6 @@ from cluster.diagnosis.checks import (
     node_checks,
     readings_checks,
     room_check,
-    room_of,
     secret_check,
     sync_check,
 )
@@ -107,14 +107,16 @@ def test_recently_slow_disk_is_reported() -> None:
 )
 def test_space_check_follows_the_nodes_alarms(alarm: str, state: str) -> None:
     room = {"disk_free_bytes": 5 << 30, "quota_bytes": 2000}
-    assert room_of(node(1, room=room)) == Check("room", "ok", "5.0 GiB of disk free, 10 of 2000 bytes used")
+    assert capacity_check(node(1, room=room)) == Check(
+        "room", "ok", "5.0 GiB of disk free, 10 of 2000 bytes used"
+    )
     short = node(1, room=room, alarms=[{"name": alarm, "detail": "delete keys"}])
-    assert room_of(short) == Check("room", state, "delete keys")
+    assert capacity_check(short) == Check("room", state, "delete keys")
 
 
-def timed(number: int, offset_s: float, answered_s: float = 0.01) -> Node:
+def timed(number: int, offset_s: float, latency_s: float = 0.01) -> Node:
     status = node(number, time=0.0)
-    status.offset_s, status.answered_s = offset_s, answered_s
+    status.offset_s, status.latency_s = offset_s, latency_s
     return status
 
 
@@ -158,7 +160,7 @@ def test_clock_skew_beyond_network_latency_is_reported() -> None:
     check = clocks_check([timed(1, 0.0), timed(2, -7.0), timed(3, 0.1)])
     assert check.state == "warn"
     assert "n2 and n3" in check.detail
-    assert clocks_check([timed(1, 0.0), timed(2, 1.5, answered_s=2.0)]).state == "ok"
+    assert clocks_check([timed(1, 0.0), timed(2, 1.5, latency_s=2.0)]).state == "ok"
 
 
 def test_even_and_single_member_clusters_are_reported() -> None:

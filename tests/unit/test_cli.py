@@ -164,7 +164,7 @@ def test_only_prolonged_retries_are_reported(
     monkeypatch.setattr(connection.time, "monotonic", lambda: now[0])
     log = logging.getLogger("raftkv.client")
     reported = []
-    with connection.retries_shown():
+    with connection.report_retries():
         for at in (100.0, 100.3, 200.0, 200.4, 201.0, 204.0, 205.5):
             now[0] = at
             log.debug("retry code=%s reason=%s", "no_leader", "none")

@@ -164,7 +164,7 @@ def test_expiry_warning_starts_at_two_weeks_or_a_quarter_of_the_lifetime(
 ) -> None:
     """Short-lived certificates are renewed automatically; their normal state must not raise an alarm."""
     ends = datetime.now(UTC) + timedelta(days=left)
-    assert Certificate("api", "", (), ends - timedelta(days=lasts), ends).ends_soon() == soon
+    assert Certificate("api", "", (), ends - timedelta(days=lasts), ends).expires_soon() == soon
 
 
 def test_upcoming_expiry_is_logged_once_a_day(
@@ -303,7 +303,7 @@ def test_watcher_reloads_changes_and_checks_immediately_on_request(
         watcher.start()
         try:
             put(files, certificates.authority.node(NAME))
-            watcher.look_now()
+            watcher.poll_now()
             async with asyncio.timeout(60):
                 while not credentials.reloads:  # noqa: ASYNC110 a thread's doing
                     await asyncio.sleep(0.005)

@@ -9,9 +9,9 @@ from typing import Any
 import pytest
 from rich.console import Console
 
-from cluster.commands.top import History, cluster_now, drawn, duration, size
-from cluster.diagnosis.health import EXIT_CODES, document, judge
-from cluster.diagnosis.survey import Between, Node, Readings, in_order, quantile, unasked
+from cluster.commands.top import History, cluster_now, duration, render, size
+from cluster.diagnosis.health import EXIT_CODES, assess_health, document
+from cluster.diagnosis.survey import Between, Node, Readings, in_order, quantile, unqueried
 from raftkv.metrics import Distribution, Histogram, Metrics, Sample
 
 
@@ -61,7 +61,7 @@ def gone(number: int) -> Node:
 
 
 def test_complete_cluster_is_healthy() -> None:
-    verdict = judge([node(1, leads=True), node(2), node(3)])
+    verdict = assess_health([node(1, leads=True), node(2), node(3)])
     assert (verdict.state, verdict.problems, verdict.failures_tolerated) == ("healthy", (), 1)
     assert "3 of 3 voters respond, n1 leads in term 3" in verdict.summary
 
@@ -88,33 +88,33 @@ def test_complete_cluster_is_healthy() -> None:
     ],
 )
 def test_anything_missing_degrades_the_cluster(nodes: list[Node], problem: str) -> None:
-    verdict = judge(nodes)
+    verdict = assess_health(nodes)
     assert verdict.state == "degraded"
     assert any(problem in each for each in verdict.problems), verdict.problems
 
 
 def test_links_to_a_down_node_are_not_reported_separately() -> None:
     seen = peers(True, True, False)
-    verdict = judge([node(1, leads=True, peers=seen, quorum=quorum(2)), node(2, peers=seen), gone(3)])
+    verdict = assess_health([node(1, leads=True, peers=seen, quorum=quorum(2)), node(2, peers=seen), gone(3)])
     assert len(verdict.problems) == 1
     assert verdict.failures_tolerated == 0
 
 
 def test_cluster_that_serves_no_read_is_down() -> None:
     message = "NO QUORUM: n2, n3 silent for 58 s; 2 of 3 needed"
-    verdict = judge([node(1, ready=False, leader=None, ready_reason=message), gone(2), gone(3)])
+    verdict = assess_health([node(1, ready=False, leader=None, ready_reason=message), gone(2), gone(3)])
     assert (verdict.state, EXIT_CODES[verdict.state], verdict.summary) == ("down", 2, message)
-    assert judge([gone(1)]).state == "down"
+    assert assess_health([gone(1)]).state == "down"
 
 
 def test_nodes_that_require_a_token_reveal_no_cluster_state() -> None:
-    refused = Node("http://h1:8400", error="unauthenticated", turned_away=True)
-    assert "--token-file" in judge([refused, gone(2)]).summary
+    refused = Node("http://h1:8400", error="unauthenticated", access_denied=True)
+    assert "--token-file" in assess_health([refused, gone(2)]).summary
 
 
 def test_the_document_has_every_node() -> None:
     nodes = [node(1, leads=True), gone(2), node(3, ready=False)]
-    report = document(judge(nodes), nodes)
+    report = document(assess_health(nodes), nodes)
     assert [(entry["name"], entry["answers"], entry["ready"]) for entry in report["nodes"]] == [
         ("n1", True, True),
         ("n2", False, False),
@@ -125,13 +125,13 @@ def test_the_document_has_every_node() -> None:
 
 def test_a_member_that_has_not_started_is_not_queried() -> None:
     peers = [{"name": "added", "client_url": ""}, {"name": "n2", "client_url": "http://h2:8400"}]
-    assert unasked([Node("http://h1:8400", "n1", {"peers": peers})]) == {"n2": "http://h2:8400"}
+    assert unqueried([Node("http://h1:8400", "n1", {"peers": peers})]) == {"n2": "http://h2:8400"}
 
 
 def test_nodes_are_discovered_through_peers_and_listed_once() -> None:
     by_another_name = Node("http://localhost:1", "n1", node(1).status)
-    assert unasked([by_another_name]) == {"n2": "http://h2:8400", "n3": "http://h3:8400"}
-    assert unasked([node(1), node(2), gone(3)]) == {}
+    assert unqueried([by_another_name]) == {"n2": "http://h2:8400", "n3": "http://h3:8400"}
+    assert unqueried([node(1), node(2), gone(3)]) == {}
     nameless = Node("http://h3:8400", error="refused")
     order = in_order([nameless, by_another_name, node(2), Node("http://other:1", error="refused")])
     assert [each.name for each in order] == ["n1", "n2", "n3", ""]
@@ -207,7 +207,7 @@ def test_top_draws_reachable_and_unreachable_nodes() -> None:
     history.add(now)
     history.add(now)
     console = Console(width=120, record=True, file=io.StringIO())
-    console.print(drawn(now, history))
+    console.print(render(now, history))
     text = console.export_text()
     assert "n1 leads in term 3" in text
     assert "3 of 3 voters respond" in text
@@ -224,7 +224,7 @@ def test_top_cuts_nothing_off_on_eighty_columns(monkeypatch: pytest.MonkeyPatch)
         now.nodes[0], role="follower", revision=1_234_567, puts=18_841.0, gets=37_577.0, **times
     )
     console = Console(width=80, record=True, file=io.StringIO())
-    console.print(drawn(dataclasses.replace(now, nodes=(busy,)), History()))
+    console.print(render(dataclasses.replace(now, nodes=(busy,)), History()))
     text = console.export_text()
     assert "…" not in text
     assert " follower " in text

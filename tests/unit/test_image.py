@@ -19,7 +19,7 @@ import yaml
 from click.testing import CliRunner
 
 from cluster.cli import cli
-from cluster.commands.probe import address_beside
+from cluster.commands.probe import local_address
 from scripts.image_build import vulnerabilities
 from scripts.image_build.archive import Image, configuration, write_image, write_layer
 from scripts.image_build.debian import SNAPSHOT, sources, upgrades
@@ -163,7 +163,7 @@ def test_grafana_is_provisioned_with_the_dashboard_and_the_prometheus_of_the_com
 def test_probe_queries_the_node_configured_in_its_environment(
     environment: dict[str, str], address: tuple[str, int]
 ) -> None:
-    assert address_beside(environment) == address
+    assert local_address(environment) == address
 
 
 async def probed(reply: Reply) -> int:

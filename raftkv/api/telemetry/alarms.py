@@ -112,7 +112,7 @@ def _capacity_alarms(state_bytes: int, refusing: Mapping[str, str], quota_bytes:
 
 
 def _security_alarms(security: Security) -> Iterator[Alarm]:
-    ending = [cert for port in security.ports for cert in port.certificates if cert.ends_soon()]
+    ending = [cert for port in security.ports for cert in port.certificates if cert.expires_soon()]
     first = min(ending, key=lambda cert: cert.not_after, default=None)
     if first is not None:
         days = first.seconds_left() / 86_400

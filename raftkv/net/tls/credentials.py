@@ -55,7 +55,7 @@ class Certificate:
         """The result is negative once the certificate has expired."""
         return (self.not_after - (now or datetime.now(UTC))).total_seconds()
 
-    def ends_soon(self) -> bool:
+    def expires_soon(self) -> bool:
         """Returns whether the certificate expires soon or has expired."""
         lifetime_s = (self.not_after - self.not_before).total_seconds()
         return self.seconds_left() < min(EXPIRES_SOON_SECONDS, EXPIRES_SOON_SHARE * lifetime_s)
@@ -340,7 +340,7 @@ class Credentials:
                     certificate.file,
                     time_text(certificate.not_after),
                 )
-            elif certificate.ends_soon():
+            elif certificate.expires_soon():
                 log.warning(
                     "certificate_expires use=%s file=%s not_after=%s days_left=%.1f",
                     certificate.use,

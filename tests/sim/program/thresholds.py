@@ -45,7 +45,7 @@ SMALL: dict[str, tuple[float, ...]] = {
     "RENEWALS_PER_COMMAND": (2,),
     "_PARTS_AT_ONCE": (3,),  # Of the state hash.
     "READ_A_TICK": (1,),  # Leases that a new leader looks at in one tick.
-    "ENDS_A_TICK_MAX": (2,),
+    "EXPIRIES_PER_TICK_MAX": (2,),
 }
 
 
