@@ -1,4 +1,4 @@
-"""A state that is many times larger than the log's limits: rare snapshots, and a log that stays on disk."""
+"""Tests for a state much larger than the log's limits: snapshots are rare and the log stays on disk."""
 
 from __future__ import annotations
 
@@ -45,13 +45,13 @@ def test_snapshot_cost_per_write_is_constant_and_the_in_memory_log_stays_short(k
         write(trio, leader, [number % keys])
         assert all(len(node.engine.wal) <= 15 for node in trio.nodes.values())
 
-    for node, made in before.items():
-        rewritten_keys = (node.engine.compaction.made - made) * keys
+    for node, snapshots_before in before.items():
+        rewritten_keys = (node.engine.compaction.made - snapshots_before) * keys
         assert 0.5 <= rewritten_keys / writes <= 2.0
 
 
 def test_the_older_snapshot_is_deleted_before_a_new_one_is_written() -> None:
-    """With the long journal, the disk then holds three times the data at most, as it does for a small one."""
+    """Even with a long journal, the disk holds at most three times the data, as with a small state."""
     trio = Trio(LIMITS)
     leader = trio.elect()
     write(trio, leader, range(100))
@@ -66,8 +66,10 @@ def test_the_older_snapshot_is_deleted_before_a_new_one_is_written() -> None:
 
 
 def left_behind(*, snapshot: bool = True) -> tuple[Trio, Node, Node]:
-    """A follower with old values, and a leader that has evicted entries that the follower lacks. With
-    `snapshot`, the leader's journal no longer has the first of them either."""
+    """Sets up a follower with stale values and a leader that has evicted the entries that it lacks.
+
+    With `snapshot`, the first of those entries is gone from the leader's journal too.
+    """
     trio = Trio(LIMITS)
     leader = trio.elect()
     write(trio, leader, range(100))
@@ -88,11 +90,11 @@ def left_behind(*, snapshot: bool = True) -> tuple[Trio, Node, Node]:
 @pytest.mark.parametrize("snapshot", [False, True])
 def test_a_follower_gets_evicted_entries_from_the_journal(snapshot: bool) -> None:
     trio, leader, behind = left_behind(snapshot=snapshot)
-    made = leader.engine.compaction.made
+    snapshots_before = leader.engine.compaction.made
     trio.reconnect()
     trio.wait(2)
 
-    assert (behind.engine.catch_up.installed, leader.engine.compaction.made) == (snapshot, made)
+    assert (behind.engine.catch_up.installed, leader.engine.compaction.made) == (snapshot, snapshots_before)
     assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
 
 
@@ -177,7 +179,7 @@ GROWN = membership_of(("n1",), ("n2",))
 
 
 def long_journal(committed: int = 50) -> tuple[MemoryDisk, MemoryDisk]:
-    """Entries 2 to 50 over many segments. Entry 10 changes the membership, and each other one puts a key."""
+    """Writes entries 2 to 50 across many segments. Entry 10 changes the membership; the rest are puts."""
     journal = MemoryDisk(random.Random(1))
     wal = Wal.open(journal, 4096)
     found(wal, membership_of(("n1",)))

@@ -1,4 +1,4 @@
-"""A lease never ends early: whatever happens to its leader, its clock, or its id."""
+"""A lease never expires early, whatever happens to its leader, its clock or its id."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ TICK_S = 0.02
 
 
 class Leader:
-    """Its deadlines, its clock, and a log that takes everything at once."""
+    """A leader's lease deadlines, with a manual clock and a log that commits immediately."""
 
     def __init__(self) -> None:
         self.machine = Machine()
@@ -99,7 +99,7 @@ def test_keep_alive_fails_once_expiry_is_proposed(leader: Leader) -> None:
 def test_a_leader_pause_does_not_expire_leases(leader: Leader) -> None:
     lease = leader.grant(5)
     leader.wait(1)
-    leader.now += 600  # the process stood still, and so did whatever came to it
+    leader.now += 600  # The process was paused and received no keep-alives.
     leader.wait(3)
     assert not leader.ended
     assert leader.deadlines.keep(lease) == 5_000
@@ -141,7 +141,7 @@ def test_expiry_does_not_affect_a_new_lease_with_the_same_id(leader: Leader) -> 
     for _ in range(60):
         leader.now += TICK_S
         leader.deadlines.tick()
-    assert leader.waiting  # proposed, and on its way
+    assert leader.waiting  # The expiry is proposed but not yet applied.
     leader.run(EndLease(7))
     leader.grant(30, lease=7)
     leader.commit()

@@ -1,4 +1,4 @@
-"""The checker agrees with recorded verdicts, and with plain search that has no reductions at all."""
+"""The checker agrees with recorded verdicts and with an unoptimized brute-force search."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ HISTORIES = Path(__file__).parents[3] / "shared" / "histories"
 
 
 def _recorded(path: Path) -> list[Operation]:
-    """A Jepsen log as operations, each line's number its time."""
+    """Parses a Jepsen log into operations, using line numbers as timestamps."""
     started: dict[str, tuple[int, Hashable]] = {}
     operations = []
     for at, line in enumerate(path.read_text().splitlines()):
@@ -78,7 +78,7 @@ def test_agrees_with_the_recorded_verdict() -> None:
 
 
 def brute(model: Model[Hashable], operations: Sequence[Operation]) -> bool:
-    """The definition: some order of all completed operations and any of the unknown ones."""
+    """Checks by definition: tries each order of all completed operations and any of the unknown ones."""
 
     def search(state: Hashable, left: frozenset[int]) -> bool:
         if all(operations[at].completed is None for at in left):
@@ -117,9 +117,9 @@ COUNTER_CALLS = st.one_of(st.just(Get()), st.builds(Increment, st.sampled_from([
 
 @st.composite
 def histories(draw: st.DrawFn, model: Model[Hashable], calls: st.SearchStrategy[Hashable]) -> list[Operation]:
-    """A store that is linearizable by construction ran this; then some answers may have been spoilt.
+    """Generates a history that is linearizable by construction, and may then corrupt some results.
 
-    Each operation takes effect somewhere inside its interval. An unknown one does so anywhere after its
+    Each operation takes effect inside its interval. An unknown one takes effect at any time after its
     invocation, or never.
     """
     count = draw(st.integers(1, 7))
@@ -144,8 +144,8 @@ def histories(draw: st.DrawFn, model: Model[Hashable], calls: st.SearchStrategy[
     for at in draw(st.lists(st.integers(0, count - 1), max_size=2)):
         victim, other = done[at], done[draw(st.integers(0, count - 1))]
         _, result = model.apply(draw(st.sampled_from(_states(model, done))), victim.call)
-        spoilt = draw(st.sampled_from([result, ANY, other.result]))
-        done[at] = Operation(victim.call, spoilt, victim.invoked, victim.completed)
+        corrupted = draw(st.sampled_from([result, ANY, other.result]))
+        done[at] = Operation(victim.call, corrupted, victim.invoked, victim.completed)
     return done
 
 
@@ -234,8 +234,9 @@ def test_a_search_over_its_bound_is_undecided() -> None:
 
 
 def _busy_register(count: int, unknown_every: int) -> list[Operation]:
-    """Five clients in turn, each operation overlapping its neighbours; every so often an outcome is unknown,
-    and half of those took effect."""
+    """Generates overlapping operations from five clients. Some outcomes are unknown, and half of those took
+    effect.
+    """
     operations, state = [], None
     for at in range(count):
         unknown = at % unknown_every == unknown_every - 1
@@ -255,14 +256,15 @@ def test_five_thousand_operations_on_a_key_take_few_steps_each() -> None:
     steps_max = 10 * len(operations)
     assert check(Register(), operations, steps_max=steps_max).linearizable is True
     last = max(at for at, operation in enumerate(operations) if operation.call == Get())
-    spoilt = [*operations]
-    spoilt[last] = Operation(Get(), b"never written", operations[last].invoked, operations[last].completed)
-    assert check(Register(), spoilt, steps_max=steps_max).linearizable is False
+    corrupted = [*operations]
+    corrupted[last] = Operation(Get(), b"never written", operations[last].invoked, operations[last].completed)
+    assert check(Register(), corrupted, steps_max=steps_max).linearizable is False
 
 
 def test_many_unknown_appends_stay_tractable() -> None:
-    """Unknown appends of which the reads show every third: without what the last read says about the states
-    before it, each choice and order of the others would be a state of its own."""
+    """The reads show every third unknown append. Without pruning by the last read, every subset and order of
+    the others would be a separate state.
+    """
     operations, value = [], b""
     for at in range(600):
         token = b"%d;" % at

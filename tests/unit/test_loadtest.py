@@ -1,4 +1,4 @@
-"""What is made of a k6 summary, and when k6 itself is said to be in the way."""
+"""Tests for parsing k6 summaries and detecting that k6 itself is the bottleneck."""
 
 from __future__ import annotations
 
@@ -23,16 +23,18 @@ def run(**changes: Any) -> Run:
 
 
 def test_a_summary_reports_requests_percentiles_and_dropped_iterations() -> None:
-    found = run()
-    assert (found.requests, found.p50_ms, found.p99_ms, found.dropped) == (1000, 1.5, 9.0, 11)
+    summary = run()
+    assert (summary.requests, summary.p50_ms, summary.p99_ms, summary.dropped) == (1000, 1.5, 9.0, 11)
 
 
 def test_a_summary_may_omit_the_dropped_iterations_metric() -> None:
     metrics = {name: value for name, value in SUMMARY["metrics"].items() if name != "dropped_iterations"}
-    found = read_summary({"metrics": metrics}, passed=True, seconds=1, k6_cpu_seconds=0.1, node_cpu_seconds=1)
-    assert found.dropped == 0
-    assert found.kept_rate
-    assert found.notes() == []
+    summary = read_summary(
+        {"metrics": metrics}, passed=True, seconds=1, k6_cpu_seconds=0.1, node_cpu_seconds=1
+    )
+    assert summary.dropped == 0
+    assert summary.kept_rate
+    assert summary.notes() == []
 
 
 def test_a_run_that_drops_over_one_percent_misses_its_rate() -> None:

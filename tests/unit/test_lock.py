@@ -1,4 +1,4 @@
-"""The lock files that scripts/lock writes, against the requirements that they lock. Asks no package index."""
+"""Checks the lock files that scripts/lock writes against their requirements, without a package index."""
 
 from __future__ import annotations
 
@@ -36,15 +36,19 @@ on_every_machine = pytest.mark.parametrize(
 
 
 def chosen(requirements: list[str], machine: dict[str, str]) -> list[Requirement]:
-    """What pip would install there."""
+    """Returns the requirements that pip would install on the machine."""
     parsed = map(Requirement, requirements)
-    return [each for each in parsed if each.marker is None or each.marker.evaluate(machine)]
+    return [
+        requirement
+        for requirement in parsed
+        if requirement.marker is None or requirement.marker.evaluate(machine)
+    ]
 
 
 def locked(name: str, machine: dict[str, str]) -> dict[str, str]:
-    """Package to version."""
+    """Maps each package to its locked version."""
     lines = re.findall(r"^\w\S+==[^\\\n]+", (LOCKS / f"{name}.txt").read_text(), re.MULTILINE)
-    return {each.name: str(each.specifier)[2:] for each in chosen(lines, machine)}
+    return {requirement.name: str(requirement.specifier)[2:] for requirement in chosen(lines, machine)}
 
 
 def test_client_dependencies_are_a_subset_of_raftkv_dependencies() -> None:

@@ -1,4 +1,4 @@
-"""`raftkv lock` ends its command when the lock is lost, with the programs that a script has started."""
+"""`raftkv lock` terminates its command and the command's children when the lock is lost."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from tests.waiting import wait_until
 
-# The lock is lost as soon as the program that the script has started runs, and has written its pid.
+# The lock is lost as soon as the script's child process has written its pid.
 SCRIPT = "sh -c 'echo $$ > new && mv new pid && exec sleep 600'; echo went on > after"
 HOLDER = f"""
 import sys
@@ -28,7 +28,7 @@ class Held(SimpleNamespace):
 with click.Context(click.Command("lock")):
     sys.exit(coordination._run(Held(name="backup", token=57), ("sh", "-c", {SCRIPT!r})))
 """
-# A shell at the terminal in argv[1], which gives its command a process group and the keys.
+# Acts as a shell on the terminal in argv[1]: its command gets a process group and the keyboard.
 SHELL = """
 import os
 import sys
@@ -40,10 +40,10 @@ os.execvp("sh", ["sh", "-mc", '"$@"; exit $?', *sys.argv[1:]])
 
 @pytest.fixture
 def terminal() -> Iterator[int]:
-    ours, theirs = pty.openpty()
-    yield theirs
-    os.close(ours)
-    os.close(theirs)
+    master, slave = pty.openpty()
+    yield slave
+    os.close(master)
+    os.close(slave)
 
 
 @pytest.mark.parametrize("at_terminal", [False, True], ids=["by itself", "at a terminal"])

@@ -1,4 +1,4 @@
-"""The committed log's way to the store: what a leader sends, when, and what it says when it can't."""
+"""Tests for log archiving: what the leader uploads, when, and how it reports failures."""
 
 from __future__ import annotations
 
@@ -19,16 +19,16 @@ from raftkv.kv.command import encode_entry
 from tests.sim.bucket import MemoryBucket
 from tests.unit.snapshot_samples import CLUSTER
 
-WALL_S = 1_700_000_000.0  # of a clock that is right when the tests' own is at 0
+WALL_S = 1_700_000_000.0  # The correct wall time when the test clock is at 0.
 LEASE_S = 1.0
 
 
-class Away(MemoryBucket):
-    """A store that can be away. `lost_answers`: what is written is there, and the answer is lost."""
+class FlakyBucket(MemoryBucket):
+    """A store that can be unavailable. With `lost_responses`, a write succeeds but its response is lost."""
 
-    away = False
+    unavailable = False
     full = False
-    lost_answers = 0
+    lost_responses = 0
 
     def load(self, name: str) -> Register | None:
         self._refuse()
@@ -39,8 +39,8 @@ class Away(MemoryBucket):
         if self.full:
             raise StoreUnavailable("the store is full", reason="full")
         new = super().swap(name, data, version)
-        if self.lost_answers:
-            self.lost_answers -= 1
+        if self.lost_responses:
+            self.lost_responses -= 1
             raise StoreUnavailable("no answer", reason="timed_out")
         return new
 
@@ -49,16 +49,15 @@ class Away(MemoryBucket):
         super().write(objects)
 
     def _refuse(self) -> None:
-        if self.away:
+        if self.unavailable:
             raise StoreUnavailable("the store is away", reason="timed_out")
 
 
 class Node:
-    """A log that grows, its archive, and time by hand. Jobs run when they are given, unless they are
-    `held`."""
+    """A growing log and its archive, on a manual clock. Jobs run on submission unless they are `held`."""
 
-    def __init__(self, name: str = "n1", bucket: Away | None = None) -> None:
-        self.bucket = bucket or Away()
+    def __init__(self, name: str = "n1", bucket: FlakyBucket | None = None) -> None:
+        self.bucket = bucket or FlakyBucket()
         self.store = BackupStore(self.bucket)
         self.store.identify(CLUSTER, None)
         self.archived = StoredLog(self.store, CLUSTER)
@@ -126,16 +125,16 @@ class Node:
     def sent(self, index: int = 1) -> list[Entry]:
         return [
             entry
-            for each in self.ranges(index)
-            for at, entry in enumerate(each.entries, each.head.first)
+            for log_range in self.ranges(index)
+            for at, entry in enumerate(log_range.entries, log_range.head.first)
             if at > index
         ]
 
     def times_ms(self) -> dict[int, tuple[int, int]]:
         return {
             index: times
-            for each in self.ranges()
-            for index, times in enumerate(each.times(), each.head.first)
+            for log_range in self.ranges()
+            for index, times in enumerate(log_range.times(), log_range.head.first)
         }
 
     def own(self, index: int = 1) -> list[Entry]:
@@ -147,7 +146,7 @@ def node() -> Node:
     return Node()
 
 
-def test_what_is_committed_is_there_within_the_interval(node: Node) -> None:
+def test_committed_entries_are_archived_within_the_interval(node: Node) -> None:
     for _ in range(5):
         node.write(3)
         node.pass_time(1.1)
@@ -159,7 +158,7 @@ def test_what_is_committed_is_there_within_the_interval(node: Node) -> None:
     assert newest.range.head.revision == node.applied * 2
 
 
-def test_at_most_one_write_an_interval_and_few_for_nothing(node: Node) -> None:
+def test_at_most_one_upload_per_interval_and_few_when_idle(node: Node) -> None:
     for _ in range(100):
         node.write(1)
         node.pass_time(0.02)
@@ -170,7 +169,7 @@ def test_at_most_one_write_an_interval_and_few_for_nothing(node: Node) -> None:
     assert node.archive.status().ranges <= sent + 6
 
 
-def test_a_store_says_up_to_when_nothing_more_was_written(node: Node) -> None:
+def test_the_store_records_the_time_up_to_which_the_log_is_complete(node: Node) -> None:
     node.write(2)
     node.pass_time(60)
     newest = node.archived.newest()
@@ -179,7 +178,7 @@ def test_a_store_says_up_to_when_nothing_more_was_written(node: Node) -> None:
     assert LEASE_S * 1000 <= behind_ms <= (LEASE_S + log_shipper.STATEMENT_S + 1) * 1000
 
 
-def test_a_follower_sends_nothing_and_knows_how_far_the_store_is(node: Node) -> None:
+def test_a_follower_uploads_nothing_and_tracks_archive_progress(node: Node) -> None:
     follower = Node("n2", node.bucket)
     follower.term = None
     node.write(5)
@@ -192,7 +191,7 @@ def test_a_follower_sends_nothing_and_knows_how_far_the_store_is(node: Node) -> 
     assert follower.archive.archived == node.applied
 
 
-def test_a_backlog_goes_in_bounded_slices_without_waiting(
+def test_a_backlog_is_uploaded_in_bounded_slices_without_waiting(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(log_shipper, "SLICE_BYTES_MAX", 1000)
@@ -202,12 +201,12 @@ def test_a_backlog_goes_in_bounded_slices_without_waiting(
     assert node.archive.status().ranges >= 10
 
 
-def test_a_store_that_was_away_is_caught_up_from_the_journal(
+def test_the_archive_catches_up_from_the_journal_after_a_store_outage(
     node: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     node.write(3)
     node.pass_time(2)
-    node.bucket.away = True
+    node.bucket.unavailable = True
     with caplog.at_level(logging.ERROR, "raftkv.backup"):
         for _ in range(30):
             node.write(1)
@@ -216,17 +215,17 @@ def test_a_store_that_was_away_is_caught_up_from_the_journal(
     assert status.state == "failing"
     assert status.lag_entries == 30
     assert 29 < status.lag_s < 32
-    assert 3 <= status.failures <= 12  # further apart each time
+    assert 3 <= status.failures <= 12  # Retries back off.
     assert "the store is away" in status.error
     assert len([r for r in caplog.records if "log_archive_failed" in r.message]) == 1
-    node.bucket.away = False
+    node.bucket.unavailable = False
     node.pass_time(12)
     status = node.archive.status()
     assert (status.state, status.lag_entries, status.gaps, status.error) == ("current", 0, 0, "")
     assert node.sent() == node.own()
 
 
-def test_a_store_that_is_slow_and_one_that_hangs_are_said(node: Node) -> None:
+def test_slow_and_hung_stores_are_reported(node: Node) -> None:
     node.write(1)
     node.pass_time(1)
     node.held = []
@@ -241,16 +240,16 @@ def test_a_store_that_is_slow_and_one_that_hangs_are_said(node: Node) -> None:
     assert "has not responded for" in status.error
 
 
-def test_entries_that_were_compacted_first_are_a_gap_and_an_alarm(
+def test_entries_compacted_before_upload_cause_a_gap_and_an_alarm(
     node: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     node.write(5)
     node.pass_time(2)
-    node.bucket.away = True
+    node.bucket.unavailable = True
     node.write(20)
     node.pass_time(2)
     node.compact(15)
-    node.bucket.away = False
+    node.bucket.unavailable = False
     with caplog.at_level(logging.ERROR, "raftkv.backup"):
         node.pass_time(12)
     assert (node.archive.gaps, node.archive.gap) == (1, 15)
@@ -260,10 +259,10 @@ def test_entries_that_were_compacted_first_are_a_gap_and_an_alarm(
     assert node.sent(15) == node.own(15)
 
 
-def test_a_store_that_is_full_is_said_once_and_asked_ever_less(
+def test_a_full_store_is_reported_once_and_retried_with_backoff(
     node: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It can still be read."""
+    """A full store can still be read."""
     node.write(2)
     node.pass_time(2)
     node.bucket.full = True
@@ -281,10 +280,10 @@ def test_a_store_that_is_full_is_said_once_and_asked_ever_less(
     assert node.sent() == node.own()
 
 
-def test_an_answer_that_was_lost_makes_neither_a_gap_nor_a_fork(node: Node) -> None:
+def test_a_lost_response_causes_neither_a_gap_nor_a_fork(node: Node) -> None:
     node.write(2)
     node.pass_time(2)
-    node.bucket.lost_answers = 1
+    node.bucket.lost_responses = 1
     node.write(2)
     node.pass_time(1)
     node.write(7)
@@ -293,38 +292,38 @@ def test_an_answer_that_was_lost_makes_neither_a_gap_nor_a_fork(node: Node) -> N
     assert node.archive.status().state == "current"
 
 
-def test_the_next_leader_goes_on_where_the_last_one_ended(node: Node) -> None:
+def test_a_new_leader_resumes_where_the_previous_one_stopped(node: Node) -> None:
     node.write(5)
     node.pass_time(2)
-    node.write(4)  # committed by both, and sent by neither yet
+    node.write(4)  # Both have committed these; neither has uploaded them.
     other = Node("n2", node.bucket)
     other.journal, other.now, other.term = list(node.journal), node.now, 2
     other.write(3)
     other.pass_time(2)
-    node.pass_time(2)  # does not know that it has been deposed
+    node.pass_time(2)  # It does not know that it was deposed.
     assert other.sent() == other.own()
     (stretch,) = other.store.catalogue(CLUSTER).log
     assert stretch.first == 2
 
 
-def test_a_leader_that_was_a_follower_just_now_sends_within_the_interval(node: Node) -> None:
+def test_a_newly_elected_leader_uploads_within_the_interval(node: Node) -> None:
     follower = Node("n2", node.bucket)
     follower.journal, follower.term = node.journal, None
     node.write(5)
     node.pass_time(2)
     follower.applied = node.applied
-    follower.pass_time(0.1)  # it asks what the store has, and would ask again much later
+    follower.pass_time(0.1)  # It polls the store, and the next poll is much later.
     follower.term = 2
     follower.write(5)
     follower.pass_time(1.1)
     assert follower.sent() == follower.own()
 
 
-def test_a_new_leader_knows_for_how_long_the_store_has_been_away(node: Node) -> None:
+def test_a_new_leader_knows_how_long_the_store_has_been_unavailable(node: Node) -> None:
     node.term = None
     node.write(5)
     node.pass_time(1)
-    node.bucket.away = True
+    node.bucket.unavailable = True
     node.write(5)
     node.pass_time(100)
     node.term = 2
@@ -332,7 +331,7 @@ def test_a_new_leader_knows_for_how_long_the_store_has_been_away(node: Node) -> 
     status = node.archive.status()
     assert status.state == "failing"
     assert 99 < status.lag_s < 103
-    node.bucket.away = False
+    node.bucket.unavailable = False
     node.pass_time(12)
     assert node.archive.status().lag_s == 0
 
@@ -346,7 +345,7 @@ def test_a_restored_cluster_begins_at_its_snapshot(node: Node) -> None:
     assert node.sent(40) == node.own(40)
 
 
-def test_a_log_of_another_history_is_not_gone_on_with(node: Node) -> None:
+def test_a_log_from_a_different_history_is_not_extended(node: Node) -> None:
     node.write(5)
     node.pass_time(2)
     other = Node("n2", node.bucket)
@@ -357,8 +356,8 @@ def test_a_log_of_another_history_is_not_gone_on_with(node: Node) -> None:
     assert node.sent() == node.own()
 
 
-def test_disks_that_were_set_back_are_no_current_backup(node: Node) -> None:
-    """What is written now would not be in the store until the log is as long as before."""
+def test_a_rollback_of_the_disks_is_reported_as_a_backup_error(node: Node) -> None:
+    """New writes would not reach the store until the log had regained its previous length."""
     node.write(10)
     node.pass_time(2)
     older = Node("n1", node.bucket)
@@ -372,46 +371,46 @@ def test_disks_that_were_set_back_are_no_current_backup(node: Node) -> None:
 # --- when entries were made ------------------------------------------------------------------------------
 
 
-def test_times_are_those_of_the_leaders_clock(node: Node) -> None:
-    made = {}
+def test_timestamps_come_from_the_leaders_clock(node: Node) -> None:
+    written_ms = {}
     for _ in range(40):
         node.write(1)
-        made[node.applied] = node.wall_ms
+        written_ms[node.applied] = node.wall_ms
         node.pass_time(0.1)
     node.pass_time(2)
     for index, (earliest_ms, latest_ms) in node.times_ms().items():
         assert earliest_ms == latest_ms
-        assert abs(earliest_ms - made[index]) <= 2
+        assert abs(earliest_ms - written_ms[index]) <= 2
 
 
-def test_a_clock_that_jumps_is_noted_from_where_it_did(node: Node) -> None:
-    made = {}
+def test_a_clock_jump_is_recorded_where_it_happened(node: Node) -> None:
+    written_ms = {}
     for turn in range(30):
         if turn in (10, 20):
             node.wall_ahead_s += -3_600 if turn == 10 else 7_200
         node.write(1)
-        made[node.applied] = node.wall_ms
+        written_ms[node.applied] = node.wall_ms
         node.pass_time(0.1)
     node.pass_time(2)
     unsure = 0
     for index, (earliest_ms, latest_ms) in node.times_ms().items():
-        assert earliest_ms - 2 <= made[index] <= latest_ms + 2
+        assert earliest_ms - 2 <= written_ms[index] <= latest_ms + 2
         unsure += earliest_ms != latest_ms
     assert unsure <= 2
 
 
-def test_of_a_leader_that_sent_nothing_only_bounds_are_known(node: Node) -> None:
-    """Three leaders; the one in the middle, whose clock was 5 s ahead, never reached the store."""
+def test_timestamps_are_only_bounded_if_their_leader_uploaded_nothing(node: Node) -> None:
+    """The second of three leaders, whose clock was 5 s ahead, never reached the store."""
     node.write(5)
     node.pass_time(2)
     node.write(1)
     last_of_first = node.applied
     second = Node("n2", node.bucket)
     second.journal, second.now, second.term = list(node.journal), node.now + 2, 2
-    second.log_time_base_ms = -2_000  # log time stands still while nobody leads
+    second.log_time_base_ms = -2_000  # Log time stops while there is no leader.
     second.wall_ahead_s = 1.0
     second.write(4)
-    made_ms = second.wall_ms
+    written_ms = second.wall_ms
     third = Node("n3", node.bucket)
     third.journal, third.now, third.term = list(second.journal), second.now + 2, 3
     third.log_time_base_ms = -4_000
@@ -422,30 +421,30 @@ def test_of_a_leader_that_sent_nothing_only_bounds_are_known(node: Node) -> None
     assert times[last_of_first][0] == times[last_of_first][1]
     for index in range(last_of_first + 1, last_of_first + 5):
         earliest_ms, latest_ms = times[index]
-        assert earliest_ms <= made_ms <= latest_ms
+        assert earliest_ms <= written_ms <= latest_ms
         assert latest_ms - earliest_ms <= 5_000
     assert times[third.applied][0] == times[third.applied][1]
 
 
 @pytest.mark.parametrize("moves_s", [(3_600,), (3_600, 7_200)], ids=str)
-def test_of_a_leader_whose_clock_moved_a_successor_knows_where_it_was(
+def test_a_successor_accounts_for_the_previous_leaders_clock_jumps(
     moves_s: tuple[int, ...], node: Node
 ) -> None:
-    """It had appended entries before the clock moved, and sent nothing of them."""
+    """The leader appended entries before its clock jumped, and uploaded none of them."""
     node.write(5)
     node.pass_time(2)
     node.write(4)
-    made_ms = node.wall_ms
+    written_ms = node.wall_ms
     node.applied -= 3
     for ahead_s in moves_s:
         node.wall_ahead_s = ahead_s
-        node.pass_time(12)  # it states where the log ends, and its clock
+        node.pass_time(12)  # It records the end of the log and its clock.
     second = Node("n2", node.bucket)
     second.journal, second.now, second.term = list(node.journal), node.now + 2, 2
-    second.log_time_base_ms = -2_000  # log time stands still while nobody leads
+    second.log_time_base_ms = -2_000  # Log time stops while there is no leader.
     second.write(1)
     second.pass_time(2)
     times = second.times_ms()
     for index in range(node.applied + 1, node.applied + 4):
         earliest_ms, latest_ms = times[index]
-        assert earliest_ms - 2 <= made_ms <= latest_ms
+        assert earliest_ms - 2 <= written_ms <= latest_ms

@@ -1,4 +1,4 @@
-"""Log output never blocks its caller, and says how many lines it had to drop."""
+"""Logging never blocks the caller, and reports how many lines were dropped."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def pipe() -> Iterator[tuple[int, int]]:
 
 
 def fill(descriptor: int) -> int:
-    """Returns how many bytes the pipe took."""
+    """Fills the pipe and returns the number of bytes written."""
     os.set_blocking(descriptor, False)
     size = 0
     with suppress(BlockingIOError):

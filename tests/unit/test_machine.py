@@ -1,4 +1,4 @@
-"""The state machine's rules, one by one."""
+"""Tests for the individual rules of the state machine."""
 
 from __future__ import annotations
 
@@ -314,7 +314,7 @@ def test_prefix_end() -> None:
 
 
 def test_the_common_prefix_of_a_range_is_exact() -> None:
-    """A token for a prefix must do for every part of the prefix's range, such as its next page."""
+    """A token for a prefix must cover every subrange of that prefix, such as the next page."""
     bounds = [bytes(key) for size in range(3) for key in product((0, 1, 2, 255), repeat=size)]
     keys = [bytes(key) for size in range(4) for key in product((0, 1, 2, 3, 254, 255), repeat=size)]
     for start, end in product(bounds, bounds):

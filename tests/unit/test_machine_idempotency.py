@@ -1,4 +1,4 @@
-"""Exactly once: what is remembered, for how long, and at what cost."""
+"""Tests for exactly-once writes: which outcomes are stored, for how long, and at what cost."""
 
 from __future__ import annotations
 
@@ -76,7 +76,7 @@ def test_a_key_belongs_to_its_owner(log: Log, name: str) -> None:
 
 @pytest.mark.parametrize("name", ["0b2c", "client/1"])
 def test_a_write_with_a_legacy_ownerless_key_is_applied_once(log: Log, name: str) -> None:
-    """As when it is repeated at a leader that was upgraded meanwhile."""
+    """This happens when a write is retried on a leader that has since been upgraded."""
     first = log.increment(name)
     again = log.increment(f"aaaa\0{name}")
     assert (again.result, again.replayed) == (first.result, True)
@@ -173,7 +173,7 @@ def test_an_idle_client_is_forgotten_and_a_busy_one_is_not(log: Log) -> None:
     log.increment("busy/1")
     for turn in range(1, 13):
         log.at_ms = turn * KEEP_MS // 4
-        assert log.increment("busy/1").replayed  # a client that only asks again is not idle
+        assert log.increment("busy/1").replayed  # A client that only retries is not idle.
         log.other_commands(WINDOW // STEPS_PER_COMMAND)
         if log.at_ms < KEEP_MS:
             assert log.machine.idempotency_records == 2
@@ -186,7 +186,7 @@ def test_a_forgotten_client_begins_a_new_session(log: Log) -> None:
         log.increment(f"c/{n}")
     log.at_ms = KEEP_MS
     log.other_commands(1)
-    # Its outcomes are still being dropped; none of them may answer for the new session.
+    # The old outcomes are still being dropped; none may be replayed in the new session.
     assert log.machine.idempotency_records > 400
     assert log.increment("c/450").result == Incremented(501, 501)
     log.other_commands(500 // STEPS_PER_COMMAND + 1)

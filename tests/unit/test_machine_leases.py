@@ -1,4 +1,4 @@
-"""Leases, locks and transactions over ranges, as the state machine has them."""
+"""Tests for leases, locks and range transactions in the state machine."""
 
 from __future__ import annotations
 
@@ -130,14 +130,14 @@ def test_leases_without_keys_end_without_a_revision(log: Log) -> None:
 
 
 def test_a_key_with_a_ttl_has_a_private_lease_that_ends_with_it(log: Log) -> None:
-    for gone in (Delete(b"a"), Put(b"a", b""), DeletePrefix(b"a", 5), DeleteRange(b"a", b"b", 5)):
+    for removal in (Delete(b"a"), Put(b"a", b""), DeletePrefix(b"a", 5), DeleteRange(b"a", b"b", 5)):
         log(LeasedPut(b"a", b"", ttl_ms=1_000))
         (own,) = log.machine.leases
         assert (own.ttl_ms, own.keys, own.own) == (1_000, 1, True)
         log(LeasedPut(b"a", b"", ttl_ms=2_000))
         (another,) = log.machine.leases
         assert another.id != own.id
-        log(gone)
+        log(removal)
         assert not log.machine.leases.count
         assert not log.machine.leases.keys.count
     news = log.machine.leases.news
@@ -167,7 +167,7 @@ def test_a_failed_transaction_leaves_leases_unchanged(log: Log) -> None:
 
 @pytest.mark.parametrize("others", [0, 1])
 def test_a_transaction_can_transfer_a_private_lease_to_another_key(log: Log, others: int) -> None:
-    """Its key is deleted before the other one hangs on it."""
+    """The lease's key is deleted before the other key is attached."""
     for each in range(others):
         log(GrantLease(5_000, each + 1))
     log(LeasedPut(b"a", b"", ttl_ms=1_000))
@@ -245,32 +245,32 @@ def test_a_range_in_a_transaction_is_returned_in_the_requested_order(log: Log) -
         log(Put(key, key))
     log(Put(b"p/c", b"again"))
 
-    def got(**asked: object) -> tuple[list[bytes], int]:
-        wanted = GetRange(b"p/", b"p0", asked.pop("limit", 9), MIB, **asked)  # type: ignore[arg-type]
+    def get_range(**arguments: object) -> tuple[list[bytes], int]:
+        wanted = GetRange(b"p/", b"p0", arguments.pop("limit", 9), MIB, **arguments)  # type: ignore[arg-type]
         done = log(Transaction((), (wanted,), ()))
         assert isinstance(done, TransactionDone)
         (found,) = done.responses
         assert isinstance(found, GotRange)
         return [item.key[-1:] for item in found.items], found.count
 
-    assert got() == ([b"a", b"b", b"c"], 3)
-    assert got(order="create_revision", limit=1) == ([b"b"], 3)
-    assert got(order="mod_revision", descending=True) == ([b"c", b"a", b"b"], 3)
-    assert got(create_revisions=(0, 3)) == ([b"b", b"c"], 2)
-    assert got(mod_revisions=(4, 4)) == ([b"a"], 1)
+    assert get_range() == ([b"a", b"b", b"c"], 3)
+    assert get_range(order="create_revision", limit=1) == ([b"b"], 3)
+    assert get_range(order="mod_revision", descending=True) == ([b"c", b"a", b"b"], 3)
+    assert get_range(create_revisions=(0, 3)) == ([b"b", b"c"], 2)
+    assert get_range(mod_revisions=(4, 4)) == ([b"a"], 1)
 
 
 def test_keys_beyond_the_range_limit_are_counted_but_not_read(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Every node does it while nothing else goes on, however many keys there are."""
+    """The read blocks the apply loop on every node, however many keys there are."""
     for n in range(2_000):
         log(Put(b"p/%04d" % n, b""))
     seen: list[int] = []
     read = Table.read
 
-    def spy(self: Table, *asked: Any, **more: Any) -> tuple[list[bytes], list[bytes], bytes | None]:
-        found = read(self, *asked, **more)
+    def spy(self: Table, *arguments: Any, **more: Any) -> tuple[list[bytes], list[bytes], bytes | None]:
+        found = read(self, *arguments, **more)
         seen.append(len(found[0]))
         return found
 
@@ -285,7 +285,7 @@ def test_keys_beyond_the_range_limit_are_counted_but_not_read(
 
 
 def test_a_transaction_scans_a_bounded_number_of_keys(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Every node does it while nothing else goes on."""
+    """The scan blocks the apply loop on every node."""
     monkeypatch.setattr(transaction, "RANGE_KEYS_MAX", 3)
     for n in range(5):
         log(Put(b"p/%d" % n, b""))
@@ -308,7 +308,7 @@ def test_a_transaction_scans_a_bounded_number_of_keys(log: Log, monkeypatch: pyt
 def test_an_oversized_response_is_rejected_without_reading_every_range(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A few hundred bytes can name the same million keys a hundred times."""
+    """A request of a few hundred bytes can name the same million keys a hundred times."""
     monkeypatch.setattr(operation, "RANGE_KEYS_MAX", 7)
     for n in range(5):
         log(Put(b"p/%d" % n, b"v"))
@@ -319,13 +319,13 @@ def test_an_oversized_response_is_rejected_without_reading_every_range(
         return Transaction((), steps, ()).response_bytes(Incoming(log.machine))
 
     assert size_of(every, first, first) < size_of(first, deletes) < MIB
-    monkeypatch.setattr(Table, "read", None)  # nobody may call it
+    monkeypatch.setattr(Table, "read", None)  # It must not be called.
     monkeypatch.setattr(operation, "RANGE_KEYS_MAX", 4)
     assert size_of(every, *(first,) * 99) > size_of(deletes) >= TOO_MUCH
 
 
 def test_a_transaction_deletes_a_bounded_number_of_keys(log: Log, monkeypatch: pytest.MonkeyPatch) -> None:
-    """However many ranges it names. Only one of its branches counts."""
+    """The limit covers all ranges together, and only one branch counts."""
     monkeypatch.setattr(transaction, "RANGE_KEYS_MAX", 3)
     for n in range(5):
         log(Put(b"p/%d" % n, b""))
@@ -391,8 +391,8 @@ Commands: st.SearchStrategy[Command] = st.one_of(
 
 
 @dataclass
-class Hanging:
-    """What the tables of leases must say, made anew from the items."""
+class ExpectedLeases:
+    """The expected contents of the lease tables, rebuilt from the items."""
 
     machine: Machine
     found: dict[int, list[bytes]] = field(default_factory=dict)
@@ -413,7 +413,7 @@ def test_leases_and_keys_stay_consistent_under_arbitrary_writes(
         if number == reload_at:
             log.machine = reloaded(log.machine)
         log(command)
-        found = Hanging(log.machine).found
+        found = ExpectedLeases(log.machine).found
         leases = {each.id: each for each in log.machine.leases}
         assert {each: leases[each].keys for each in found} == {
             each: len(keys) for each, keys in found.items()

@@ -1,4 +1,4 @@
-"""The state machine against a plain dict, with images taken, and snapshots loaded, at any moment."""
+"""Compares the state machine with a plain dict, taking images and loading snapshots at arbitrary points."""
 
 from __future__ import annotations
 
@@ -80,11 +80,11 @@ class Model:
                 return self.transaction(command)
             case DeletePrefix():
                 keys = sorted(key for key in self.items if key.startswith(command.prefix))
-                taken = keys[: max(command.limit, 0)]
-                for key in taken:
+                deleted = keys[: max(command.limit, 0)]
+                for key in deleted:
                     del self.items[key]
-                self.revision += bool(taken)
-                return Deleted(self.revision, len(taken), more=len(keys) > len(taken))
+                self.revision += bool(deleted)
+                return Deleted(self.revision, len(deleted), more=len(keys) > len(deleted))
             case CreateToken(token=token):
                 if command.only_first and self.tokens:
                     return TokenRefused("not_first")
@@ -103,7 +103,7 @@ class Model:
     def revoke(self, name: str) -> Result:
         if name not in self.tokens:
             return TokenRefused("missing")
-        left = {each for each, token in self.tokens.items() if rules(token)}
+        left = {each for each, token in self.tokens.items() if is_root(token)}
         if left == {name}:
             return TokenRefused("last_admin")
         del self.tokens[name]
@@ -184,8 +184,8 @@ class Model:
         return result
 
 
-def rules(token: Token) -> bool:
-    """As `Token.is_root`, said otherwise."""
+def is_root(token: Token) -> bool:
+    """Reimplements `Token.is_root` independently."""
     return token.expires_ms == 0 and Grant("admin", b"") in token.grants
 
 
@@ -250,7 +250,7 @@ Commands: st.SearchStrategy[Command] = st.one_of(
 
 
 def without_detail(applied: Applied) -> Applied:
-    """NotANumber's words are for people; the model has none."""
+    """Drops NotANumber's human-readable detail, which the model does not produce."""
     if isinstance(applied.result, NotANumber):
         return Applied(applied.index, NotANumber(""), applied.replayed)
     return applied
@@ -417,10 +417,10 @@ def test_discarding_a_replaced_machine_keeps_open_images_valid() -> None:
 def test_expiry_is_unaffected_by_a_reload(keyed: list[tuple[int, int]], reload_at: int) -> None:
     machine, twin = Machine(), Machine()
     now_ms = 0
-    for index, (wait_ms, who) in enumerate(keyed):
+    for index, (wait_ms, client) in enumerate(keyed):
         now_ms += wait_ms
-        name = b"c%d/%d" % (who, index + 1) if who % 2 else b"plain %d" % index
-        command = Put(b"k%d" % who, b"", idempotency=Idempotency(name, b""))
+        name = b"c%d/%d" % (client, index + 1) if client % 2 else b"plain %d" % index
+        command = Put(b"k%d" % client, b"", idempotency=Idempotency(name, b""))
         if index == reload_at % len(keyed):
             twin = reloaded(twin)
         machine.apply(index, now_ms, command)

@@ -1,5 +1,7 @@
-"""The promise that no snapshot and no collection holds the loop, in what they touch; how long that takes is
-for `loadtest/bench/pauses.py`, on a machine that has nothing else to do."""
+"""Snapshots and garbage collection do a bounded amount of work per step, so they don't block the loop.
+
+`loadtest/bench/pauses.py` measures the durations, on an idle machine.
+"""
 
 from __future__ import annotations
 
@@ -24,13 +26,13 @@ from raftkv.rest.ranges import export_lines
 
 KEYS = 30_000
 VALUE_BYTES = 128
-MEMORY_FACTOR_MAX = 2.5  # as in the script
+MEMORY_FACTOR_MAX = 2.5  # The benchmark uses the same factor.
 
 
 def filled(keys: int = KEYS) -> Machine:
     machine, rng = Machine(), random.Random(1)
     numbers = list(range(keys))
-    rng.shuffle(numbers)  # the hard case: sorted keys fill whole blocks
+    rng.shuffle(numbers)  # This is the worst case: sorted keys fill whole blocks.
     for index, number in enumerate(numbers, 1):
         machine.apply(index, 0, Put(b"key/%012d" % number, rng.randbytes(VALUE_BYTES)))
     machine.state_hash  # noqa: B018  # the changes of the last entry are let go of
@@ -39,36 +41,36 @@ def filled(keys: int = KEYS) -> Machine:
 
 def test_each_snapshot_step_reads_at_most_one_page(monkeypatch: pytest.MonkeyPatch) -> None:
     machine, rng = filled(), random.Random(2)
-    looked_at: list[int] = []
+    records_read: list[int] = []
     segment = Table._segment
 
     def counted(
         table: Table, at: int, start: bytes, end: bytes | None, overlay: Table | None
     ) -> tuple[Block, bool, bytes | None]:
-        found = segment(table, at, start, end, overlay)
-        looked_at.append(len(found[0]))
-        return found
+        result = segment(table, at, start, end, overlay)
+        records_read.append(len(result[0]))
+        return result
 
     monkeypatch.setattr(Table, "_segment", counted)
     image = machine.image()
-    assert looked_at == []
+    assert records_read == []
     written = read = 0
     while page := image.next_page(PAGE_RECORDS):
         assert len(page) <= PAGE_RECORDS
-        # The page, what shares its first and last block, and as many records that were kept for it.
-        assert sum(looked_at) <= 2 * (PAGE_RECORDS + 2 * BLOCK_KEYS_MAX)
+        # The bound covers the page, the rest of its first and last blocks, and as many retained records.
+        assert sum(records_read) <= 2 * (PAGE_RECORDS + 2 * BLOCK_KEYS_MAX)
         read += len(page)
-        looked_at.clear()
+        records_read.clear()
         for _ in range(50):
             written += 1
             machine.apply(KEYS + written, 0, Put(b"key/%012d" % rng.randrange(KEYS), b"new"))
         assert image.kept <= written
-        assert looked_at == []
+        assert records_read == []
     assert read == KEYS
 
 
 async def test_an_export_renders_lines_in_small_batches() -> None:
-    """A thousand held the loop for 2.7 ms, and a write waits for several of its turns."""
+    """A thousand lines blocked the loop for 2.7 ms, and a write waits for several iterations."""
     machine = filled(1_000)
     exports = SimpleNamespace(image=lambda *_: contextlib.closing(machine.image()))
     request = SimpleNamespace(
@@ -96,7 +98,7 @@ def test_keys_use_little_memory_and_add_no_gc_work() -> None:
 
 
 def test_the_pause_benchmark_runs() -> None:
-    """What it measures is this machine's, so its verdict counts for nothing here."""
+    """The timings depend on the machine, so the script's verdict is ignored."""
     done = subprocess.run(
         [sys.executable, "-m", "loadtest.bench.pauses", "--keys", "12000"],
         capture_output=True,

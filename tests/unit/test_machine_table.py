@@ -1,4 +1,4 @@
-"""The ordered table against a plain dict, and what it promises about memory and order."""
+"""Compares the ordered table with a plain dict, and checks its memory and ordering guarantees."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ SMALL_SIZES = dict(zip(SIZES, (8, 4, 2, 6), strict=True))
 
 @pytest.fixture(autouse=True, scope="module")
 def small_blocks() -> Iterator[None]:
-    """Blocks of 8 keys split and merge within a few steps; the rules are those of blocks of 340."""
+    """Blocks of 8 keys split and merge within a few steps, by the same rules as blocks of 340."""
     with pytest.MonkeyPatch.context() as patch:
         for name, size in SMALL_SIZES.items():
             patch.setattr(table_module, name, size)
@@ -96,7 +96,7 @@ def test_table_and_its_views_agree_with_a_dict(
                 views.append((table.view(start, end), seen))
             case ("read", int(which), int(count), bytes_max) if which < len(views):
                 assert bytes_max is None or isinstance(bytes_max, int)
-                read_some(*views[which], count, bytes_max)
+                check_next_page(*views[which], count, bytes_max)
             case ("close", int(which)) if which < len(views):
                 views.pop(which)[0].close()
         check_structure(table)
@@ -104,14 +104,14 @@ def test_table_and_its_views_agree_with_a_dict(
     assert pairs(table) == model
     for view, left in views:
         while left:
-            read_some(view, left, 5, None)
+            check_next_page(view, left, 5, None)
         assert view.read(5) == ([], [])
         assert view.kept == 0
     assert not table._views or any(not left for _, left in views)
 
 
-def read_some(view: TableView, left: dict[bytes, bytes], count: int, bytes_max: int | None) -> None:
-    """The view's next page is the head of what is left of the range as it was when the view was taken."""
+def check_next_page(view: TableView, left: dict[bytes, bytes], count: int, bytes_max: int | None) -> None:
+    """Checks that the view's next page starts the rest of the range, as of the view's creation."""
     keys, values = view.read(count, bytes_max)
     expected = sorted(left)[:count]
     if bytes_max is not None:
@@ -152,8 +152,8 @@ def test_extend_is_equivalent_to_set(model: dict[bytes, bytes], part: int, more:
     table = Table()
     keys = sorted(model)
     for begin in range(0, len(keys), part):
-        some = keys[begin : begin + part]
-        table.extend(some, [model[key] for key in some])
+        batch = keys[begin : begin + part]
+        table.extend(batch, [model[key] for key in batch])
         check_structure(table)
     for key in more:
         table.set(key, b"new")
@@ -179,7 +179,7 @@ def test_extend_refuses_empty_values(keys: list[bytes], values: list[bytes]) -> 
 
 
 def test_counting_a_range_makes_no_per_block_calls() -> None:
-    """A transaction counts up to 128 of them, and every node waits for it."""
+    """A transaction counts up to 128 ranges, and blocks every node while it does."""
     table = Table()
     table.extend([b"%05d" % n for n in range(6_000)], [b"x"] * 6_000)
     calls: list[str] = []
@@ -228,9 +228,11 @@ def test_many_keys_create_few_gc_tracked_objects() -> None:
         for key in keys[:45_000]:
             table.delete(key)
         check_structure(table)
-        assert len(table._blocks) < 5_000 / 170 * 3  # deletions join blocks
+        assert len(table._blocks) < 5_000 / 170 * 3  # Deletions merge blocks.
         assert pairs(table) == {key: key for key in keys[45_000:]}
-        assert [each for each in gc.get_referents(table._blocks, table._lows) if gc.is_tracked(each)] == []
+        assert [
+            referent for referent in gc.get_referents(table._blocks, table._lows) if gc.is_tracked(referent)
+        ] == []
 
 
 def test_a_view_retains_only_unread_records() -> None:
@@ -281,13 +283,13 @@ def test_range_sizes_and_bounds_agree_with_a_scan(keys: list[bytes], start: byte
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr("raftkv.kv.table.BLOCK_KEYS_MAX", 4)
         patch.setattr("raftkv.kv.table._BLOCK_KEYS_HALF", 2)
-        made = Table()
+        table = Table()
         for key in keys:
-            made.set(key, b"value")
-        made.delete(keys[-1] if len(set(keys)) > 1 else b"")
-    kept = made.read(b"", None, made.count)[0]
+            table.set(key, b"value")
+        table.delete(keys[-1] if len(set(keys)) > 1 else b"")
+    kept = table.read(b"", None, table.count)[0]
     for end in (None, *(key + b"\0" for key in kept), *kept[1:]):
-        found = made.read(start, end, made.count)[0]
-        assert made.bytes_within(start, end, 1 << 30) == sum(map(len, found)) + 5 * len(found)
-        assert made.read(start, made.end_of(start, end, count), count)[0] == found[:count]
-        assert made.last_below(end) == max(key for key in kept if end is None or key < end)
+        found = table.read(start, end, table.count)[0]
+        assert table.bytes_within(start, end, 1 << 30) == sum(map(len, found)) + 5 * len(found)
+        assert table.read(start, table.end_of(start, end, count), count)[0] == found[:count]
+        assert table.last_below(end) == max(key for key in kept if end is None or key < end)

@@ -1,4 +1,4 @@
-"""Tokens in the state machine: what is refused, what is kept, and what an image of it holds."""
+"""Tests for tokens in the state machine: validation, storage and images."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def test_creating_and_revoking_each_advance_the_revision() -> None:
     assert run(machine, CreateToken(a_token("a"))) == TokenCreated(1)
     assert run(machine, CreateToken(a_token("b", "read", b"app/"))) == TokenCreated(2)
     assert run(machine, RevokeToken("b")) == TokenRevoked(3)
-    assert [each.id for each in machine.tokens] == ["a"]
+    assert [token.id for token in machine.tokens] == ["a"]
     assert machine.revision == 3
     assert machine.keys == 0
 
@@ -95,7 +95,7 @@ def test_roles_are_not_tokens() -> None:
 
 
 def test_roles_are_logged_only_in_an_upgraded_cluster() -> None:
-    """Older ones would stop at them."""
+    """Older releases would crash on these entries."""
     assert CreateToken(a_token("a")).level == 1
     assert CreateToken(a_token("a", "operator")).level == SetRole(Role("a", ())).level == 4
 

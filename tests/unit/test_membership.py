@@ -1,6 +1,8 @@
-"""Changes of membership by hand: the arithmetic, what a core makes of the entries, and what an engine takes.
+"""Scripted tests of membership changes: quorum arithmetic, the core's handling of entries, and the engine's
+checks.
 
-What only many schedules can show is the simulation's (tests/sim/members.py)."""
+Properties that need many schedules are tested by the simulation (tests/sim/members.py).
+"""
 
 from __future__ import annotations
 
@@ -76,7 +78,7 @@ def test_a_new_member_is_a_learner_until_promoted() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "error", "says"),
+    ("change", "error", "message"),
     [
         (Add(Member("n1", "h:9", "http://h:9")), MemberExists, "n1 is a member"),
         (Add(Member("n4", "n1:1", "http://n4:2")), BadRequest, "raft address of n1"),
@@ -89,9 +91,9 @@ def test_a_new_member_is_a_learner_until_promoted() -> None:
     ],
 )
 def test_an_invalid_change_is_rejected_with_a_reason(
-    change: Change, error: type[Exception], says: str
+    change: Change, error: type[Exception], message: str
 ) -> None:
-    with pytest.raises(error, match=says):
+    with pytest.raises(error, match=message):
         changed(THREE, change, term=1, index=2)
 
 
@@ -112,7 +114,7 @@ def test_a_change_that_would_stop_the_cluster_is_refused() -> None:
     learner = membership_of(("n1", "n2"), ("n4",))
     with pytest.raises(QuorumAtRisk, match="n2, n4 do not, so"):
         check_quorum(learner, after(learner, Promote("n4")), {"n1"})
-    check_quorum(THREE, after(THREE, Add(N4)), {"n1"})  # a learner costs no quorum
+    check_quorum(THREE, after(THREE, Add(N4)), {"n1"})  # A learner does not affect the quorum.
 
 
 def test_quorum_and_tolerance() -> None:
@@ -164,7 +166,7 @@ def test_a_learner_does_not_stand_for_election() -> None:
 
 
 def test_a_new_disk_does_not_inherit_the_voter_status_of_the_old_one() -> None:
-    """A node that was added anew replays a log in which an earlier disk under its name was a voter."""
+    """A re-added node replays a log in which an earlier disk with its name was a voter."""
     ours = Bench("n3")
     others = tuple((name, instance_of(name) if name != "n3" else "e" * 32) for name in THREE.names)
     ours.core.configurations = [(1, replace(THREE, instances=others))]
@@ -190,8 +192,8 @@ def test_an_empty_disk_under_a_voters_name_commits_nothing_and_confirms_no_read(
     ours = Bench(log=MemoryLog(automatic=True))
     ours.lead()
     sequence = ours.core.sequence
-    for answer in (AppendReply(1, 1, True, 2), SnapshotInstalled(1, 2), Echo(1, sequence)):
-        ours.receive("n3", answer, instance=EMPTY_DISK)
+    for response in (AppendReply(1, 1, True, 2), SnapshotInstalled(1, 2), Echo(1, sequence)):
+        ours.receive("n3", response, instance=EMPTY_DISK)
     assert (ours.core.commit_index, ours.core.confirmed_sequence()) == (1, 0)
     ours.receive("n3", Echo(1, sequence))
     ours.receive("n3", AppendReply(1, 1, True, 2))
@@ -199,7 +201,7 @@ def test_an_empty_disk_under_a_voters_name_commits_nothing_and_confirms_no_read(
 
 
 def test_a_readded_member_starts_with_no_replication_progress() -> None:
-    """What the disk before acknowledged is not on the new one, even if it is heard only now."""
+    """The new disk lacks what the old one acknowledged, even if the acknowledgement arrives only now."""
     ours = Bench(log=MemoryLog(automatic=True))
     ours.lead()
     ours.receive("n2", AppendReply(1, 1, True, 2))
@@ -217,7 +219,7 @@ def test_a_readded_member_starts_with_no_replication_progress() -> None:
 
 
 def test_votes_are_discarded_when_the_membership_changes() -> None:
-    """A candidate whose snapshot arrives meanwhile learns that another disk has the name of who voted."""
+    """A snapshot arrives during the election and shows that a voter's name now belongs to another disk."""
     ours = Bench(voters=("n1", "n2", "n3", "n4", "n5"))
     ours.wait(1.1)
     for name in ("n2", "n3"):
@@ -251,7 +253,7 @@ def leader() -> Node:
 
 
 class Five(Trio):
-    """With partitions, and disks that are replaced."""
+    """A five-node cluster that supports partitions and disk replacement."""
 
     names = ("n1", "n2", "n3", "n4", "n5")
     side: frozenset[str] = frozenset()
@@ -260,7 +262,7 @@ class Five(Trio):
         return (sender in self.side) == (receiver in self.side)
 
     def wipe(self, name: str) -> None:
-        """An empty disk that was admitted and has nothing but the founding entry yet."""
+        """Gives the node an empty disk that has been admitted and holds only the founding entry."""
         self.nodes[name] = Node(self, name, EMPTY_DISK[:-1] + name[-1])
         for peer in self.names:
             if peer != name:
@@ -269,8 +271,9 @@ class Five(Trio):
 
 
 def test_replaced_members_do_not_form_a_second_cluster_with_a_stale_node() -> None:
-    """n1 is cut off while n4 and n5 are replaced; then it meets their empty disks, and they are three of the
-    five that its log names."""
+    """n1 is partitioned while n4 and n5 are replaced. It then reaches their empty disks, and together they
+    are three of the five members in its log.
+    """
     five = Five()
     leader = five.elect()
     if leader.name != "n2":
@@ -324,18 +327,18 @@ def test_one_change_at_a_time(leader: Node) -> None:
 
 
 def test_a_new_leader_changes_nothing_before_its_own_term_has_committed(leader: Node) -> None:
-    """Else two leaders in a row could each append a change, and the two would share no majority."""
+    """Otherwise two consecutive leaders could each append a change, with disjoint majorities."""
     leader.engine.core.noop_index = leader.engine.core.last_applied + 1
     with pytest.raises(ChangeInFlight):
         propose(leader, Add(N4))
 
 
 def test_a_leader_refuses_a_change_that_would_stop_the_cluster(leader: Node) -> None:
-    here, gone = (name for name in leader.bench.nodes if name != leader.name)
-    leader.bench.cut = {gone}
+    reachable, unreachable = (name for name in leader.bench.nodes if name != leader.name)
+    leader.bench.cut = {unreachable}
     leader.bench.wait(1.1)
     with pytest.raises(QuorumAtRisk):
-        propose(leader, Remove(here))
+        propose(leader, Remove(reachable))
     assert len(leader.engine.membership.voters) == 3
 
 
@@ -365,7 +368,7 @@ def hello(name: str, instance: str, cluster: str, membership: Membership | None 
 
 
 def test_a_stale_node_admits_an_unknown_leader() -> None:
-    """And takes its word for the membership, since that is committed."""
+    """The node also accepts the leader's membership, because it is committed."""
     known = KnownMembers(THREE.members, None, joining=False)
     known.learn(THREE)
     me = Identity("n1", instance_of("n1"), THREE.cluster)

@@ -1,4 +1,4 @@
-"""What passes for a message: numbers that a log can hold, and nothing else of the right shape."""
+"""Message decoding accepts only terms and indexes that a log can hold."""
 
 from __future__ import annotations
 

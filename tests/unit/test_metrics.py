@@ -1,4 +1,4 @@
-"""What Prometheus reads."""
+"""Tests for the Prometheus exposition."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from raftkv.metrics import BUCKETS, Metrics
 
 
 def test_a_scrape_of_many_routes_is_rendered_in_small_parts() -> None:
-    """All other requests of the node wait for each of them."""
+    """Rendering a part blocks all other requests on the node."""
     metrics = Metrics(process=False)
     for number in range(50):
         metrics.request(f"/{number}", "GET", 200, 0.1)
@@ -16,7 +16,7 @@ def test_a_scrape_of_many_routes_is_rendered_in_small_parts() -> None:
     assert len(parts) > 50
     assert max(len(part.splitlines()) for part in parts) < 100
 
-    families = {each.name: each for each in text_string_to_metric_families(b"".join(parts).decode())}
+    families = {family.name: family for family in text_string_to_metric_families(b"".join(parts).decode())}
     assert set(families) == {"raftkv_http_requests", "raftkv_http_request_seconds"}
     assert len(families["raftkv_http_requests"].samples) == 50
     assert len(families["raftkv_http_request_seconds"].samples) == 50 * (len(BUCKETS) + 3)

@@ -1,4 +1,4 @@
-"""The schedule of faults, whom they hit, and what they leave standing."""
+"""Tests for the fault schedule, the choice of victims, and whether a majority survives."""
 
 from __future__ import annotations
 
@@ -35,8 +35,8 @@ def test_the_seed_determines_the_schedule() -> None:
 
 def test_a_schedule_covers_its_duration_with_overlapping_faults_of_every_kind() -> None:
     faults = schedule(7, 600)
-    assert {each.kind for each in faults} == set(WEIGHTS)
-    starts = [each.at_s for each in faults]
+    assert {scheduled.kind for scheduled in faults} == set(WEIGHTS)
+    starts = [scheduled.at_s for scheduled in faults]
     assert starts == sorted(starts)
     assert 600 - BETWEEN_SECONDS[1] <= starts[-1] < 600
     overlaps = [one for one, other in pairwise(faults) if one.at_s + one.lasting_s > other.at_s]
@@ -44,7 +44,7 @@ def test_a_schedule_covers_its_duration_with_overlapping_faults_of_every_kind() 
 
 
 def test_only_requested_fault_kinds_are_scheduled() -> None:
-    assert {each.kind for each in schedule(7, 600, PROCESS_FAULTS)} == set(PROCESS_FAULTS)
+    assert {scheduled.kind for scheduled in schedule(7, 600, PROCESS_FAULTS)} == set(PROCESS_FAULTS)
 
 
 def test_the_target_role_selects_the_victim() -> None:

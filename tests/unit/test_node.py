@@ -1,4 +1,4 @@
-"""One real member with its disk, threads and clock, beside a port on the loopback that plays another one."""
+"""Runs one real member, with its disk, threads and clock, against a fake peer on loopback."""
 
 from __future__ import annotations
 
@@ -23,16 +23,16 @@ from raftkv.system.clock import now_s
 from tests.unit.fake_node import Drop, FakeNode, Reply, problem
 from tests.unit.raft_port import SECRET, Node, instance_of, until
 
-AWAY = (Member("n1", "127.0.0.1:1", "http://n1"), Member("n3", "127.0.0.1:1", "http://n3"))
+UNREACHABLE = (Member("n1", "127.0.0.1:1", "http://n1"), Member("n3", "127.0.0.1:1", "http://n3"))
 
 
 async def test_a_node_stops_once_a_majority_reports_its_removal(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It was away meanwhile. One peer alone can't end it."""
+    """The node was offline during its removal. A single peer's report cannot stop it."""
     fatals: list[Fatal] = []
     async with asyncio.timeout(60), Node("n2") as n2, Node("n3") as n3:
-        members = (AWAY[0], n2.member, n3.member)
+        members = (UNREACHABLE[0], n2.member, n3.member)
         founding = Membership(
             "c" * 32, members, tuple((each.name, instance_of(each.name)) for each in members)
         )
@@ -62,7 +62,9 @@ async def test_a_node_stops_once_a_majority_reports_its_removal(
             await n1.stop()
     assert isinstance(fatals[0], IdentityRefused)
     assert "n1 was removed" in str(fatals[0])
-    assert sum("refused_by_peer node=n1 peer=n2" in said for said in caplog.messages) == 1, "it tries often"
+    assert sum("refused_by_peer node=n1 peer=n2" in message for message in caplog.messages) == 1, (
+        "it tries often"
+    )
 
 
 @pytest.mark.parametrize(("there", "kind"), [(True, DiskLost), (False, NotAMember)])
@@ -71,7 +73,7 @@ async def test_a_node_with_an_empty_disk_learns_whether_it_is_a_member(
 ) -> None:
     fatals: list[Fatal] = []
     async with asyncio.timeout(60), Node("n2") as n2:
-        members = (AWAY[0], n2.member, AWAY[1])
+        members = (UNREACHABLE[0], n2.member, UNREACHABLE[1])
         membership = Membership(
             "c" * 32, members, tuple((each.name, instance_of(each.name)) for each in members)
         )
@@ -94,24 +96,24 @@ async def test_a_node_with_an_empty_disk_learns_whether_it_is_a_member(
 async def test_replacement_of_a_lost_member_resumes_after_an_interruption(
     tmp_path: Path,
 ) -> None:
-    gone = problem(404, "no_such_member")
-    async with FakeNode(Reply(), Reply(), Drop(), gone, Reply()) as n2:
-        members = (AWAY[0], Member("n2", "127.0.0.1:1", n2.url))
+    not_found = problem(404, "no_such_member")
+    async with FakeNode(Reply(), Reply(), Drop(), not_found, Reply()) as n2:
+        members = (UNREACHABLE[0], Member("n2", "127.0.0.1:1", n2.url))
         config = Config(name="n1", data_dir=tmp_path, members=members, secrets=SECRET)
         await asyncio.to_thread(replace_lost_member, config)
-        assert (tmp_path / REPLACING).exists()  # so the next start knows that it goes on with this
+        assert (tmp_path / REPLACING).exists()  # The marker makes the next start resume the replacement.
         await asyncio.to_thread(replace_lost_member, config)
         assert not (tmp_path / REPLACING).exists()
         assert [each.method for each in n2.requests] == ["DELETE", "DELETE", "POST", "DELETE", "POST"]
 
 
 async def test_a_removed_member_does_not_rejoin_automatically(tmp_path: Path) -> None:
-    """The node that said "your disk is lost" was removed too, and did not know it."""
+    """The node that reported the lost disk had been removed too, and did not know it."""
     async with FakeNode(problem(404, "no_such_member")) as n2:
         config = Config(
             name="n1",
             data_dir=tmp_path,
-            members=(AWAY[0], Member("n2", "127.0.0.1:1", n2.url)),
+            members=(UNREACHABLE[0], Member("n2", "127.0.0.1:1", n2.url)),
             secrets=SECRET,
         )
         await asyncio.to_thread(replace_lost_member, config)
@@ -122,10 +124,10 @@ async def test_a_removed_member_does_not_rejoin_automatically(tmp_path: Path) ->
 
 
 async def test_consensus_detects_system_suspend(tmp_path: Path) -> None:
-    """To a leader that slept, its lease for reads would look valid by any other clock."""
-    form(tmp_path, "n1", Membership("c" * 32, AWAY[:1], (("n1", instance_of("n1")),)))
+    """On any other clock, the read lease of a suspended leader would still look valid."""
+    form(tmp_path, "n1", Membership("c" * 32, UNREACHABLE[:1], (("n1", instance_of("n1")),)))
     n1 = RaftNode(
-        NodeSettings("n1", tmp_path, AWAY[:1], (SECRET,), ("127.0.0.1", 0)),
+        NodeSettings("n1", tmp_path, UNREACHABLE[:1], (SECRET,), ("127.0.0.1", 0)),
         open_store=lambda directory: DirectoryStore.open(directory / "snapshots"),
         on_fatal=lambda fatal: None,
     )
@@ -139,7 +141,7 @@ async def test_consensus_detects_system_suspend(tmp_path: Path) -> None:
 
 
 def form(directory: Path, name: str, founding: Membership) -> None:
-    """The disk of a member whose cluster has just been founded."""
+    """Creates the disk of a member of a newly founded cluster."""
     identity.adopt(directory, name, founding)
     (directory / "journal").mkdir()
     wal = Wal.open(OsDisk(directory / "journal"))

@@ -1,4 +1,4 @@
-"""The index is taken apart and put together without losing a byte, and a difference is seen."""
+"""The index is split and reassembled without losing a byte, and differences are detected."""
 
 from __future__ import annotations
 

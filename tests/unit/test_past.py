@@ -1,6 +1,7 @@
-"""`raftkv backup export|diff|changes|revert`: what they print and refuse, and their exit codes.
+"""Tests for the output, errors and exit codes of `raftkv backup export|diff|changes|revert`.
 
-`tests/cluster/test_small_restores.py` has what they write into a cluster."""
+`tests/cluster/test_small_restores.py` covers what they write to a cluster.
+"""
 
 from __future__ import annotations
 
@@ -48,9 +49,9 @@ def test_a_diff_is_printed_as_a_table_or_as_json_lines(url: str) -> None:
 
 def test_a_search_prints_the_command_that_undoes_the_change(source: Source, url: str) -> None:
     revision = source.machine(12).revision
-    shown = run("backup", "changes", "last", "--to-index", "12", "--from", url)
-    assert shown.stdout.splitlines()[1].split("\t")[0] == str(revision)
-    assert f"raftkv backup revert last --to-revision {revision - 1} --from {url}" in shown.stdout
+    result = run("backup", "changes", "last", "--to-index", "12", "--from", url)
+    assert result.stdout.splitlines()[1].split("\t")[0] == str(revision)
+    assert f"raftkv backup revert last --to-revision {revision - 1} --from {url}" in result.stdout
     several = run("backup", "changes", "last", "--count", "9", "--from", url, "-o", "json")
     revisions = [json.loads(line)["revision"] for line in several.stdout.splitlines()]
     assert len(revisions) == 9
@@ -60,24 +61,24 @@ def test_a_search_prints_the_command_that_undoes_the_change(source: Source, url:
 def test_list_shows_snapshot_sizes_and_damage(source: Source, url: str) -> None:
     names = [source.publish(index).id for index in (8, 14)]
     run("backup", "pin", names[0], "--reason", "before the move", "--from", url)
-    shown = run("backup", "list", "--from", url).stdout
+    result = run("backup", "list", "--from", url).stdout
     sizes = json.loads(run("backup", "status", "--from", url, "-o", "json").stdout)["bytes_of"]
-    assert f"{names[0]}\t{sizes[names[0]]}\tpinned: before the move\n" in shown
-    assert f"{names[1]}\t{sizes[names[1]]}\t\n" in shown
+    assert f"{names[0]}\t{sizes[names[0]]}\tpinned: before the move\n" in result
+    assert f"{names[1]}\t{sizes[names[1]]}\t\n" in result
     assert all(sizes.values())
 
 
 def test_a_script_cannot_write_a_backup_into_another_cluster(url: str) -> None:
-    """Its nodes' address may be the wrong one."""
+    """The script may have the address of the wrong cluster."""
     empty = Reply(200, b'{"items": [], "next_cursor": null}')
     with node(Reply(200, b'{"cluster_id": "other"}'), empty) as fake:
-        shown = on(fake, "backup", "revert", "last", "--to-index", "9", "--from", url)
-    assert (shown.exit_code, "--yes to write it anyway" in shown.stderr) == (2, True), shown.stderr
+        result = on(fake, "backup", "revert", "last", "--to-index", "9", "--from", url)
+    assert (result.exit_code, "--yes to write it anyway" in result.stderr) == (2, True), result.stderr
     assert {each.method for each in fake.requests} == {"GET"}
 
 
 @pytest.mark.parametrize(
-    ("words", "exit_code", "said"),
+    ("words", "exit_code", "expected"),
     [
         ("export --to-index 99 --from URL", 1, "Restorable: --to-index 25"),
         ("diff --from index:99 --store URL", 1, "Restorable: index:25"),
@@ -99,6 +100,8 @@ def test_a_script_cannot_write_a_backup_into_another_cluster(url: str) -> None:
         ),
     ],
 )
-def test_each_error_has_an_exit_code_and_a_message(url: str, words: str, exit_code: int, said: str) -> None:
+def test_each_error_has_an_exit_code_and_a_message(
+    url: str, words: str, exit_code: int, expected: str
+) -> None:
     result = run("backup", *words.replace("URL", url).split())
-    assert (result.exit_code, said in result.stderr) == (exit_code, True), result.stderr
+    assert (result.exit_code, expected in result.stderr) == (exit_code, True), result.stderr

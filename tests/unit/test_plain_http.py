@@ -1,4 +1,4 @@
-"""The client of the recorded histories: one request for one call, and the truth about what was sent."""
+"""The client that records histories sends one request per call and reports accurately whether it was sent."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ async def test_two_requests_share_one_connection() -> None:
 
     async with serving(handler) as connection:
         for _ in range(2):
-            answer = await connection.request("PUT", "/v1/kv/a", {"X": "y"}, b"hello", timeout_s=5)
-            assert (answer.status, answer.headers["etag"], answer.body) == (201, '"7"', b"{}")
+            response = await connection.request("PUT", "/v1/kv/a", {"X": "y"}, b"hello", timeout_s=5)
+            assert (response.status, response.headers["etag"], response.body) == (201, '"7"', b"{}")
     assert len(heads) == 2
     first, *lines = heads[0].decode().split("\r\n")
     assert first == "PUT /v1/kv/a HTTP/1.1"
@@ -72,16 +72,16 @@ async def test_a_closed_port_means_not_sent() -> None:
 
 
 @pytest.mark.parametrize(
-    "answer", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabc", b"nonsense\r\n\r\n"]
+    "response", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 5\r\n\r\nabc", b"nonsense\r\n\r\n"]
 )
-async def test_a_truncated_response_means_no_response_and_no_retry(answer: bytes) -> None:
+async def test_a_truncated_response_means_no_response_and_no_retry(response: bytes) -> None:
     requests = 0
 
     async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         nonlocal requests
         await reader.readuntil(b"\r\n\r\n")
         requests += 1
-        writer.write(answer)
+        writer.write(response)
 
     async with serving(handler) as connection:
         with pytest.raises(NoAnswer):
@@ -90,7 +90,7 @@ async def test_a_truncated_response_means_no_response_and_no_retry(answer: bytes
 
 
 async def test_a_timeout_means_no_response_and_discards_the_connection() -> None:
-    """A late answer must not be taken for the answer to the next request."""
+    """A late response must not be mistaken for the response to the next request."""
     connections = 0
 
     async def handler(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:

@@ -1,4 +1,4 @@
-"""The Postman collection asks for every route that the OpenAPI document has, and looks at every answer."""
+"""The Postman collection requests every route in the OpenAPI document and checks every response."""
 
 from __future__ import annotations
 
@@ -17,47 +17,47 @@ COLLECTION = json.loads((FOLDER / "raftkv.postman_collection.json").read_text())
 
 
 def requests(folder: dict[str, Any] = COLLECTION) -> Iterator[dict[str, Any]]:
-    for each in folder["item"]:
-        if "item" in each:
-            yield from requests(each)
+    for item in folder["item"]:
+        if "item" in item:
+            yield from requests(item)
         else:
-            yield each
+            yield item
 
 
 ALL = list(requests())
 
 
 def test_every_documented_operation_has_a_request() -> None:
-    asked = set[tuple[str, str]]()
-    for each in ALL:
-        path, _, query = each["request"]["url"]["raw"].partition("}}")[2].partition("?")
+    requested = set[tuple[str, str]]()
+    for item in ALL:
+        path, _, query = item["request"]["url"]["raw"].partition("}}")[2].partition("?")
         names = [part.partition("=")[0].encode() for part in query.split("&")]
         try:
-            route = match(each["request"]["method"], unquote(path).encode(), names).route
+            route = match(item["request"]["method"], unquote(path).encode(), names).route
         except Exception:  # noqa: BLE001  # the refusals: no such route, or no such method there
             continue
-        asked.add((route.method, "?key=" if route in BY_QUERY.values() else route.template))
+        requested.add((route.method, "?key=" if route in BY_QUERY.values() else route.template))
     there = {(route.method, route.template) for route in ROUTES if route.responses}
-    assert there | {(method, "?key=") for method in BY_QUERY} == asked
+    assert there | {(method, "?key=") for method in BY_QUERY} == requested
     described = {
         (method.upper(), path)
         for path, methods in document("1")["paths"].items()
         for method, operation in methods.items()
         if method != "head" and any(status.startswith(("2", "3")) for status in operation["responses"])
     }
-    assert described - asked <= {("PUT", "/v1/kv"), ("POST", "/v1/kv")}  # which are those of ?key=
+    assert described - requested <= {("PUT", "/v1/kv"), ("POST", "/v1/kv")}  # These are the ?key= forms.
 
 
 def test_every_request_checks_its_response_status() -> None:
-    for each in ALL:
+    for item in ALL:
         script = "\n".join(
-            line for event in each["event"] if event["listen"] == "test" for line in event["script"]["exec"]
+            line for event in item["event"] if event["listen"] == "test" for line in event["script"]["exec"]
         )
-        assert re.search(r"pm\.test\(.*pm\.response\.to\.have\.status\(\d{3}\)", script), each["name"]
+        assert re.search(r"pm\.test\(.*pm\.response\.to\.have\.status\(\d{3}\)", script), item["name"]
 
 
 def test_request_names_are_unique() -> None:
-    names = [each["name"] for each in ALL]
+    names = [item["name"] for item in ALL]
     assert len(set(names)) == len(names)
 
 

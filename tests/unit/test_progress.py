@@ -1,4 +1,4 @@
-"""What people see of a restore while it runs."""
+"""Tests for the progress output of a restore."""
 
 from __future__ import annotations
 
@@ -22,8 +22,8 @@ class Terminal(io.StringIO):
         return True
 
 
-def shown(out: io.StringIO) -> tuple[list[str], list[str]]:
-    """Ten steps of a second each, with a line in between."""
+def run_steps(out: io.StringIO) -> tuple[list[str], list[str]]:
+    """Runs ten steps of one second each, with a printed line in between."""
     lines: list[str] = []
     now_s = 0.0
     with ProgressBar(lines.append, out, lambda: now_s) as bar:
@@ -36,7 +36,7 @@ def shown(out: io.StringIO) -> tuple[list[str], list[str]]:
 
 
 def test_a_terminal_shows_a_bar_and_the_time_left() -> None:
-    lines, drawn = shown(Terminal())
+    lines, drawn = run_steps(Terminal())
     assert lines == ["a line"]
     assert "reading [###############---------------] 50%, 4 s left" in drawn
     assert drawn[drawn.index("reading [###############---------------] 50%, 4 s left") + 1] == "", "cleared"
@@ -44,7 +44,7 @@ def test_a_terminal_shows_a_bar_and_the_time_left() -> None:
 
 
 def test_a_pipe_gets_only_the_lines() -> None:
-    assert shown(io.StringIO()) == (["a line"], [""])
+    assert run_steps(io.StringIO()) == (["a line"], [""])
 
 
 def test_a_restore_shows_each_step_to_completion(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -61,13 +61,13 @@ def test_a_restore_shows_each_step_to_completion(tmp_path: Path, monkeypatch: py
 
 @pytest.mark.parametrize("with_log", [False, True])
 def test_a_restore_reports_the_time_of_its_state(tmp_path: Path, with_log: bool) -> None:
-    """The store may be older than people think, or have lost its log."""
+    """The store may be older than the operator expects, or may have lost its log."""
     source = Source(tmp_path / "source", bucket=DirectoryBucket(tmp_path / "store"))
-    made_ms = time_of(source.publish(8).id)
+    state_time_ms = time_of(source.publish(8).id)
     if with_log:
         source.archive(9)
-        made_ms = source.recover().time_ms
+        state_time_ms = source.recover().time_ms
     lines: list[str] = []
     members = [Member("n1", "127.0.0.1:8401", "http://127.0.0.1:8400")]
     restore_from((tmp_path / "store").as_uri(), Target(), {"n1": tmp_path / "n1"}, members, say=lines.append)
-    assert any(line.startswith("log: ") and line.endswith(f"of {text_of(made_ms)}") for line in lines)
+    assert any(line.startswith("log: ") and line.endswith(f"of {text_of(state_time_ms)}") for line in lines)

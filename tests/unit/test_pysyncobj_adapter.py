@@ -1,4 +1,4 @@
-"""PySyncObj's own code runs the protocol, and raftkv leaves the library as it found it."""
+"""PySyncObj's own code runs the protocol, and raftkv does not modify the library."""
 
 from __future__ import annotations
 

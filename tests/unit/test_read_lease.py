@@ -1,4 +1,4 @@
-"""A leader's lease for reads ends before anybody else can lead (thesis §6.4.1)."""
+"""A leader's read lease expires before another node can become leader (thesis §6.4.1)."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ def with_lease(trio: Trio) -> Node:
 
 
 def moments(trio: Trio) -> Iterator[list[str]]:
-    """For two seconds: who could answer a read at once."""
+    """Samples for two seconds which nodes could serve a read immediately."""
     for _ in range(100):
         trio.wait(0.02)
         yield [name for name, node in trio.nodes.items() if node.engine.reads_at_once()]
@@ -69,12 +69,12 @@ def test_no_vote_is_granted_during_a_lease_promise_even_after_a_restart(trio: Tr
 def test_a_lease_starts_when_the_heartbeat_is_sent_however_late_the_response(trio: Trio) -> None:
     leader = with_lease(trio)
     trio.clock.now += 0.1
-    leader.engine.tick()  # a heartbeat
+    leader.engine.tick()  # This sends a heartbeat.
     while leader.outbox:
         peer, message = leader.outbox.popleft()
         trio.nodes[peer].engine.receive(leader.name, leader.instance, message)
     trio.clock.now += 0.4
-    trio.settle()  # the echoes arrive
+    trio.settle()  # The echoes arrive.
     leader.engine.tick()
     trio.clock.now += 0.1
     assert not leader.engine.reads_at_once()
@@ -86,7 +86,7 @@ def test_leadership_transfer_ends_the_lease_first_and_does_not_wait(trio: Trio) 
     trio.cut = {successor.name}
     old.engine.transfer_leadership(successor.name)
     trio.settle()
-    assert not old.engine.reads_at_once()  # what it sent may still arrive
+    assert not old.engine.reads_at_once()  # Its messages may still arrive.
     trio.cut = set()
     old.engine.core.timeout_now_sent = False
     old.engine.transfer.cancel()
@@ -103,7 +103,7 @@ def test_there_is_no_lease_without_promises_from_followers() -> None:
 
 
 def test_the_lease_of_a_single_member_expires(trio: Trio) -> None:
-    """It may not be alone for long."""
+    """Another member may join at any time."""
     leader = with_lease(trio)
     leader.engine.core.voters = frozenset({leader.name})
     trio.wait(0.1)
@@ -113,7 +113,7 @@ def test_the_lease_of_a_single_member_expires(trio: Trio) -> None:
 
 
 def test_a_lease_read_waits_for_committed_entries_to_be_applied(trio: Trio) -> None:
-    """A follower may have shown it already."""
+    """A follower may already have served those entries."""
     leader = with_lease(trio)
     leader.engine.core.commit_index += 1
     assert not leader.engine.reads_at_once()

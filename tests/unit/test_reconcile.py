@@ -1,4 +1,4 @@
-"""Which step comes next on the way to the members that there shall be, from every state on the way."""
+"""Tests that reconciliation picks the right next step toward the desired membership from every state."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def wanted(*names: str) -> tuple[Member, ...]:
     return tuple(Member(name, f"{name}:8401", f"http://{name}:8400") for name in names)
 
 
-def shown(text: str) -> list[dict[str, Any]]:
-    """`n1* n2 n3+ n4!`: n1 leads, n3 is a learner, n4 does not answer."""
+def parse_members(text: str) -> list[dict[str, Any]]:
+    """Parses `n1* n2 n3+ n4!`: n1 is the leader, n3 is a learner and n4 is unreachable."""
     return [
         {
             "name": word.rstrip("*+!"),
@@ -61,10 +61,10 @@ def shown(text: str) -> list[dict[str, Any]]:
     ids=str,
 )
 def test_the_next_step(members: str, names: str, step: object) -> None:
-    assert next_step(shown(members), wanted(*names.split())) == step
+    assert next_step(parse_members(members), wanted(*names.split())) == step
 
 
-def test_every_way_ends_with_the_wanted_members_and_a_majority_of_voters_all_along() -> None:
+def test_reconciliation_converges_and_never_loses_quorum() -> None:
     rng = random.Random(1)
     for _ in range(500):
         names = [f"n{number}" for number in range(1, 8)]
@@ -93,24 +93,24 @@ def test_every_way_ends_with_the_wanted_members_and_a_majority_of_voters_all_alo
 @pytest.mark.parametrize(
     ("members", "names", "running", "left"),
     [
-        ("", "n1 n2 n3", "n1 n2 n3", True),  # nobody answers: what comes next may mend them
-        ("", "n1 n2 n3", "", True),  # nobody is there yet
-        ("", "n1", "n1 n2 n3", False),  # n2 and n3 would be stopped, and may vote
-        ("n1! n2 n3", "n1 n2 n3", "n1 n2 n3", True),  # only a leader is missing
+        ("", "n1 n2 n3", "n1 n2 n3", True),  # No node responds; the rollout may fix them.
+        ("", "n1 n2 n3", "", True),  # No node exists yet.
+        ("", "n1", "n1 n2 n3", False),  # n2 and n3 would be stopped, and may be voters.
+        ("n1! n2 n3", "n1 n2 n3", "n1 n2 n3", True),  # Only a leader is missing.
         ("n1! n2 n3", "n1", "n1 n2 n3", False),
-        ("n1 n2! n3!", "n1", "n1", False),  # pods were taken away by hand, and still count
+        ("n1 n2! n3!", "n1", "n1", False),  # Manually deleted pods still count.
         ("n1", "n1 n2 n3", "n1", False),
     ],
     ids=str,
 )
-def test_members_are_left_alone_only_where_no_vote_is_lost(
+def test_reconciliation_is_skipped_only_if_no_voter_is_lost(
     members: str, names: str, running: str, left: bool
 ) -> None:
-    assert is_safe_to_skip(shown(members), wanted(*names.split()), wanted(*running.split())) == left
+    assert is_safe_to_skip(parse_members(members), wanted(*names.split()), wanted(*running.split())) == left
 
 
 class Clock:
-    """In which time passes only while somebody waits."""
+    """A clock that advances only while a caller waits."""
 
     now = 0.0
 
@@ -121,8 +121,10 @@ class Clock:
         self.now += seconds
 
 
-def test_it_says_why_in_time_though_requests_stay_unanswered(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A job that is ended at its deadline can't say anything."""
+def test_the_failure_is_reported_before_the_deadline_even_if_requests_hang(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    """A job that is killed at its deadline cannot report anything."""
     clock = Clock()
     monkeypatch.setattr(reconcile, "time", clock)
 

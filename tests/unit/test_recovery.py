@@ -1,5 +1,5 @@
-"""From a store to a state: everything up to the point that was asked for, or a refusal that says what there
-is."""
+"""Recovery returns the complete state at the requested point, or an error that lists the restorable
+points."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from tests.unit.backup_samples import CLUSTER, TERM, TIME_MS, Source, log_time_m
 
 @pytest.fixture(autouse=True)
 def small_ranges(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stored_log, "SEAL_BYTES", 300)  # three entries
+    monkeypatch.setattr(stored_log, "SEAL_BYTES", 300)  # This is three entries.
     monkeypatch.setattr(stored_log, "SECTION_RANGES", 2)
 
 
@@ -36,13 +36,13 @@ def source(tmp_path: Path) -> Source:
 
 
 def refused(source: Source, **ends: int) -> NotRestorable:
-    """What can be had instead can be had, and is what it says."""
+    """Expects a refusal, and checks that each alternative that it offers restores correctly."""
     with pytest.raises(NotRestorable) as caught:
         source.recover(**ends)
     for moment in caught.value.nearest:
-        found = source.recover(to_index=moment.index)
-        assert same(found.machine, source.machine(moment.index))
-        assert moment.revision in (0, found.machine.revision)
+        recovered = source.recover(to_index=moment.index)
+        assert same(recovered.machine, source.machine(moment.index))
+        assert moment.revision in (0, recovered.machine.revision)
     return caught.value
 
 
@@ -88,15 +88,15 @@ def test_every_revision_can_be_restored_even_within_an_entry(source: Source, sna
         assert machine.revision == revision
         written = [item.mod_revision for item in machine.scan(b"", None, 1000)]
         assert max(written) == revision
-        whole = source.machine(machine.applied_index)
-        if whole.revision == revision:
-            assert same(machine, whole)
+        expected = source.machine(machine.applied_index)
+        if expected.revision == revision:
+            assert same(machine, expected)
         assert same(source.recover(recovered.target).machine, machine)
 
 
 @pytest.mark.parametrize("snapshot_at", [None, 14, 25])
 def test_a_historical_state_has_the_newest_tokens(source: Source, snapshot_at: int | None) -> None:
-    """Revoked ones stay revoked, and the newest administrator is let in."""
+    """Revoked tokens stay revoked, and the newest administrator has access."""
     old, new, kept = (make(("admin", b"")).record for _ in range(3))
     for index, command in {
         6: CreateToken(old),
@@ -141,8 +141,8 @@ def test_a_time_selects_the_last_entry_written_by_then(source: Source) -> None:
     source.archive(11, 25)
     for index in range(8, 25):
         for behind_ms in (0, 500, 999):
-            found = source.recover(to_time_ms=TIME_MS + log_time_ms(index) + behind_ms)
-            assert same(found.machine, source.machine(index))
+            recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(index) + behind_ms)
+            assert same(recovered.machine, source.machine(index))
 
 
 def test_a_revision_beyond_the_log_is_refused(source: Source) -> None:
@@ -172,7 +172,7 @@ def test_a_store_with_several_clusters_requires_a_cluster_id(source: Source) -> 
 
 
 def test_the_last_entry_before_a_gap_is_not_mistaken_for_the_end_of_the_log(source: Source) -> None:
-    """The newest range is empty, and the complete one before it is lost: all that was behind the gap."""
+    """The newest range is empty, and the one before it, which held everything after the gap, is lost."""
     newest = source.archive(18)
     source.publish(20)
     source.archive(23, newest=source.begin(20, newest))
@@ -189,8 +189,7 @@ def test_cataloged_ranges_missing_from_the_store_are_reported(source: Source) ->
 
 
 def test_a_gap_is_never_skipped(source: Source) -> None:
-    """The journal no longer had what follows on 11; the log went on at 20, for which a snapshot came at
-    22."""
+    """The entries after 11 were compacted. The archive resumed at 20, and the next snapshot is at 22."""
     source.publish(8)
     newest = source.archive(11)
     newest = source.archive(25, newest=source.begin(19, newest))
@@ -209,13 +208,13 @@ def test_a_gap_is_never_skipped(source: Source) -> None:
 
 
 def test_entries_that_a_gap_may_hide_are_not_assumed_absent(source: Source) -> None:
-    """The next leader's clock was 3 s behind, so it may have written "before" the log's last entries."""
+    """The next leader's clock was 3 s behind, so its entries may be dated before the log's last ones."""
     newest = source.begin(19, source.archive(14))
     source.add(newest, 25, leaders=((TERM, TIME_MS), (TERM + 1, TIME_MS - 3_000)))
     refusal = refused(source, to_time_ms=TIME_MS + log_time_ms(12))
     assert [moment.index for moment in refusal.nearest] == [12]
-    found = source.recover(to_time_ms=TIME_MS + log_time_ms(10))
-    assert same(found.machine, source.machine(10))
+    recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(10))
+    assert same(recovered.machine, source.machine(10))
 
 
 def test_a_lost_range_does_not_prevent_restoring_an_earlier_time(source: Source) -> None:
@@ -226,7 +225,7 @@ def test_a_lost_range_does_not_prevent_restoring_an_earlier_time(source: Source)
 
 
 def test_the_error_names_the_last_entry_before_the_gap(source: Source) -> None:
-    """The log behind the gap has no snapshot yet, so nothing there can be had."""
+    """The log after the gap has no snapshot yet, so it cannot be restored."""
     newest = source.archive(11)
     source.archive(25, newest=source.begin(19, newest))
     for second in (15, 22, 30):
@@ -242,7 +241,7 @@ def test_a_time_not_covered_by_the_store_is_rejected(source: Source) -> None:
 
 
 def test_a_time_before_cluster_creation_reports_the_start_of_the_log(source: Source) -> None:
-    """No entry is missing, so none is said to be."""
+    """No entry is missing, so the error must not claim that one is."""
     source.archive(11)
     refusal = refused(source, to_time_ms=TIME_MS - 1)
     assert f"its log begins at {text_of(TIME_MS + log_time_ms(2))}" in refusal.reason
@@ -273,14 +272,15 @@ def test_latest_is_rejected_without_the_end_of_log_marker(source: Source) -> Non
 def test_a_snapshot_whose_log_is_lost_is_not_mistaken_for_the_latest_state(
     source: Source, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A small cluster has its whole log in one object. A file system may lose the two that change most."""
+    """A small cluster's log fits in one object. A file system may lose the two most often written objects."""
     monkeypatch.setattr(stored_log, "SEAL_BYTES", 1 << 20)
     source.publish(8)
     source.archive(20)
     for name in ("log", "catalogue"):
         del source.memory.objects[f"{CLUSTER}.{name}"]
     assert [each.index for each in refused(source).nearest] == [8]
-    source.snapshots.pin(source.snapshots.catalogue().snapshots[0].snapshot, "kept")  # stores what is known
+    # This rewrites the catalogue.
+    source.snapshots.pin(source.snapshots.catalogue().snapshots[0].snapshot, "kept")
     refused(source)
     source.publish(25)
     assert same(source.recover().machine, source.machine(25))
@@ -303,7 +303,7 @@ def test_lost_catalogue_is_rebuilt_with_the_newest_range(source, monkeypatch, se
 @pytest.mark.parametrize("seal_bytes", [300, 1 << 20], ids=["sealed ranges", "no sealed range"])
 @pytest.mark.parametrize("log_begins", [1, 8, 12])
 def test_revoked_token_never_returns_without_a_warning(source, monkeypatch, seal_bytes, log_begins):
-    """Whichever one or two objects are lost, and wherever the log begins."""
+    """This holds whichever one or two objects are lost, and wherever the log begins."""
     monkeypatch.setattr(stored_log, "SEAL_BYTES", seal_bytes)
     token = make(("read", b"")).record
     for index, command in {6: CreateToken(token), 20: RevokeToken(token.id)}.items():
@@ -322,7 +322,7 @@ def test_revoked_token_never_returns_without_a_warning(source, monkeypatch, seal
 
 
 def test_a_lagging_log_does_not_hide_the_newest_snapshot(source: Source) -> None:
-    """The store took the snapshot while it refused the log."""
+    """The store accepted the snapshot while it rejected the log."""
     source.archive(8)
     source.publish(14)
     assert same(source.recover().machine, source.machine(14))
@@ -332,30 +332,30 @@ def test_a_lagging_log_does_not_hide_the_newest_snapshot(source: Source) -> None
 
 
 def test_an_ambiguous_time_is_rejected_with_both_positions(source: Source) -> None:
-    """Behind entry 12 the leader's clock was set back by 6 seconds."""
+    """The leader's clock was set back by 6 seconds after entry 12."""
     source.publish(4)
     newest = source.archive(12)
     source.add(newest, 25, clock_ms=TIME_MS - 6_000, as_of_ms=TIME_MS + 19_000)
-    for second, places in ((9, (9, 15)), (7, (7, 13)), (11, (11, 17))):
+    for second, indexes in ((9, (9, 15)), (7, (7, 13)), (11, (11, 17))):
         refusal = refused(source, to_time_ms=TIME_MS + log_time_ms(second))
         assert "set back" in str(refusal)
-        assert tuple(moment.index for moment in refusal.nearest)[:2] == places
+        assert tuple(moment.index for moment in refusal.nearest)[:2] == indexes
     for second, index in ((6, 6), (12, 18), (14, 20)):
-        found = source.recover(to_time_ms=TIME_MS + log_time_ms(second))
-        assert same(found.machine, source.machine(index))
+        recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(second))
+        assert same(recovered.machine, source.machine(index))
 
 
 def test_a_snapshot_with_a_wrong_timestamp_is_not_mistaken_for_an_earlier_one(source: Source) -> None:
-    """Made behind the bad write at 20, by a clock that had been set back."""
+    """The snapshot was taken after the bad write at 20, with a clock that had been set back."""
     source.publish(4)
     source.archive(25)
     source.publish(22, store_time_s=TIME_MS / 1000 + 10)
-    found = source.recover(to_time_ms=TIME_MS + log_time_ms(19))
-    assert same(found.machine, source.machine(19))
+    recovered = source.recover(to_time_ms=TIME_MS + log_time_ms(19))
+    assert same(recovered.machine, source.machine(19))
 
 
 def chunks(source: Source) -> list[str]:
-    """The first of each snapshot."""
+    """Returns the first chunk of each snapshot."""
     return [name for name in source.memory.names("") if name.endswith(".00000.0")]
 
 
@@ -366,14 +366,14 @@ def test_a_damaged_snapshot_falls_back_to_the_previous_one_plus_the_log(source: 
     source.archive(11, 25)
     for index in (8, 14, 20):
         source.publish(index)
-    said: list[str] = []
+    messages: list[str] = []
     for name in chunks(source)[1:]:
         source.memory.objects[name] = source.memory.objects[name][:-1]
-    found = recover(source.store, Target(), said.append)
-    assert found.snapshot is not None
-    assert found.snapshot.index == 8
-    assert same(found.machine, source.machine(25))
-    assert len([line for line in said if line.startswith("DAMAGED")]) == 2
+    recovered = recover(source.store, Target(), messages.append)
+    assert recovered.snapshot is not None
+    assert recovered.snapshot.index == 8
+    assert same(recovered.machine, source.machine(25))
+    assert len([line for line in messages if line.startswith("DAMAGED")]) == 2
 
 
 def test_without_a_log_a_damaged_snapshot_is_not_replaced_by_an_older_one(source: Source) -> None:
@@ -384,8 +384,8 @@ def test_without_a_log_a_damaged_snapshot_is_not_replaced_by_an_older_one(source
     assert [moment.index for moment in refusal.nearest] == [8]
 
 
-def harm_one_object(source: Source, seed: int) -> str:
-    """Loses or damages any object of a store with two snapshots and the whole log. Returns its name."""
+def damage_one_object(source: Source, seed: int) -> str:
+    """Deletes or corrupts one object of a store with two snapshots and a full log, and returns its name."""
     source.publish(8)
     source.archive(11, 14, 17, 20, 23, 25)
     source.archived.enter_sections()
@@ -404,29 +404,29 @@ def harm_one_object(source: Source, seed: int) -> str:
 
 @pytest.mark.parametrize("seed", range(40))
 def test_one_lost_or_damaged_object_never_causes_a_wrong_restore(source: Source, seed: int) -> None:
-    name = harm_one_object(source, seed)
-    answers = 0
+    name = damage_one_object(source, seed)
+    successes = 0
     for index in range(8, 26):
-        asked: dict[str, Callable[[], int]] = {
+        queries: dict[str, Callable[[], int]] = {
             "to_index": lambda index=index: index,  # type: ignore[misc]
             "to_time_ms": lambda index=index: TIME_MS + log_time_ms(index),  # type: ignore[misc]
         }
-        for end, value in asked.items():
+        for end, value in queries.items():
             try:
-                found = source.recover(**{end: value()})
+                recovered = source.recover(**{end: value()})
             except NotRestorable:
                 continue
-            assert same(found.machine, source.machine(index)), (name, end, index)
-            answers += 1
-    assert answers >= 4, name
+            assert same(recovered.machine, source.machine(index)), (name, end, index)
+            successes += 1
+    assert successes >= 4, name
     with contextlib.suppress(NotRestorable):
         assert same(source.recover().machine, source.machine(25)), name
 
 
 @pytest.mark.parametrize("seed", range(40))
 def test_one_lost_or_damaged_object_never_causes_a_wrong_diff_or_search(source: Source, seed: int) -> None:
-    harm_one_object(source, seed)
-    answers = 0
+    damage_one_object(source, seed)
+    successes = 0
     for first, last in itertools.product((9, 15), range(9, 26, 4)):
         history = History(source.store, CLUSTER)
         with contextlib.suppress(NotRestorable):
@@ -435,7 +435,7 @@ def test_one_lost_or_damaged_object_never_causes_a_wrong_diff_or_search(source: 
             after = history.state(Target(to_index=last), before)
             assert same(after.machine, source.machine(last))
             assert view.read(1000) == source.machine(first).view(b"", None).read(1000)
-            answers += 1
+            successes += 1
     for index, key in itertools.product((16, 25), (b"key/3", b"key/7", b"key/30")):
         changes = Changes(key, key + b"\0", 1)
         with contextlib.suppress(NotRestorable):
@@ -444,20 +444,20 @@ def test_one_lost_or_damaged_object_never_causes_a_wrong_diff_or_search(source: 
                     item = source.machine(index).get(key)
                     assert item is not None
                     assert changes.found[-1].revision == item.mod_revision
-                    answers += 1
+                    successes += 1
                     break
-    assert answers
+    assert successes
 
 
 def test_a_later_state_is_reached_from_an_earlier_one_without_reloading(source: Source) -> None:
     source.publish(8)
     source.archive(25)
-    said: list[str] = []
-    history = History(source.store, CLUSTER, said.append)
+    messages: list[str] = []
+    history = History(source.store, CLUSTER, messages.append)
     before = history.state(Target(to_index=10))
     after = history.state(Target(to_index=20), before)
     assert after.machine is before.machine
-    assert len(said) == 1
+    assert len(messages) == 1
     assert same(history.state(Target(to_index=12), after).machine, source.machine(12)), "never backwards"
 
 

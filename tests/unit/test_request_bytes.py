@@ -1,4 +1,4 @@
-"""A request's head and a chunked body mean the same however their bytes are cut."""
+"""A request head and a chunked body parse the same however their bytes are split."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ CHUNKED = b"5\r\nfirst\r\nB;name=value\r\n and second\r\n0\r\nTrailer: x\r\n\r\n
 HEAD = b"PUT /v1/kv/a?prev HTTP/1.1\r\nHost: n1\r\nContent-Length: 5\r\n"
 
 
-def taken(*pieces: bytes) -> tuple[bytes, bytes, bool]:
-    """The body, what stands behind it, and whether it has ended."""
+def decode_chunks(*pieces: bytes) -> tuple[bytes, bytes, bool]:
+    """Returns the body, the bytes after it, and whether the body is complete."""
     chunks, body, rest = Chunks(), b"", b""
     for piece in pieces:
         parts, rest = chunks.take(piece)
@@ -24,12 +24,12 @@ def taken(*pieces: bytes) -> tuple[bytes, bytes, bool]:
 
 
 def test_a_chunked_body_may_be_split_anywhere() -> None:
-    whole = (b"first and second", b"", True)
-    assert taken(*(CHUNKED[at : at + 1] for at in range(len(CHUNKED)))) == whole
+    expected = (b"first and second", b"", True)
+    assert decode_chunks(*(CHUNKED[at : at + 1] for at in range(len(CHUNKED)))) == expected
     for cut in range(len(CHUNKED)):
-        assert taken(CHUNKED[:cut], CHUNKED[cut:]) == whole
-        assert not taken(CHUNKED[:cut])[2]
-    assert taken(CHUNKED + b"GET /") == (b"first and second", b"GET /", True)
+        assert decode_chunks(CHUNKED[:cut], CHUNKED[cut:]) == expected
+        assert not decode_chunks(CHUNKED[:cut])[2]
+    assert decode_chunks(CHUNKED + b"GET /") == (b"first and second", b"GET /", True)
 
 
 @pytest.mark.parametrize(
@@ -38,7 +38,7 @@ def test_a_chunked_body_may_be_split_anywhere() -> None:
 )
 def test_a_malformed_chunk_is_rejected(broken: bytes) -> None:
     with pytest.raises(BadRequest, match="chunked"):
-        taken(broken)
+        decode_chunks(broken)
 
 
 def test_no_prefix_of_a_valid_head_is_rejected() -> None:
@@ -66,7 +66,7 @@ def test_headers_that_a_proxy_may_read_differently_are_refused(lines: bytes) -> 
 
 
 def test_http_1_0_supports_neither_chunking_nor_100_continue() -> None:
-    """A proxy that speaks it takes chunks for the next request, and a 100 for the answer."""
+    """An HTTP/1.0 proxy would mistake chunks for the next request, and a 100 for the final response."""
     with pytest.raises(BadRequest, match=r"Transfer-Encoding.*HTTP/1\.0"):
         read_headers(b"Connection: keep-alive\r\nTransfer-Encoding: chunked\r\n", LIMITS, old_version=True)
     expecting = b"Host: a\r\nContent-Length: 9\r\nExpect: 100-continue\r\n"

@@ -1,4 +1,4 @@
-"""What the log says of single requests and how; trace contexts; lines as JSON."""
+"""Tests for request logging, trace contexts and JSON log lines."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ def ended(status: int = 200, seconds: float = 0.0, body: bytes = b"", **more: bo
 def test_a_slow_request_is_logged_with_its_identifiers(caplog: pytest.LogCaptureFixture) -> None:
     requests = RequestLog(slow_s=0.5)
     requests.ended(ended(seconds=0.4))
-    requests.ended(ended(seconds=9.0, streamed=True))  # a stream takes its time
+    requests.ended(ended(seconds=9.0, streamed=True))  # Streams are never logged as slow.
     assert caplog.messages == []
     requests.ended(ended(seconds=0.5))
     (message,) = caplog.messages

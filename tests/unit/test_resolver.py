@@ -1,4 +1,4 @@
-"""Names that resolve slowly, or not at all for a while."""
+"""Tests for names that resolve slowly or are temporarily unresolvable."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ AT_ONCE, PATIENTLY = 0.001, 60.0
 
 
 class NameServer:
-    """Answers from `known`. While it is away, `lookup` waits until it is back."""
+    """Resolves names from `known`. While the server is unavailable, `lookup` blocks."""
 
     def __init__(self, **known: str) -> None:
         self.known = known
-        self.asked: list[str] = []
+        self.lookups: list[str] = []
         self.failing = False
         self.there = threading.Event()
         self.there.set()
 
     def lookup(self, host: str) -> list[Address]:
-        self.asked.append(host)
+        self.lookups.append(host)
         assert self.there.wait(PATIENTLY)
         if self.failing:
             raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure in name resolution")
@@ -36,7 +36,7 @@ class NameServer:
 
 
 async def numeric(resolver: Resolver, host: str) -> list[str]:
-    return [each["host"] for each in await resolver.resolve(host)]
+    return [address["host"] for address in await resolver.resolve(host)]
 
 
 async def test_concurrent_callers_share_one_lookup() -> None:
@@ -47,7 +47,7 @@ async def test_concurrent_callers_share_one_lookup() -> None:
     await asyncio.sleep(0)
     server.there.set()
     assert await asyncio.gather(*asked) == [["10.0.0.1"]] * 20
-    assert server.asked == ["n1"]
+    assert server.lookups == ["n1"]
 
 
 async def test_the_last_address_is_used_while_a_name_resolves_slowly() -> None:
@@ -58,7 +58,7 @@ async def test_the_last_address_is_used_while_a_name_resolves_slowly() -> None:
     resolver._wait_seconds_max = AT_ONCE
     for _ in range(20):
         assert await numeric(resolver, "n1") == ["10.0.0.1"]
-    assert server.asked == ["n1"] * 2, "the second lookup is still under way"
+    assert server.lookups == ["n1"] * 2, "the second lookup is still under way"
     server.known["n1"] = "10.0.0.2"
     server.there.set()
     resolver._wait_seconds_max = PATIENTLY

@@ -1,4 +1,4 @@
-"""Which objects of values the backups still need."""
+"""Tests for deciding which value objects the backups still need."""
 
 from __future__ import annotations
 
@@ -28,7 +28,12 @@ def test_a_pinned_snapshot_keeps_only_its_own_objects(tmp_path: Path) -> None:
     restorable = source.snapshots.release_values(pruned.log_index)
 
     intervals = [(2, 8), (2, 9), (8, 9), (9, 20), (9, 21), (25, 26)]
-    assert [each for each in intervals if restorable.needs(*each)] == [(2, 9), (8, 9), (9, 21), (25, 26)]
+    assert [interval for interval in intervals if restorable.needs(*interval)] == [
+        (2, 9),
+        (8, 9),
+        (9, 21),
+        (25, 26),
+    ]
     history = History(source.store, CLUSTER)
     spans = history.spans(list(history.blocks()))
     assert [(span.begin.index, span.end.index) for span in spans] == [(8, 8), (20, 31)]

@@ -1,4 +1,4 @@
-"""From a state to the data directories of a new cluster, without processes."""
+"""Tests for writing a new cluster's data directories from a state, without starting processes."""
 
 from __future__ import annotations
 
@@ -96,7 +96,7 @@ def test_a_new_disk_counts_as_empty(tmp_path: Path) -> None:
 def test_a_partial_restore_is_rejected_by_startup_and_by_the_next_restore(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Wherever it was cut: no member starts before all are complete."""
+    """Wherever the restore was interrupted, no member starts until all are complete."""
     recovered = recovered_state(source)
     for cut, step in enumerate(("_write_snapshot", "_copy_snapshot", "_write_journal", "adopt")):
         wanted = directories(tmp_path / str(cut))
@@ -120,19 +120,19 @@ def test_a_partial_restore_is_rejected_by_startup_and_by_the_next_restore(
 def test_a_restore_interrupted_in_its_final_steps_counts_as_complete(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, removed: int
 ) -> None:
-    """Else two members of three would run, and the third would ask to have them all removed."""
+    """Otherwise two of three members would run, and the third would ask to have them all removed."""
     recovered = recovered_state(source)
     wanted = directories(tmp_path)
     left = removed
 
-    def end_some(directory: Path) -> None:
+    def finish_some(directory: Path) -> None:
         nonlocal left
         left -= 1
         if left < 0:
             raise OSError("cut")
         end_restore(directory)
 
-    monkeypatch.setattr(restore, "end_restore", end_some)
+    monkeypatch.setattr(restore, "end_restore", finish_some)
     with pytest.raises(Fatal, match="cut"):
         restore.restore(recovered, wanted, MEMBERS)
     assert sum((directory / UNFINISHED).exists() for directory in wanted.values()) == 3 - removed
@@ -146,7 +146,7 @@ class Killed(BaseException):
 
 
 class Killer:
-    """The process dies at its `at`th call to the disk, and makes none after it."""
+    """Simulates a process that dies at its `at`th disk operation and performs no more."""
 
     def __init__(self, at: int) -> None:
         self._left = at
@@ -186,7 +186,7 @@ def test_a_kill_at_any_disk_operation_leaves_all_members_or_none(
 
 
 def starts(name: str, directory: Path) -> bool:
-    """As a member of the cluster; an untouched directory is one of nobody yet."""
+    """Returns whether the node starts as a cluster member. An untouched directory has no cluster yet."""
     try:
         return load_or_create(directory, name).founding is not None
     except Fatal:

@@ -1,4 +1,4 @@
-"""What `raftkv restore` takes, and what it refuses before it touches anything."""
+"""Tests for the arguments of `raftkv restore`, which are validated before anything is written."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def test_times_are_iso_8601_or_unix_seconds(text: str | None, time_ms: int | Non
 
 
 @pytest.mark.parametrize(
-    ("words", "said"),
+    ("words", "expected"),
     [
         (("--to-time", "yesterday"), "neither ISO 8601"),
         (("--to-time", "1767323045500"), "nor Unix seconds"),
@@ -47,27 +47,27 @@ def test_times_are_iso_8601_or_unix_seconds(text: str | None, time_ms: int | Non
     ],
 )
 def test_a_usage_error_is_reported_and_creates_nothing(
-    tmp_path: Path, words: tuple[str, ...], said: str
+    tmp_path: Path, words: tuple[str, ...], expected: str
 ) -> None:
     store, data_dir = (tmp_path / "store").as_uri(), tmp_path / "data"
     result = CliRunner().invoke(cli, ["restore", "--from", store, "--data-dir", str(data_dir), *words])
     assert result.exit_code == 2
-    assert said in result.output
+    assert expected in result.output
     assert not data_dir.exists()
 
 
 @pytest.mark.parametrize(
-    ("url", "exit_code", "said"),
+    ("url", "exit_code", "expected"),
     [
         ("http://example.org", 2, "rados://POOL/NAMESPACE"),
         ("file:///nowhere/at/all", 3, "no snapshot and no log"),
     ],
 )
-def test_an_empty_store_is_reported(tmp_path: Path, url: str, exit_code: int, said: str) -> None:
+def test_an_empty_store_is_reported(tmp_path: Path, url: str, exit_code: int, expected: str) -> None:
     words = ["restore", "--from", url, "--data-dir", str(tmp_path / "data"), *MEMBER]
     result = CliRunner().invoke(cli, words)
     assert result.exit_code == exit_code, result.output
-    assert said in result.output
+    assert expected in result.output
     assert not (tmp_path / "data").exists()
 
 

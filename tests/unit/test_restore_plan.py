@@ -1,4 +1,4 @@
-"""Machines that restore one cluster, each for itself: one state, and each member once."""
+"""Machines that restore one cluster independently get the same state, and restore each member once."""
 
 from __future__ import annotations
 
@@ -41,24 +41,24 @@ def restore_one(
     return restored
 
 
-@pytest.mark.parametrize("asked", [Target(), Target(to_revision=30), Target(cluster=CLUSTER[:4])])
+@pytest.mark.parametrize("target", [Target(), Target(to_revision=30), Target(cluster=CLUSTER[:4])])
 def test_members_restored_separately_get_the_same_state_while_the_store_grows(
-    source: Source, tmp_path: Path, asked: Target
+    source: Source, tmp_path: Path, target: Target
 ) -> None:
     newest = source.archive(15)
-    made = [restore_one(source, "n1", tmp_path / "n1", asked)]
+    restored = [restore_one(source, "n1", tmp_path / "n1", target)]
     newest = source.archive(20, newest=newest)
     source.publish(18)
-    made.append(restore_one(source, "n2", tmp_path / "n2", asked))
+    restored.append(restore_one(source, "n2", tmp_path / "n2", target))
     source.archive(25, newest=newest)
-    made.append(restore_one(source, "n3", tmp_path / "n3", asked))
-    assert len({each.manifest.sha256 for each in made}) == 1
-    assert len({(each.manifest.index, each.manifest.state_hash) for each in made}) == 1
-    assert len({each.membership for each in made}) == 1
+    restored.append(restore_one(source, "n3", tmp_path / "n3", target))
+    assert len({member.manifest.sha256 for member in restored}) == 1
+    assert len({(member.manifest.index, member.manifest.state_hash) for member in restored}) == 1
+    assert len({member.membership for member in restored}) == 1
 
 
 def test_a_member_of_a_restored_cluster_is_restored_once(source: Source, tmp_path: Path) -> None:
-    """Else a lost disk could come back without its votes and entries, and pass for the first."""
+    """Otherwise a lost disk could return without its votes and entries, and pass for the original."""
     restore_one(source, "n1", tmp_path / "n1")
     with pytest.raises(MemberExists, match="raftkv member replace n1"):
         restore_one(source, "n1", tmp_path / "again")
@@ -87,7 +87,7 @@ def test_two_disks_cannot_claim_the_same_member_concurrently(
 def test_an_interrupted_restore_resumes_on_the_same_disk(
     source: Source, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, cut: str
 ) -> None:
-    """Also where the member was claimed already."""
+    """This holds even if the member was already claimed."""
 
     def fail(*_: object) -> None:
         raise KeyboardInterrupt
@@ -105,13 +105,13 @@ def test_a_claim_is_recognized_after_a_lost_response(
 ) -> None:
     create = DirectoryBucket.create
 
-    def answer_lost(self: DirectoryBucket, name: str, data: bytes) -> None:
+    def lose_response(self: DirectoryBucket, name: str, data: bytes) -> None:
         create(self, name, data)
         if name.endswith(".claim"):
             raise StoreUnavailable("no answer", reason="timed_out")
 
     with monkeypatch.context() as patch:
-        patch.setattr(DirectoryBucket, "create", answer_lost)
+        patch.setattr(DirectoryBucket, "create", lose_response)
         with pytest.raises(StoreUnavailable):
             restore_one(source, "n1", tmp_path / "n1")
     restore_one(source, "n1", tmp_path / "n1")
@@ -133,7 +133,7 @@ def test_different_members_or_state_under_the_same_id_are_rejected(source: Sourc
 
 
 def test_a_restored_cluster_never_gets_the_id_of_an_old_one(source: Source, tmp_path: Path) -> None:
-    """Its revisions would come twice, and its log would pass for the old one's."""
+    """Revisions would be reused, and its log would be mistaken for the old cluster's."""
     with pytest.raises(BadRequest, match="give --new-cluster-id a new id"):
         restore_one(source, "n1", tmp_path / "n1", cluster=CLUSTER)
     assert not (tmp_path / "n1").exists()

@@ -1,4 +1,4 @@
-"""The reader behind the lists of both APIs, and the cursors of our own."""
+"""Tests for the range reader that both APIs share, and for the REST API's cursors."""
 
 import asyncio
 from itertools import accumulate
@@ -61,18 +61,18 @@ def test_concatenated_pages_equal_the_range(stored, wanted, limit, bytes_max, in
         for key in sorted(stored)[::2]:
             apply(machine, Delete(key))
             apply(machine, Put(key + b"a", b"later"))
-    found, cursor = [], None
+    collected, cursor = [], None
     for _ in range(30):
         page = read(machine, wanted, cursor, revision=revision, limit=limit, bytes_max=bytes_max)
         assert page.keys or cursor is None, "a cursor promises another row"
         assert len(page.keys) <= limit
         assert sum(list(page.sizes())[:-1]) < bytes_max
-        found += page.keys
+        collected += page.keys
         if page.following is None:
             break
         assert len(page.keys) == limit or sum(page.sizes()) >= bytes_max
         cursor = wanted.cursor(page.following)
-    assert found == rows_of(stored, wanted)
+    assert collected == rows_of(stored, wanted)
     assert not machine.items.viewed
 
 
@@ -87,7 +87,7 @@ def test_writes_between_steps_are_not_visible(stored, wanted, written):
 
     page = read(machine, wanted, pause=write)
     assert (page.revision, page.keys) == (revision, rows_of(stored, wanted))
-    assert not any(each.endswith(b"later") for each in page.records)
+    assert not any(record.endswith(b"later") for record in page.records)
 
 
 @given(st.lists(st.integers(1, 40), max_size=12), st.integers(1, 60))

@@ -1,4 +1,4 @@
-"""The scripts run as the pages write them, whatever Python is found first."""
+"""The scripts run as documented, whichever Python comes first on the PATH."""
 
 from __future__ import annotations
 
@@ -12,8 +12,8 @@ SCRIPTS = Path(__file__).parents[2] / "scripts"
 
 def test_a_script_finds_its_packages_under_the_system_python() -> None:
     python = Path(sys.base_prefix) / "bin" / "python3"
-    shown = subprocess.run([python, SCRIPTS / "nemesis.py", "--help"], capture_output=True, text=True)
-    assert (shown.returncode, "--minutes" in shown.stdout) == (0, True), shown.stderr
+    result = subprocess.run([python, SCRIPTS / "nemesis.py", "--help"], capture_output=True, text=True)
+    assert (result.returncode, "--minutes" in result.stdout) == (0, True), result.stderr
 
 
 def test_every_script_that_needs_packages_imports_installed() -> None:

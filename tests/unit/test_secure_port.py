@@ -1,4 +1,4 @@
-"""The port that shakes hands: how many sockets it lets be open, whatever becomes of them."""
+"""The TLS listener limits its open sockets, however the connections end."""
 
 from __future__ import annotations
 
@@ -50,13 +50,13 @@ def opened(certificates: Certificates, make: type[Echo] = Echo) -> SecurePort:
     )
 
 
-def standing(port: SecurePort) -> int:
-    """Sockets that are open."""
-    return sum(each.fileno() >= 0 for each in port._open)
+def open_sockets(port: SecurePort) -> int:
+    """Returns the number of open sockets."""
+    return sum(connection.fileno() >= 0 for connection in port._open)
 
 
 async def echoed(port: SecurePort, tls: ssl.SSLContext) -> Streams:
-    """A connection that has got an answer. Raises OSError where it got none."""
+    """Returns a connection that has received a response, or raises OSError."""
     reader, writer = await asyncio.open_connection(*port.address, ssl=tls)
     writer.write(b"x")
     if await reader.read(1) != b"x":
@@ -70,7 +70,7 @@ async def close(streams: Streams) -> None:
         await streams[1].wait_closed()
 
 
-def test_connections_that_have_closed_leave_room_however_they_ended(
+def test_closed_connections_release_their_slots_however_they_ended(
     loop: str, certificates: Certificates
 ) -> None:
     async def main() -> None:
@@ -81,14 +81,14 @@ def test_connections_that_have_closed_leave_room_however_they_ended(
             plain[1].write(b"GET / HTTP/1.1\r\n\r\n")
             assert await plain[0].read() == b""
             await close(plain)
-            await until(lambda: standing(port) == 0)
+            await until(lambda: open_sockets(port) == 0)
         port.close()
 
     run(loop, main())
 
 
-def test_few_handshakes_begin_in_one_turn_of_the_loop(loop: str, certificates: Certificates) -> None:
-    """Each takes milliseconds, and hundreds in one turn would cost a leader its followers."""
+def test_handshakes_per_loop_iteration_are_limited(loop: str, certificates: Certificates) -> None:
+    """A handshake takes milliseconds, so hundreds in one iteration would cost a leader its followers."""
 
     async def main() -> None:
         port, running = opened(certificates), asyncio.get_running_loop()
@@ -123,8 +123,8 @@ def test_few_handshakes_begin_in_one_turn_of_the_loop(loop: str, certificates: C
     run(loop, main())
 
 
-def test_a_flood_from_one_address_pushes_out_nobody_else(loop: str, certificates: Certificates) -> None:
-    """And whoever it has pushed out itself takes no turn of the loop."""
+def test_a_flood_from_one_address_does_not_evict_other_clients(loop: str, certificates: Certificates) -> None:
+    """The evicted connections also use no loop iterations."""
 
     async def main() -> None:
         port, tls = opened(certificates), client_context(certificates.ca)
@@ -137,8 +137,10 @@ def test_a_flood_from_one_address_pushes_out_nobody_else(loop: str, certificates
                 flood[-1].sendall(b"\x16")
                 left = min(count, CONNECTIONS_MAX - 1)
                 await until(lambda gone=count - left: port._credentials.refused == gone)
-                await until(lambda left=left: sum(not each.done() for each in port._ready) == left)
-            assert not any(each.done() for each in port._ready)
+                await until(
+                    lambda left=left: sum(not connection.done() for connection in port._ready) == left
+                )
+            assert not any(connection.done() for connection in port._ready)
             another = socket.create_connection(port.address, source_address=("127.0.0.2", 0))
             await until(lambda: port._credentials.refused == CONNECTIONS_MAX + 1)
         port._next()
@@ -146,36 +148,36 @@ def test_a_flood_from_one_address_pushes_out_nobody_else(loop: str, certificates
         writer.write(b"x")
         assert await reader.read(1) == b"x"
         await close((reader, writer))
-        for each in (another, *flood):
-            each.close()
+        for connection in (another, *flood):
+            connection.close()
         port.close()
         await port.wait_closed()
 
     run(loop, main())
 
 
-def test_beyond_the_bound_nobody_gets_in_until_one_has_gone(loop: str, certificates: Certificates) -> None:
+def test_connections_beyond_the_limit_are_refused_until_one_closes(
+    loop: str, certificates: Certificates
+) -> None:
     async def main() -> None:
         port, tls = opened(certificates), client_context(certificates.ca)
         held = [await echoed(port, tls) for _ in range(CONNECTIONS_MAX)]
-        assert (standing(port), port.handshakes) == (CONNECTIONS_MAX, 0)
+        assert (open_sockets(port), port.handshakes) == (CONNECTIONS_MAX, 0)
         with pytest.raises(OSError):  # noqa: PT011  # a reset, or an end in the handshake
             await echoed(port, tls)
         await close(held.pop())
-        await until(lambda: standing(port) == CONNECTIONS_MAX - 1)
+        await until(lambda: open_sockets(port) == CONNECTIONS_MAX - 1)
         held.append(await echoed(port, tls))
-        for each in held:
-            await close(each)
+        for connection in held:
+            await close(connection)
         port.close()
 
     run(loop, main())
 
 
-def test_a_connection_that_is_just_closed_has_nothing_on_its_way(
-    loop: str, certificates: Certificates
-) -> None:
-    """Its protocol learns of it later. An exception would keep the server from looking at the others."""
-    looked: list[int | None] = []
+def test_a_just_closed_connection_has_no_bytes_in_flight(loop: str, certificates: Certificates) -> None:
+    """The protocol is notified later. An exception would stop the server from checking other connections."""
+    in_flight: list[int | None] = []
     turns = iter(range(10))
 
     class Closing(Echo):
@@ -183,10 +185,10 @@ def test_a_connection_that_is_just_closed_has_nothing_on_its_way(
             self._transport.abort()
             self.look()
 
-        def look(self) -> None:
+        def sample(self) -> None:
             if next(turns, None) is not None:
                 asyncio.get_running_loop().call_soon(self.look)
-                looked.append(bytes_taken(self._transport))
+                in_flight.append(bytes_taken(self._transport))
 
     async def main() -> None:
         port = opened(certificates, Closing)
@@ -197,4 +199,4 @@ def test_a_connection_that_is_just_closed_has_nothing_on_its_way(
         port.close()
 
     run(loop, main())
-    assert looked == [None] * 10
+    assert in_flight == [None] * 10

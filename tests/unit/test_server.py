@@ -1,4 +1,4 @@
-"""The process of one node: what it says when it starts, or can't."""
+"""Tests for the node process and what it reports when it starts or fails to start."""
 
 from __future__ import annotations
 
@@ -81,7 +81,7 @@ print((before - memory_resident()) // 10**6)
 
 
 @pytest.mark.parametrize(
-    ("host", "port", "client_url", "said"),
+    ("host", "port", "client_url", "expected"),
     [
         ("0.0.0.0", 8400, "http://n1.example:8400", "http://n1.example:8400"),
         ("0.0.0.0", 443, "https://n1.example", "https://n1.example"),
@@ -89,12 +89,12 @@ print((before - memory_resident()) // 10**6)
         ("::1", 8400, "http://h:8410", "http://[::1]:8400; clients are sent to http://h:8410"),
     ],
 )
-def test_ready_at_names_a_listening_port(host: str, port: int, client_url: str, said: str) -> None:
-    assert listening_urls(host, port, client_url) == said
+def test_ready_at_names_a_listening_port(host: str, port: int, client_url: str, expected: str) -> None:
+    assert listening_urls(host, port, client_url) == expected
 
 
 def test_a_fatal_error_stops_the_node_even_if_logging_fails() -> None:
-    """Its log may be on the disk that is full, or go to a program that has ended."""
+    """The log may be on the full disk, or piped to a program that has exited."""
     program = """
 import asyncio
 from types import SimpleNamespace

@@ -1,4 +1,5 @@
-"""The service without HTTP: admission, idempotency keys on their way, freshness, ranges and their cursors."""
+"""The service without HTTP: admission, in-flight idempotency keys, freshness, ranges and
+cursors."""
 
 from __future__ import annotations
 
@@ -80,7 +81,7 @@ async def test_in_flight_bytes_are_bounded() -> None:
     consensus.release()
     await first
     assert service.writes.bytes_in_flight == 0
-    await service.write(PUT, timeout_s=5, size_bytes=500)  # alone, even a larger one goes
+    await service.write(PUT, timeout_s=5, size_bytes=500)  # A lone write may exceed the limit.
 
 
 async def test_an_idempotency_key_has_at_most_one_write_in_flight() -> None:
@@ -110,7 +111,7 @@ FULL: dict[str, dict[str, Any]] = {
 
 @pytest.mark.parametrize("full", FULL)
 async def test_a_known_idempotency_key_is_replayed_despite_any_limit(full: str) -> None:
-    """Else its write would be refused as not applied until the key is forgotten, and then be done again."""
+    """Otherwise the retry would be rejected as not applied until the key expired, and then applied twice."""
     consensus, service = make(**FULL[full])
     commands: list[Command] = [
         keyed(Put(b"a", b"1"), b"plain"),
@@ -125,7 +126,7 @@ async def test_a_known_idempotency_key_is_replayed_despite_any_limit(full: str) 
     for command, applied in zip(commands, first, strict=True):
         again = await service.write(command, timeout_s=5, size_bytes=9)
         assert (again.result, again.replayed) == (applied.result, True)
-        assert write_all(service, [command, PUT]) == (1, [(again,)])  # and what follows goes on its own
+        assert write_all(service, [command, PUT]) == (1, [(again,)])  # The rest is submitted separately.
     other = await service.write(keyed(PUT, b"client/2"), timeout_s=5, size_bytes=9)
     assert other.result == IdempotencyMismatch()
     with pytest.raises((Overloaded, QuotaExceeded, Draining)) as refused:
@@ -150,7 +151,7 @@ async def test_a_rejection_does_not_claim_not_applied_while_an_earlier_attempt_m
     with pytest.raises(Overloaded):
         await service.write(keyed(PUT, b"other"), timeout_s=5)
     consensus.release()
-    await waiting  # and what stood in the log before it
+    await waiting  # The earlier entries are now applied too.
     consensus.hold()
     waiting = await started(service, PUT)
     with pytest.raises(Overloaded):
@@ -176,12 +177,12 @@ async def test_a_rejection_by_consensus_does_not_claim_not_applied_for_an_earlie
     with pytest.raises(CommitTimeout):
         await service.write(command, timeout_s=0)
     consensus.release()
-    for error, told in (
+    for error, expected in (
         (Overloaded("withdrawn"), InFlight),
         (NotLeader("x", leader="n2", leader_url="u"), NotLeader),
     ):
         consensus.commit_error = error
-        with pytest.raises(told):
+        with pytest.raises(expected):
             await service.write(command, timeout_s=5)
 
 
@@ -196,7 +197,7 @@ async def test_an_idempotency_key_is_released_however_its_write_ends(error: Exce
 
 
 async def test_a_cancelled_write_keeps_its_slot_until_it_completes() -> None:
-    """It may still happen, so its key is not free."""
+    """The write may still commit, so its key is not released."""
     consensus, service = make()
     consensus.hold()
     task = await started(service, keyed(PUT, b"k"), 10)
@@ -213,7 +214,7 @@ async def test_a_cancelled_write_keeps_its_slot_until_it_completes() -> None:
 
 
 def write_all(service: KVService, commands: Sequence[Command]) -> tuple[int, list[object]]:
-    """How many were taken, and a list that gets their outcome."""
+    """Returns the number of accepted writes, and a list that receives their outcomes."""
     outcomes: list[object] = []
     size = sum(len(command.value) for command in commands if isinstance(command, Put))
     return service.write_soon(commands, outcomes.append, timeout_s=5, size_bytes=size), outcomes
@@ -229,8 +230,8 @@ async def test_a_batch_is_admitted_and_released_together() -> None:
     consensus, service = make()
     commands = [keyed(Put(b"a", b"%d" % number), b"k%d" % number) for number in range(3)] + [PUT]
     consensus.hold()
-    taken, outcomes = write_all(service, commands)
-    assert (taken, service.writes.in_flight, service.writes.bytes_in_flight) == (4, 4, 4)
+    accepted, outcomes = write_all(service, commands)
+    assert (accepted, service.writes.in_flight, service.writes.bytes_in_flight) == (4, 4, 4)
     with pytest.raises(InFlight):
         await service.write(commands[1], timeout_s=5)
     consensus.release()
@@ -244,8 +245,8 @@ async def test_a_batch_is_admitted_and_released_together() -> None:
 async def test_a_batch_is_admitted_up_to_the_available_capacity() -> None:
     consensus, service = make(writes_in_flight_max=3)
     consensus.hold()
-    taken, outcomes = write_all(service, [PUT] * 5)
-    assert taken == 3
+    accepted, outcomes = write_all(service, [PUT] * 5)
+    assert accepted == 3
     with pytest.raises(Overloaded, match="--writes-in-flight-max"):
         write_all(service, [PUT] * 2)
     consensus.release()
@@ -254,8 +255,9 @@ async def test_a_batch_is_admitted_up_to_the_available_capacity() -> None:
 
 
 async def test_a_large_batch_is_split_into_several_entries() -> None:
-    """A thousand clients may send theirs in one turn of a worker's loop. No message between members could
-    hold an entry of all."""
+    """A thousand clients may write in one iteration of a worker's loop. One entry with all their writes would
+    not fit in a peer message.
+    """
     consensus, service = make()
     consensus.hold()
     small, large = Put(b"a", bytes(300 << 10)), Put(b"a", bytes(TOGETHER_BYTES_MAX))
@@ -341,10 +343,10 @@ async def test_freshness() -> None:
 
 def test_the_fingerprint_depends_only_on_request_semantics() -> None:
     def mark(command: Put | Append | Delete, extra: bytes = b"") -> bytes:
-        made = keyed(command, b"k", extra).idempotency
-        assert made is not None
-        assert len(made.fingerprint) == 16
-        return made.fingerprint
+        idempotency = keyed(command, b"k", extra).idempotency
+        assert idempotency is not None
+        assert len(idempotency.fingerprint) == 16
+        return idempotency.fingerprint
 
     different = [
         mark(Put(b"a", b"1")),
@@ -362,7 +364,7 @@ def test_the_fingerprint_depends_only_on_request_semantics() -> None:
 
 
 def test_the_fingerprint_is_independent_of_node_settings() -> None:
-    """Else a request that is repeated at a node with other ones would be a different request."""
+    """Otherwise a retry on a node with different settings would count as a different request."""
 
     def at(value_bytes_max: int) -> list[bytes]:
         append = Append(b"a", b"1", value_bytes_max)
@@ -378,7 +380,7 @@ def test_the_fingerprint_is_independent_of_node_settings() -> None:
 
 
 def test_fingerprints_match_the_previous_release() -> None:
-    """Else one that is repeated while a cluster is upgraded would be a different request."""
+    """Otherwise a retry during a rolling upgrade would count as a different request."""
     append = Append(b"a", b"1", Limits().value_bytes_max)
     compare = (Compare(b"a", "version", "<", 3),)
     commands: list[Command] = [
@@ -386,8 +388,8 @@ def test_fingerprints_match_the_previous_release() -> None:
         DeletePrefix(b"a", Limits().delete_keys_max),
         Transaction(compare, (append, Get(b"a"), Put(b"b", b"")), (Delete(b"q", None, True), append)),
     ]
-    made = [keyed(command, b"k", b"(5, 6)").idempotency for command in commands]
-    assert [each.fingerprint.hex() for each in made if each is not None] == [
+    idempotency = [keyed(command, b"k", b"(5, 6)").idempotency for command in commands]
+    assert [entry.fingerprint.hex() for entry in idempotency if entry is not None] == [
         "8129aba15a636cf9e8f5c583c580f25b",
         "ec92dafbac27dd46a34ee49db4159f92",
         "02e4eb72e3e5c1e0e6286314d694f352",
@@ -412,7 +414,7 @@ async def test_an_export_is_closed_on_context_exit() -> None:
 async def test_a_node_without_a_cluster_serves_no_reads(
     consistency: Literal["linearizable", "stale"],
 ) -> None:
-    """Its state is empty because it knows nothing yet: a 404 would be a guess."""
+    """Its state is empty only because it has no data yet, so a 404 could be wrong."""
     consensus, service = make()
     consensus.formed = False
     with pytest.raises(NotReady, match="not formed"):

@@ -1,7 +1,7 @@
-"""Snapshots that share chunks in a store: no chunk that a snapshot needs is ever deleted.
+"""Snapshots share chunks in a store, and no chunk that a snapshot needs is ever deleted.
 
-Several processes work on one store here, and take turns at each operation. A seed decides whose turn it is,
-and who dies when.
+Several simulated processes use one store, interleaved at each operation. A seed determines the schedule and
+the crashes.
 """
 
 from __future__ import annotations
@@ -48,23 +48,23 @@ def local(tmp_path_factory: pytest.TempPathFactory) -> DirectoryStore:
 
 
 @pytest.fixture(scope="module")
-def made(local: DirectoryStore) -> list[Manifest]:
-    """Each has the keys of the one before it, and more."""
+def published(local: DirectoryStore) -> list[Manifest]:
+    """Returns snapshots that each add keys to the previous one."""
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(snapshot_store, "CHUNK_RAW_BYTES", 500)
         return [publish(local, a_machine(1, keys)) for keys in range(60, 68)]
 
 
-def a_store(local: DirectoryStore, made: Iterable[Manifest]) -> tuple[MemoryBucket, PublishedSnapshots]:
+def a_store(local: DirectoryStore, published: Iterable[Manifest]) -> tuple[MemoryBucket, PublishedSnapshots]:
     bucket = MemoryBucket()
     store = opened(bucket, lambda: NOW_S)
-    for each in made:
+    for each in published:
         store.publish(local, each.id, term=3, publisher="n1")
     return bucket, store
 
 
 def check_all(bucket: MemoryBucket) -> None:
-    """Every snapshot can be read. After a last clean-up nothing else is left."""
+    """Checks that every snapshot is readable, and that nothing else remains after a final cleanup."""
     store = opened(bucket, lambda: NOW_S)
     for each in store.catalogue().snapshots:
         verify(store, each.snapshot)
@@ -81,9 +81,9 @@ def check_all(bucket: MemoryBucket) -> None:
 
 
 def test_a_chunk_is_uploaded_with_two_snapshots_and_then_shared(
-    local: DirectoryStore, made: list[Manifest]
+    local: DirectoryStore, published: list[Manifest]
 ) -> None:
-    bucket, store = a_store(local, made)
+    bucket, store = a_store(local, published)
     uploads = store.catalogue().snapshots
     assert [len(each.own_chunks()) == each.chunks for each in uploads[:3]] == [True, True, False]
     for before, after in itertools.pairwise(uploads):
@@ -97,47 +97,47 @@ def test_a_chunk_is_uploaded_with_two_snapshots_and_then_shared(
 
 
 def test_sharing_is_limited_to_the_uploads_with_the_most_chunks(
-    local: DirectoryStore, made: list[Manifest], monkeypatch: pytest.MonkeyPatch
+    local: DirectoryStore, published: list[Manifest], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(catalogue, "SHARED_UPLOADS_MAX", 1)
-    bucket, store = a_store(local, made)
+    bucket, store = a_store(local, published)
     first, *_, last = store.catalogue().snapshots[1::2]
     assert list(last.shared) == [first.name]
     check_all(bucket)
 
 
 def test_one_lost_object_leaves_the_previous_snapshot_intact(
-    local: DirectoryStore, made: list[Manifest]
+    local: DirectoryStore, published: list[Manifest]
 ) -> None:
-    bucket, store = a_store(local, made)
+    bucket, store = a_store(local, published)
     newest = store.catalogue().snapshots[-1]
     del bucket.objects[newest.chunk_objects(0)[0]]
     assert store.verify(newest.snapshot)
-    assert not store.verify(made[-2].id)
+    assert not store.verify(published[-2].id)
 
 
-def test_nothing_is_shared_with_a_damaged_snapshot(local: DirectoryStore, made: list[Manifest]) -> None:
-    bucket, store = a_store(local, made[:6])
+def test_nothing_is_shared_with_a_damaged_snapshot(local: DirectoryStore, published: list[Manifest]) -> None:
+    bucket, store = a_store(local, published[:6])
     shared = store.catalogue().snapshots[-2]
     bucket.objects[shared.chunk_objects(0)[0]] = b"rot"
     assert store.verify(shared.snapshot)
-    upload = store.publish(local, made[6].id, term=3, publisher="n1")
+    upload = store.publish(local, published[6].id, term=3, publisher="n1")
     assert upload.own_chunks() == list(range(upload.chunks))
     assert not store.verify(upload.snapshot)
 
 
 def test_deleting_a_snapshot_keeps_only_its_shared_chunks(
-    local: DirectoryStore, made: list[Manifest]
+    local: DirectoryStore, published: list[Manifest]
 ) -> None:
-    bucket, store = a_store(local, made)
+    bucket, store = a_store(local, published)
     while rest := store.catalogue().snapshots:
         store.delete(rest[0].snapshot)
         check_all(bucket)
     assert set(bucket.objects) == {"store", f"{CLUSTER}.catalogue"}
 
 
-def test_a_rebuilt_catalogue_includes_shared_chunks(local: DirectoryStore, made: list[Manifest]) -> None:
-    bucket, store = a_store(local, made)
+def test_a_rebuilt_catalogue_includes_shared_chunks(local: DirectoryStore, published: list[Manifest]) -> None:
+    bucket, store = a_store(local, published)
     store.prune(Newest(3), term=3)
     before = store.catalogue().snapshots
     del bucket.objects[f"{CLUSTER}.catalogue"]
@@ -145,8 +145,8 @@ def test_a_rebuilt_catalogue_includes_shared_chunks(local: DirectoryStore, made:
     check_all(bucket)
 
 
-def test_concurrently_deleted_chunks_are_not_shared(local: DirectoryStore, made: list[Manifest]) -> None:
-    _, store = a_store(local, made[:3])
+def test_concurrently_deleted_chunks_are_not_shared(local: DirectoryStore, published: list[Manifest]) -> None:
+    _, store = a_store(local, published[:3])
     before = store.catalogue()
     other = to_share_with(before)
     assert other is not None
@@ -165,11 +165,11 @@ def test_concurrently_deleted_chunks_are_not_shared(local: DirectoryStore, made:
 
 
 class Killed(BaseException):
-    """The process is gone."""
+    """The simulated process was killed."""
 
 
 class Turns:
-    """Lets one thread at a time go on, up to its next operation on the store. `rng` says which one."""
+    """Runs one thread at a time, chosen by `rng`, until its next store operation."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -202,8 +202,10 @@ class Turns:
 
 
 class Shared(MemoryBucket):
-    """One process's way to the store. It may die at an operation, or get no answer. A full store takes no
-    register until something was removed."""
+    """One process's connection to the store. An operation may kill the process or get no response.
+
+    A full store rejects register writes until something is removed.
+    """
 
     def __init__(self, inner: MemoryBucket, turns: Turns, full: list[bool]) -> None:
         super().__init__(inner.url)
@@ -211,14 +213,14 @@ class Shared(MemoryBucket):
         self._turns = turns
         self._full = full
         self._dies_in = turns.rng.choice((turns.rng.randrange(60), 10_000))
-        self._no_answer = turns.rng.choice((0.0, 0.0, 0.05))
+        self._no_response_rate = turns.rng.choice((0.0, 0.0, 0.05))
 
     def _step(self, do: Callable[[], T]) -> T:
         self._turns.wait()
         self._dies_in -= 1
         if self._dies_in < 0:
             raise Killed
-        if self._turns.rng.random() >= self._no_answer:
+        if self._turns.rng.random() >= self._no_response_rate:
             return do()
         if self._turns.rng.random() < 0.5:
             do()
@@ -248,9 +250,13 @@ class Shared(MemoryBucket):
         return self._step(functools.partial(super().swap, name, data, version))
 
 
-def simulate(objects: Mapping[str, bytes], local: DirectoryStore, made: list[Manifest], seed: int) -> None:
-    """Leaders publish and prune, also one that was deposed, while people delete snapshots. `objects` has the
-    first four snapshots."""
+def simulate(
+    objects: Mapping[str, bytes], local: DirectoryStore, published: list[Manifest], seed: int
+) -> None:
+    """Leaders, including a deposed one, publish and prune while operators delete snapshots.
+
+    `objects` holds the first four snapshots.
+    """
     rng = random.Random(seed)
     bucket = MemoryBucket()
     bucket.objects = dict(objects)
@@ -258,21 +264,21 @@ def simulate(objects: Mapping[str, bytes], local: DirectoryStore, made: list[Man
 
     def leader(term: int) -> None:
         store = opened(Shared(bucket, turns, full), lambda: NOW_S)
-        for each in made[term + 1 : term + 3]:
+        for each in published[term + 1 : term + 3]:
             store.publish(local, each.id, term=term, publisher=f"n{term}")
             if rng.random() < 0.5:
                 store.prune(Newest(rng.choice((1, 2, 9))), term=term)
 
     def person() -> None:
         store = opened(Shared(bucket, turns, full), lambda: NOW_S)
-        for each in rng.sample(made[:4], 2):
+        for each in rng.sample(published[:4], 2):
             deleted.add(each.id)
             store.delete(each.id)
 
     turns.run([lambda: leader(3), *rng.sample([lambda: leader(4), person, person], rng.choice((1, 2)))])
     store = opened(bucket, lambda: NOW_S)
     for upload in store.catalogue().snapshots:
-        # If a full store had no room to note a deletion, and the process died, the snapshot is still listed.
+        # The snapshot is still listed if the process died and a full store could not record the deletion.
         if upload.snapshot not in deleted or upload.manifest_object in bucket.objects:
             verify(store, upload.snapshot)
         else:
@@ -280,16 +286,16 @@ def simulate(objects: Mapping[str, bytes], local: DirectoryStore, made: list[Man
     check_all(bucket)
 
 
-def simulate_all(local: DirectoryStore, made: list[Manifest], seeds: Iterable[int]) -> None:
-    bucket, _ = a_store(local, made[:4])
+def simulate_all(local: DirectoryStore, published: list[Manifest], seeds: Iterable[int]) -> None:
+    bucket, _ = a_store(local, published[:4])
     for seed in seeds:
-        simulate(bucket.objects, local, made, seed)
+        simulate(bucket.objects, local, published, seed)
 
 
 def test_no_needed_chunk_is_lost_under_concurrent_operations(
-    local: DirectoryStore, made: list[Manifest]
+    local: DirectoryStore, published: list[Manifest]
 ) -> None:
-    simulate_all(local, made, range(SEEDS))
+    simulate_all(local, published, range(SEEDS))
 
 
 # --- planted bugs ----------------------------------------------------------------------------------------
@@ -323,7 +329,9 @@ BUGS = (
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
-def test_a_planted_bug_is_found(local: DirectoryStore, made: list[Manifest], bug: mutants.Mutant) -> None:
+def test_a_planted_bug_is_found(
+    local: DirectoryStore, published: list[Manifest], bug: mutants.Mutant
+) -> None:
     mutants.read_sources(BUGS)
     with mutants.planted(bug), pytest.raises((SnapshotDamaged, SnapshotMissing, AssertionError)):
-        simulate_all(local, made, range(bug.seed, bug.seed + 1_000))
+        simulate_all(local, published, range(bug.seed, bug.seed + 1_000))

@@ -1,4 +1,4 @@
-"""The documentation as a site: it builds with no network and no warning; its made pages are of this code."""
+"""The documentation site builds offline without warnings, and its generated pages match the code."""
 
 from __future__ import annotations
 
@@ -46,8 +46,8 @@ def test_the_site_builds_and_fetches_nothing(tmp_path: Path) -> None:
     names = {path.stem for path in (ROOT / "docs").glob("*.md")}
     assert {path.stem for path in tmp_path.glob("*.html")} == names | {"404"}
     for path in [*tmp_path.rglob("*.html"), *tmp_path.rglob("*.css")]:
-        loaded = ["".join(found) for found in LOADS.findall(path.read_text())]
-        assert [each for each in loaded if re.match(r"[\"']?(https?:)?//", each)] == [], path
+        loaded = ["".join(groups) for groups in LOADS.findall(path.read_text())]
+        assert [reference for reference in loaded if re.match(r"[\"']?(https?:)?//", reference)] == [], path
 
 
 @pytest.mark.parametrize("planted", ["[gone](gone.md)", "[nowhere](index.md#nowhere)"])

@@ -1,4 +1,4 @@
-"""`raftkv snapshot … --from URL` and `raftkv doctor`, on a store that is a directory."""
+"""Tests for `raftkv snapshot … --from URL` and `raftkv doctor` on a directory store."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def url(tmp_path: Path) -> str:
 
 
 @pytest.fixture
-def made(tmp_path: Path, url: str) -> list[Manifest]:
+def published(tmp_path: Path, url: str) -> list[Manifest]:
     local = DirectoryStore.open(tmp_path / "local")
     snapshots = [publish(local, a_machine(1, keys)) for keys in (5, 9, 12)]
     store = opened(open_bucket(url, {}))
@@ -43,14 +43,16 @@ def made(tmp_path: Path, url: str) -> list[Manifest]:
     return snapshots
 
 
-def test_list_is_newest_first(url: str, made: list[Manifest]) -> None:
-    shown = run("snapshot", "list", "--from", url, "-o", "json")
-    assert [json.loads(line)["id"] for line in shown.stdout.splitlines()] == [each.id for each in made[::-1]]
-    assert shown.exit_code == 0
+def test_list_is_newest_first(url: str, published: list[Manifest]) -> None:
+    result = run("snapshot", "list", "--from", url, "-o", "json")
+    assert [json.loads(line)["id"] for line in result.stdout.splitlines()] == [
+        each.id for each in published[::-1]
+    ]
+    assert result.exit_code == 0
 
 
-def test_inspect_prints_the_manifest_of_an_id_or_the_latest(url: str, made: list[Manifest]) -> None:
-    for name, expected in (("latest", made[2]), (made[0].id, made[0])):
+def test_inspect_prints_the_manifest_of_an_id_or_the_latest(url: str, published: list[Manifest]) -> None:
+    for name, expected in (("latest", published[2]), (published[0].id, published[0])):
         document = json.loads(run("snapshot", "inspect", name, "--from", url, "-o", "json").stdout)
         assert (document["id"], document["keys"]) == (expected.id, expected.keys)
         assert document["members"] == ["n1"]
@@ -58,46 +60,46 @@ def test_inspect_prints_the_manifest_of_an_id_or_the_latest(url: str, made: list
 
 
 def test_verify_distinguishes_intact_from_damaged_snapshots(
-    url: str, made: list[Manifest], tmp_path: Path
+    url: str, published: list[Manifest], tmp_path: Path
 ) -> None:
-    shown = run("snapshot", "verify", "latest", "--from", url)
-    assert (shown.exit_code, f"{made[2].id}: sound: 13 keys" in shown.stdout) == (0, True)
-    (chunk,) = (tmp_path / "shared" / "objects").glob(f"*{made[2].id}*.00000.0")
+    result = run("snapshot", "verify", "latest", "--from", url)
+    assert (result.exit_code, f"{published[2].id}: sound: 13 keys" in result.stdout) == (0, True)
+    (chunk,) = (tmp_path / "shared" / "objects").glob(f"*{published[2].id}*.00000.0")
     chunk.write_bytes(chunk.read_bytes()[:-1])
-    shown = run("snapshot", "verify", "latest", "--from", url)
-    assert shown.exit_code == 1
-    assert chunk.name in shown.stderr
-    assert "the previous snapshot and the log after it" in shown.stderr
+    result = run("snapshot", "verify", "latest", "--from", url)
+    assert result.exit_code == 1
+    assert chunk.name in result.stderr
+    assert "the previous snapshot and the log after it" in result.stderr
 
 
-def test_a_download_is_a_standalone_store(url: str, made: list[Manifest], tmp_path: Path) -> None:
-    for name in (made[1].id, "latest"):
-        shown = run("snapshot", "download", name, str(tmp_path / "copy"), "--from", url)
-        assert shown.exit_code == 0, shown.stderr
+def test_a_download_is_a_standalone_store(url: str, published: list[Manifest], tmp_path: Path) -> None:
+    for name in (published[1].id, "latest"):
+        result = run("snapshot", "download", name, str(tmp_path / "copy"), "--from", url)
+        assert result.exit_code == 0, result.stderr
     copy = (tmp_path / "copy").as_uri()
-    assert run("snapshot", "verify", made[1].id, "--from", copy).exit_code == 0
+    assert run("snapshot", "verify", published[1].id, "--from", copy).exit_code == 0
     assert run("snapshot", "list", "--from", copy).stdout.count("\n") == 3
 
 
-def test_prune_keeps_the_newest(url: str, made: list[Manifest]) -> None:
-    shown = run("snapshot", "prune", "--keep", "2", "--from", url)
-    assert shown.stdout == made[0].id + "\n"
-    assert "1 deleted, 0 unfinished" in shown.stderr
+def test_prune_keeps_the_newest(url: str, published: list[Manifest]) -> None:
+    result = run("snapshot", "prune", "--keep", "2", "--from", url)
+    assert result.stdout == published[0].id + "\n"
+    assert "1 deleted, 0 unfinished" in result.stderr
     run("snapshot", "prune", "--keep", "1", "--from", url)
-    assert manifests(opened(open_bucket(url, {}))) == made[2:]
+    assert manifests(opened(open_bucket(url, {}))) == published[2:]
 
 
 @pytest.mark.parametrize(("age_s", "kept"), [("0", 1), ("3153600000", 2)])
-def test_prune_still_accepts_an_age(url: str, made: list[Manifest], age_s: str, kept: int) -> None:
-    shown = run("snapshot", "prune", "--keep", "2", "--age-seconds", age_s, "--from", url)
-    assert "--age-seconds is deprecated" in shown.stderr
-    assert manifests(opened(open_bucket(url, {}))) == made[-kept:]
+def test_prune_still_accepts_an_age(url: str, published: list[Manifest], age_s: str, kept: int) -> None:
+    result = run("snapshot", "prune", "--keep", "2", "--age-seconds", age_s, "--from", url)
+    assert "--age-seconds is deprecated" in result.stderr
+    assert manifests(opened(open_bucket(url, {}))) == published[-kept:]
 
 
-def test_a_list_and_an_id_need_no_cluster_in_a_shared_store(url: str, made: list[Manifest]) -> None:
+def test_a_list_and_an_id_need_no_cluster_in_a_shared_store(url: str, published: list[Manifest]) -> None:
     BackupStore(open_bucket(url, {})).change("e" * 32, lambda catalogue: catalogue)
-    assert run("snapshot", "list", "--from", url).stdout.count("\n") == 1 + len(made)
-    assert run("snapshot", "verify", made[0].id, "--from", url).exit_code == 0
+    assert run("snapshot", "list", "--from", url).stdout.count("\n") == 1 + len(published)
+    assert run("snapshot", "verify", published[0].id, "--from", url).exit_code == 0
     assert "--cluster" in run("snapshot", "verify", "latest", "--from", url).stderr
 
 
@@ -113,8 +115,8 @@ def test_a_list_and_an_id_need_no_cluster_in_a_shared_store(url: str, made: list
     ],
 )
 def test_each_failure_has_an_exit_code_and_a_reason(store: str, code: int, word: str) -> None:
-    shown = run("snapshot", "inspect", "latest", "--from", store)
-    assert (shown.exit_code, word in shown.stderr) == (code, True), shown.stderr
+    result = run("snapshot", "inspect", "latest", "--from", store)
+    assert (result.exit_code, word in result.stderr) == (code, True), result.stderr
 
 
 def test_remote_verify_resolves_latest_and_waits_for_the_result() -> None:
@@ -126,8 +128,8 @@ def test_remote_verify_resolves_latest_and_waits_for_the_result() -> None:
         200, json.dumps(operation | {"state": "done", "result": entry | {"verified": True}}).encode()
     )
     with node(listed, started, ended) as fake:
-        shown = on(fake, "snapshot", "verify", "latest")
-    assert (shown.exit_code, "s9: sound: 4 keys" in shown.stdout) == (0, True)
+        result = on(fake, "snapshot", "verify", "latest")
+    assert (result.exit_code, "s9: sound: 4 keys" in result.stdout) == (0, True)
     assert [each.target for each in fake.requests] == [
         "/v1/snapshots",
         "/v1/snapshots/s9/verify",
@@ -148,10 +150,10 @@ def listed(*names: str) -> Reply:
 
 
 def test_remote_prune_deletes_only_after_verifying_the_retained_snapshots() -> None:
-    gone = Reply(200, b"{}")
-    with node(listed("s9", "s8", "s7"), *verdict("s9", "done"), gone, gone) as fake:
-        shown = on(fake, "snapshot", "prune", "--keep", "1")
-    assert shown.stdout == "s8\ns7\n"
+    deleted = Reply(200, b"{}")
+    with node(listed("s9", "s8", "s7"), *verdict("s9", "done"), deleted, deleted) as fake:
+        result = on(fake, "snapshot", "prune", "--keep", "1")
+    assert result.stdout == "s8\ns7\n"
     assert [(each.method, each.target) for each in fake.requests[1:]] == [
         ("POST", "/v1/snapshots/s9/verify"),
         ("GET", "/v1/operations/v"),
@@ -161,26 +163,26 @@ def test_remote_prune_deletes_only_after_verifying_the_retained_snapshots() -> N
 
 
 def test_remote_prune_does_not_count_damaged_snapshots() -> None:
-    answers = (*verdict("s9", "failed"), *verdict("s8", "done"), Reply(200, b"{}"))
-    with node(listed("s9", "s8", "s7"), *answers) as fake:
-        shown = on(fake, "snapshot", "prune", "--keep", "1")
-    assert shown.stdout == "s7\n"
-    assert "chunk 1 is gone" in shown.stderr
+    responses = (*verdict("s9", "failed"), *verdict("s8", "done"), Reply(200, b"{}"))
+    with node(listed("s9", "s8", "s7"), *responses) as fake:
+        result = on(fake, "snapshot", "prune", "--keep", "1")
+    assert result.stdout == "s7\n"
+    assert "chunk 1 is gone" in result.stderr
 
 
 def test_remote_prune_counts_a_missing_snapshot_as_deleted() -> None:
-    answers = (*verdict("s9", "done"), problem(404, "snapshot_missing"), Reply(200, b"{}"))
-    with node(listed("s9", "s8", "s7"), *answers) as fake:
-        shown = on(fake, "snapshot", "prune", "--keep", "1")
-    assert (shown.exit_code, shown.stdout) == (0, "s8\ns7\n")
+    responses = (*verdict("s9", "done"), problem(404, "snapshot_missing"), Reply(200, b"{}"))
+    with node(listed("s9", "s8", "s7"), *responses) as fake:
+        result = on(fake, "snapshot", "prune", "--keep", "1")
+    assert (result.exit_code, result.stdout) == (0, "s8\ns7\n")
 
 
 def test_remote_prune_keeps_pinned_snapshots() -> None:
-    answers = (*verdict("s9", "done"), problem(400, "bad_request"), Reply(200, b"{}"))
-    with node(listed("s9", "s8", "s7"), *answers) as fake:
-        shown = on(fake, "snapshot", "prune", "--keep", "1")
-    assert (shown.exit_code, shown.stdout) == (0, "s7\n")
-    assert "kept: " in shown.stderr
+    responses = (*verdict("s9", "done"), problem(400, "bad_request"), Reply(200, b"{}"))
+    with node(listed("s9", "s8", "s7"), *responses) as fake:
+        result = on(fake, "snapshot", "prune", "--keep", "1")
+    assert (result.exit_code, result.stdout) == (0, "s7\n")
+    assert "kept: " in result.stderr
 
 
 # --- a download through a node ---------------------------------------------------------------------------
@@ -188,15 +190,15 @@ def test_remote_prune_keeps_pinned_snapshots() -> None:
 
 @pytest.fixture
 def kept(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Manifest:
-    """A snapshot of several chunks, as a node keeps it in `local`."""
+    """Returns a snapshot of several chunks, stored in `local` as a node would store it."""
     monkeypatch.setattr(store_module, "CHUNK_RAW_BYTES", 1_000)
     return publish(DirectoryStore.open(tmp_path / "local"), a_machine(1))
 
 
 def serving(local: Path, kept: Manifest) -> Callable[[Request], Word]:
-    """What a node answers that has the snapshot."""
+    """Returns a handler that responds like a node that has the snapshot."""
 
-    def answer(request: Request) -> Word:
+    def respond(request: Request) -> Word:
         match request.target.removeprefix("/v1/snapshots").split("/")[1:]:
             case []:
                 return Reply(200, json.dumps({"snapshots": [{"id": kept.id}]}).encode())
@@ -206,21 +208,21 @@ def serving(local: Path, kept: Manifest) -> Callable[[Request], Word]:
                 return Reply(200, (local / kept.chunks[int(number)].name).read_bytes())
         return problem(404, "snapshot_missing")
 
-    return answer
+    return respond
 
 
 def names_in(copy: Path) -> list[str]:
-    """Of the objects, without what is of one attempt."""
+    """Returns the object names without the part that identifies the upload attempt."""
     parts = [each.name.split(".") for each in (copy / "objects").glob("*-*")]
     return sorted(".".join(each[:3] + each[4:]) for each in parts)
 
 
 def test_a_download_through_a_node_equals_one_from_the_store(kept: Manifest, tmp_path: Path) -> None:
     with node(serving(tmp_path / "local", kept)) as fake:
-        shown = on(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
-    assert shown.exit_code == 0, shown.stderr
-    assert f"{kept.id}: {kept.bytes} bytes, now in {(tmp_path / 'copy').as_uri()}" in shown.stdout
-    assert f"what was written up to {text_of(time_of(kept.id))}" in shown.stdout
+        result = on(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
+    assert result.exit_code == 0, result.stderr
+    assert f"{kept.id}: {kept.bytes} bytes, now in {(tmp_path / 'copy').as_uri()}" in result.stdout
+    assert f"what was written up to {text_of(time_of(kept.id))}" in result.stdout
     copy = (tmp_path / "copy").as_uri()
     assert manifests(opened(open_bucket(copy, {}))) == [kept]
     assert run("snapshot", "verify", kept.id, "--from", copy).exit_code == 0
@@ -235,8 +237,8 @@ def test_a_chunk_larger_than_an_object_is_fetched_once(
     monkeypatch.setattr(snapshots_module, "OBJECT_BYTES_MAX", 300)
     monkeypatch.setattr(backup_store, "OBJECT_BYTES_MAX", 300)
     with node(serving(tmp_path / "local", kept)) as fake:
-        shown = on(fake, "snapshot", "download", kept.id, str(tmp_path / "copy"))
-    assert shown.exit_code == 0, shown.stderr
+        result = on(fake, "snapshot", "download", kept.id, str(tmp_path / "copy"))
+    assert result.exit_code == 0, result.stderr
     asked = [each.target for each in fake.requests if "/chunks/" in each.target]
     assert len(asked) == len(set(asked)) == len(kept.chunks)
     assert len(names_in(tmp_path / "copy")) > len(kept.chunks) + 1
@@ -261,16 +263,16 @@ def bent(reply: Reply) -> Word:
 def test_a_failed_download_reports_the_cause_and_leaves_no_files(
     kept: Manifest, tmp_path: Path, part: str, word: Callable[[Reply], Word], code: int, says: str
 ) -> None:
-    sound = serving(tmp_path / "local", kept)
+    healthy = serving(tmp_path / "local", kept)
 
-    def answer(request: Request) -> Word:
-        reply = sound(request)
+    def respond(request: Request) -> Word:
+        reply = healthy(request)
         assert isinstance(reply, Reply)
         return word(reply) if request.target.endswith(part) else reply
 
-    with node(answer) as fake:
-        shown = on(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
-    assert (shown.exit_code, says in shown.stderr) == (code, True), shown.stderr
+    with node(respond) as fake:
+        result = on(fake, "snapshot", "download", "latest", str(tmp_path / "copy"))
+    assert (result.exit_code, says in result.stderr) == (code, True), result.stderr
     assert manifests(opened(open_bucket((tmp_path / "copy").as_uri(), {}))) == []
     assert names_in(tmp_path / "copy") == []
 
@@ -278,22 +280,22 @@ def test_a_failed_download_reports_the_cause_and_leaves_no_files(
 def test_download_and_prune_stay_on_the_node_that_listed_the_snapshots(
     kept: Manifest, tmp_path: Path
 ) -> None:
-    """Where nodes share no store, another node answers 404; a delete there would seem to have been done."""
-    sound = serving(tmp_path / "local", kept)
+    """Without a shared store, another node returns 404, so a delete there would appear to succeed."""
+    healthy = serving(tmp_path / "local", kept)
     dropped: set[str] = set()
 
-    def answer(request: Request) -> Word:
+    def respond(request: Request) -> Word:
         if "chunks" not in request.target or request.target in dropped:
-            return sound(request)
+            return healthy(request)
         dropped.add(request.target)
         return Drop()
 
-    with node(answer) as fake, node(problem(404, "snapshot_missing")) as other:
+    with node(respond) as fake, node(problem(404, "snapshot_missing")) as other:
         both = ("--endpoints", f"{fake.url},{other.url}")
-        shown = run("snapshot", "download", "latest", str(tmp_path / "copy"), *both)
-        assert shown.exit_code == 0, shown.stderr
-    answers = (listed("s9", "s8"), *verdict("s9", "done"), Drop(), Reply(200))
-    with node(*answers) as fake, node(problem(404, "snapshot_missing")) as other:
+        result = run("snapshot", "download", "latest", str(tmp_path / "copy"), *both)
+        assert result.exit_code == 0, result.stderr
+    responses = (listed("s9", "s8"), *verdict("s9", "done"), Drop(), Reply(200))
+    with node(*responses) as fake, node(problem(404, "snapshot_missing")) as other:
         both = ("--endpoints", f"{fake.url},{other.url}")
         assert run("snapshot", "prune", "--keep", "1", *both).stdout == "s8\n"
         assert [each.method for each in fake.requests] == ["GET", "POST", "GET", "DELETE", "DELETE"]
@@ -304,8 +306,8 @@ def test_the_manifest_of_a_different_snapshot_is_rejected(kept: Manifest, tmp_pa
     other = publish(DirectoryStore.open(tmp_path / "other"), a_machine(2))
     manifest = Reply(200, (tmp_path / "other" / f"{other.id}.manifest").read_bytes())
     with node(listed(), manifest) as fake:
-        shown = on(fake, "snapshot", "download", kept.id, str(tmp_path / "copy"))
-    assert (shown.exit_code, f"the manifest of {other.id}" in shown.stderr) == (1, True), shown.stderr
+        result = on(fake, "snapshot", "download", kept.id, str(tmp_path / "copy"))
+    assert (result.exit_code, f"the manifest of {other.id}" in result.stderr) == (1, True), result.stderr
 
 
 def test_a_download_with_no_snapshot_reports_not_found(tmp_path: Path) -> None:
@@ -321,15 +323,18 @@ def test_through_a_node_a_missing_snapshot_is_not_found() -> None:
 # --- doctor ----------------------------------------------------------------------------------------------
 
 
-def test_doctor_checks_store_and_disk_and_cleans_up(url: str, made: list[Manifest], tmp_path: Path) -> None:
+def test_doctor_checks_store_and_disk_and_cleans_up(
+    url: str, published: list[Manifest], tmp_path: Path
+) -> None:
     before = sorted(each.name for each in (tmp_path / "shared" / "objects").iterdir())
-    shown = run("doctor", "--snapshots", url, "--data-dir", str(tmp_path), "-o", "json")
-    checks = [json.loads(line) for line in shown.stdout.splitlines()]
+    result = run("doctor", "--snapshots", url, "--data-dir", str(tmp_path), "-o", "json")
+    checks = [json.loads(line) for line in result.stdout.splitlines()]
     assert [each["name"] for each in checks] == [
         *(f"store: {step}" for step in ("setup", "reach", "write", "read", "delete", "content")),
         *("disk", "file system", "room", "open files", "memory"),
     ]
-    assert {each["name"] for each in checks if each["state"] == "fail"} <= {"file system"}  # /tmp in memory
+    # /tmp may be a tmpfs.
+    assert {each["name"] for each in checks if each["state"] == "fail"} <= {"file system"}
     assert checks[5]["detail"].startswith("3 snapshots, the newest ")
     assert sorted(each.name for each in (tmp_path / "shared" / "objects").iterdir()) == before
     assert not list(tmp_path.glob(".raftkv-doctor*"))
@@ -337,23 +342,23 @@ def test_doctor_checks_store_and_disk_and_cleans_up(url: str, made: list[Manifes
 
 def test_doctor_reports_the_first_failure_and_stops(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
-    shown = run("doctor", "--snapshots", (tmp_path / "file").as_uri())
-    assert shown.exit_code == 1
-    assert shown.stdout.splitlines()[-1].startswith("fail  store: ")
-    shown = run("doctor", "--snapshots", "rados://p/n?conf=/nowhere/ceph.conf")
-    assert shown.exit_code == 1
-    assert "conf /nowhere/ceph.conf: No such file" in shown.stdout
+    result = run("doctor", "--snapshots", (tmp_path / "file").as_uri())
+    assert result.exit_code == 1
+    assert result.stdout.splitlines()[-1].startswith("fail  store: ")
+    result = run("doctor", "--snapshots", "rados://p/n?conf=/nowhere/ceph.conf")
+    assert result.exit_code == 1
+    assert "conf /nowhere/ceph.conf: No such file" in result.stdout
 
 
 def test_doctor_does_not_mistake_a_writable_directory_for_a_store(tmp_path: Path) -> None:
-    """It is what an unmounted file system looks like."""
+    """An unmounted file system looks like a writable directory."""
     mount = tmp_path / "mount"
-    shown = run("doctor", "--snapshots", (mount / "prod").as_uri())
-    assert (shown.exit_code, "is its file system mounted?" in shown.stdout) == (1, True)
+    result = run("doctor", "--snapshots", (mount / "prod").as_uri())
+    assert (result.exit_code, "is its file system mounted?" in result.stdout) == (1, True)
     assert not mount.exists()
     mount.mkdir()
-    shown = run("doctor", "--snapshots", mount.as_uri())
-    assert shown.stdout.splitlines()[-1].startswith("warn  store: content")
+    result = run("doctor", "--snapshots", mount.as_uri())
+    assert result.stdout.splitlines()[-1].startswith("warn  store: content")
 
 
 # --- with a backup key -----------------------------------------------------------------------------------
@@ -368,8 +373,8 @@ def test_an_encrypted_store_requires_its_key_and_supports_rotation(tmp_path: Pat
 
     def verified(*keys: str) -> tuple[int, str]:
         file.write_text("".join(keys))
-        shown = run("snapshot", "verify", "latest", "--from", url, "--backup-key-file", str(file))
-        return shown.exit_code, shown.stderr
+        result = run("snapshot", "verify", "latest", "--from", url, "--backup-key-file", str(file))
+        return result.exit_code, result.stderr
 
     assert verified(old) == verified(new, old) == (0, "")
     assert verified(new) == (
@@ -380,21 +385,21 @@ def test_an_encrypted_store_requires_its_key_and_supports_rotation(tmp_path: Pat
     assert verified("hunter2")[0] == 2
     assert run("backup", "rekey", "--from", url).exit_code == 2
     file.write_text(new + old)
-    shown = run("backup", "rekey", "--from", url, "--backup-key-file", str(file))
-    assert shown.stdout == "4 objects had another key, and now have the first one\n"
+    result = run("backup", "rekey", "--from", url, "--backup-key-file", str(file))
+    assert result.stdout == "4 objects had another key, and now have the first one\n"
     assert verified(new) == (0, "")
     assert verified(old)[0] == 5
     (chunk,) = (tmp_path / "shared" / "objects").glob("*.00000.0")
     chunk.write_bytes(chunk.read_bytes()[:-1])
     file.write_text(old + new)
-    shown = run("backup", "rekey", "--from", url, "--backup-key-file", str(file))
-    assert (shown.exit_code, "3 objects" in shown.stdout, chunk.name in shown.stderr) == (1, True, True)
+    result = run("backup", "rekey", "--from", url, "--backup-key-file", str(file))
+    assert (result.exit_code, "3 objects" in result.stdout, chunk.name in result.stderr) == (1, True, True)
 
 
 def test_key_rotation_covers_objects_missing_from_the_listing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As Ceph's may. People throw the old key away after this."""
+    """Ceph's listings may be incomplete, and operators discard the old key after a rotation."""
     monkeypatch.setattr(stored_log, "SEAL_BYTES", 300)
     monkeypatch.setattr(stored_log, "SECTION_RANGES", 2)
     old, new = b"o" * 32, b"n" * 32
@@ -408,8 +413,8 @@ def test_key_rotation_covers_objects_missing_from_the_listing(
     file.write_text(f"{new.hex()}\n{old.hex()}\n")
     with monkeypatch.context() as patch:
         patch.setattr(DirectoryBucket, "names", lambda *_: [])
-        shown = run("backup", "rekey", "--from", bucket.url, "--backup-key-file", str(file))
-    assert shown.exit_code == 0
+        result = run("backup", "rekey", "--from", bucket.url, "--backup-key-file", str(file))
+    assert result.exit_code == 0
     renewed = EncryptedBucket(bucket, [new, old])
     assert not any(map(renewed.rekey, bucket.names("")))
 
@@ -418,8 +423,9 @@ def test_key_rotation_covers_objects_missing_from_the_listing(
 
 
 def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """All of them, also what a listing lacks, and if the first attempt is interrupted. Other clusters in the
-    store lose nothing."""
+    """Everything is removed, even if the listing is incomplete or the first attempt is interrupted. Other
+    clusters in the store are unaffected.
+    """
     bucket = DirectoryBucket(tmp_path / "store")
     source = Source(tmp_path / "source", bucket=bucket)
     other = "f" * 32
@@ -432,8 +438,8 @@ def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch
         raise StoreUnavailable("it is away", reason="timed_out")
 
     def remove(name: str = CLUSTER) -> tuple[int, str]:
-        shown = run("backup", "remove-cluster", name, "--from", bucket.url)
-        return shown.exit_code, shown.stderr
+        result = run("backup", "remove-cluster", name, "--from", bucket.url)
+        return result.exit_code, result.stderr
 
     there = bucket.names("")
     assert remove("")[0] == 2
@@ -441,8 +447,8 @@ def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch
         patch.setattr(backup, "ENDED_MS", 10**15)
         assert remove()[0] == 2
     source.snapshots.pin(snapshot, "before the move")
-    code, said = remove()
-    assert (code, f"raftkv backup unpin {snapshot}" in said) == (2, True)
+    code, output = remove()
+    assert (code, f"raftkv backup unpin {snapshot}" in output) == (2, True)
     source.snapshots.pin(snapshot, "")
     assert bucket.names("") == there
 
@@ -460,7 +466,7 @@ def test_backups_of_a_retired_cluster_can_be_removed(tmp_path: Path, monkeypatch
 def test_removing_a_cluster_without_an_archived_log_requires_confirmation(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Its last snapshot may be days old."""
+    """The cluster may still be running even if its last snapshot is days old."""
     monkeypatch.setattr(backup, "ENDED_MS", 0)
     source = Source(tmp_path / "source", bucket=DirectoryBucket(tmp_path / "store"))
     source.publish(8)
@@ -472,11 +478,13 @@ def test_removing_a_cluster_without_an_archived_log_requires_confirmation(
     assert source.store.clusters() == []
 
 
-def test_doctor_reports_whether_a_store_is_encrypted(url: str, made: list[Manifest], tmp_path: Path) -> None:
+def test_doctor_reports_whether_a_store_is_encrypted(
+    url: str, published: list[Manifest], tmp_path: Path
+) -> None:
     file = tmp_path / "keys"
     file.touch(0o600)
     file.write_text(run("backup", "new-key").stdout)
     before = sorted((tmp_path / "shared" / "objects").iterdir())
-    shown = run("doctor", "--snapshots", url, "--backup-key-file", str(file))
-    assert (shown.exit_code, "is not encrypted, but a backup key is set" in shown.stdout) == (1, True)
+    result = run("doctor", "--snapshots", url, "--backup-key-file", str(file))
+    assert (result.exit_code, "is not encrypted, but a backup key is set" in result.stdout) == (1, True)
     assert sorted((tmp_path / "shared" / "objects").iterdir()) == before

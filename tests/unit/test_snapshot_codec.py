@@ -1,4 +1,4 @@
-"""The snapshot format: what is written reads back, and nothing else reads at all."""
+"""The snapshot format round-trips, and rejects all other input."""
 
 from __future__ import annotations
 
@@ -151,8 +151,8 @@ def test_pages_round_trip_and_torn_prefixes_are_rejected(
     encoded = [encode_page(page) for page in pages]
     raw = b"".join(encoded)
     assert list(decode_pages(raw)) == pages
-    whole = {sum(map(len, encoded[:count])) for count in range(len(encoded) + 1)}
-    for cut in set(range(len(raw))) - whole:
+    boundaries = {sum(map(len, encoded[:count])) for count in range(len(encoded) + 1)}
+    for cut in set(range(len(raw))) - boundaries:
         with pytest.raises(ValueError, match=r"page|cut"):
             list(decode_pages(raw[:cut]))
 

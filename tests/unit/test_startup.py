@@ -1,4 +1,4 @@
-"""A start: the journal and the newest snapshot in line, or refused. Rows 3 and 5 of docs/pysyncobj.md."""
+"""Startup reconciles the journal with the newest snapshot, or fails (docs/pysyncobj.md, rows 3 and 5)."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ MEMBERSHIP = Membership("c" * 32, (Member("n1", "h:1", "http://h:2"),), (("n1", 
 
 
 class Disks:
-    """One node's two directories, and a way to put into them what a crash may leave."""
+    """A node's two directories, with helpers that write the states that a crash may leave."""
 
     def __init__(self) -> None:
         self.journal = MemoryDisk(random.Random(1))
@@ -35,7 +35,7 @@ class Disks:
         return DirectoryStore(self.snapshots)
 
     def write_log(self, *terms: int) -> None:
-        """Entry 1, then entries 2, 3, … of these terms."""
+        """Writes entry 1, followed by entries 2, 3, … with the given terms."""
         wal = Wal.open(self.journal)
         found(wal, MEMBERSHIP)
         for index, term in enumerate(terms, 2):
@@ -78,8 +78,9 @@ def log_of(opened: Opened) -> list[tuple[int, int]]:
 def test_log_that_contains_the_snapshot_entry_is_kept(
     disks: Disks, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Row 3: a crash between the snapshot's rename and the log's trim. Stock clears its whole journal, since
-    its first two entries are not the snapshot's: what was acknowledged behind the snapshot is gone."""
+    """Row 3: a crash between renaming the snapshot and trimming the log. Stock PySyncObj clears its journal
+    because the first two entries are not the snapshot's, and loses acknowledged writes after the snapshot.
+    """
     dump = tmp_path / "dump"
     dump.touch()
     stock = StockNode(
@@ -102,7 +103,7 @@ def test_log_that_contains_the_snapshot_entry_is_kept(
 
 
 def test_log_that_ends_before_the_snapshot_is_discarded(disks: Disks) -> None:
-    """After an install that was cut before the journal was reset."""
+    """A snapshot installation was interrupted before the journal was reset."""
     disks.write_log(1, 1)
     disks.write_snapshot(9, 4)
     opened = disks.open()
@@ -112,7 +113,7 @@ def test_log_that_ends_before_the_snapshot_is_discarded(disks: Disks) -> None:
 
 
 def test_log_that_conflicts_with_the_snapshot_is_discarded(disks: Disks) -> None:
-    """Its suffix is of a history that lost: kept, it would lower the last term and grant wrong votes."""
+    """Keeping the suffix of an overwritten history would lower the last term and grant wrong votes."""
     disks.write_log(1, 1, 1, 1, 1)
     disks.write_snapshot(4, 3)
     assert log_of(disks.open()) == [(4, 3)]
@@ -134,7 +135,7 @@ def test_compacted_log_without_its_snapshot_is_refused(disks: Disks) -> None:
 
 
 def test_snapshot_without_any_journal_is_refused(disks: Disks) -> None:
-    """The votes went with the journal: a node that forgot them may vote twice in one term."""
+    """The votes were lost with the journal, so the node could vote twice in one term."""
     disks.write_snapshot(5, 1)
     with pytest.raises(JournalDamaged, match=r"no journal.*re-admit"):
         disks.open()
@@ -143,7 +144,7 @@ def test_snapshot_without_any_journal_is_refused(disks: Disks) -> None:
 def test_unreadable_snapshot_aborts_startup(
     disks: Disks, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    """Row 5: stock logs it, goes on with nothing, and may be elected with an empty state."""
+    """Row 5: stock PySyncObj logs the error, continues, and may be elected with an empty state."""
     dump = tmp_path / "dump"
     dump.write_bytes(b"damaged")
     stock = StockNode(monkeypatch, fullDumpFile=str(dump))
@@ -166,7 +167,7 @@ def test_unreadable_snapshot_aborts_startup(
 
 
 def test_verdict_on_every_small_log() -> None:
-    """Whatever is kept holds the snapshot's own (index, term); whatever starts above it is refused."""
+    """A kept log contains the snapshot's (index, term). A log that starts above it is refused."""
     for first, length in product(range(1, 5), range(1, 5)):
         for terms in product(range(1, 4), repeat=length):
             if any(later < earlier for earlier, later in pairwise(terms)):
@@ -188,7 +189,7 @@ def test_founding_entry_is_written_once(disks: Disks) -> None:
 
 
 def test_a_second_process_does_not_touch_the_files_of_the_first(tmp_path: Path) -> None:
-    """Whoever opens the snapshots removes unfinished ones, and the first process may be writing one."""
+    """Opening the snapshot store removes unfinished snapshots, and the first process may be writing one."""
 
     def start() -> DataDirectory:
         return DataDirectory.open(

@@ -1,4 +1,4 @@
-"""The hash that replicas compare: equal histories have equal ones, and any difference shows."""
+"""Tests for the hash that replicas compare: equal histories hash equally, and any difference is detected."""
 
 from __future__ import annotations
 
@@ -27,12 +27,12 @@ from tests.unit.snapshot_samples import publish
 Entry = tuple[int, int, list[Command]]
 
 
-def some_entries(seed: int, count: int = 300) -> list[Entry]:
+def random_entries(seed: int, count: int = 300) -> list[Entry]:
     rng = random.Random(seed)
     log_time_ms = 0
     entries: list[Entry] = []
     for index in range(2, count + 2):
-        log_time_ms += rng.choice((0, 1, 20_000))  # so that outcomes expire as well
+        log_time_ms += rng.choice((0, 1, 20_000))  # Large steps make outcomes expire.
         entries.append((index, log_time_ms, [a_command(rng) for _ in range(rng.randrange(4))]))
     return entries
 
@@ -73,18 +73,18 @@ def test_a_new_machine_has_the_empty_hash() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_equal_histories_have_equal_hashes_however_often_the_hash_is_read(seed: int) -> None:
-    entries = some_entries(seed)
-    asked, unasked = Machine(), Machine()
+    entries = random_entries(seed)
+    polled, unpolled = Machine(), Machine()
     for entry in entries:
-        run(asked, [entry])
-        assert len(asked.state_hash) == HASH_BYTES
-    assert asked.state_hash == run(unasked, entries).state_hash != GENESIS
+        run(polled, [entry])
+        assert len(polled.state_hash) == HASH_BYTES
+    assert polled.state_hash == run(unpolled, entries).state_hash != GENESIS
 
 
 @pytest.mark.parametrize("at", [1, 40, 150, 299])
 def test_loading_a_snapshot_preserves_the_hash(tmp_path: Path, at: int) -> None:
-    """Also where keys lie in other blocks after loading than they did before."""
-    entries = some_entries(9)
+    """This holds even if loading puts the keys into different blocks."""
+    entries = random_entries(9)
     maker = run(Machine(), entries[:at])
     store = DirectoryStore.open(tmp_path / "snapshots")
     manifest = publish(store, maker)
@@ -96,7 +96,7 @@ def test_loading_a_snapshot_preserves_the_hash(tmp_path: Path, at: int) -> None:
 
 @pytest.mark.parametrize("seed", range(20))
 def test_one_different_byte_in_one_command_changes_every_later_hash(seed: int) -> None:
-    entries = some_entries(3)
+    entries = random_entries(3)
     rng = random.Random(seed)
     at = rng.randrange(len(entries))
     index, log_time_ms, commands = entries[at]

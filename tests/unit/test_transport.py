@@ -1,4 +1,4 @@
-"""The transport on real sockets: who is connected, what arrives, and what happens when it breaks."""
+"""Tests for the transport on real sockets: connections, delivery and failures."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ from tests.unit.raft_port import (
 
 pytestmark = pytest.mark.parametrize("loop", list(LOOPS))
 
-QUICK = Limits(reconnect_seconds_min=0.005, reconnect_seconds_max=0.02)
+FAST_RECONNECT = Limits(reconnect_seconds_min=0.005, reconnect_seconds_max=0.02)
 
 
 def test_messages_arrive_in_order_both_ways(loop: str) -> None:
@@ -70,7 +70,7 @@ def test_a_message_spanning_many_reads_arrives_intact(loop: str) -> None:
 
 
 def test_one_message_to_several_peers_and_then_another(loop: str) -> None:
-    """The encoding of the last message is kept: it must be that message's."""
+    """The last message's encoding is cached, and must not be reused for a different message."""
 
     async def main() -> None:
         async with Node("n1") as n1, Node("n2") as n2, Node("n3") as n3:
@@ -118,7 +118,7 @@ def test_a_restarted_peer_is_reconnected(loop: str) -> None:
 def test_slow_dns_for_dead_members_does_not_block_other_peers(
     loop: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """More of them than a loop has threads for lookups."""
+    """There are more dead members than the loop has resolver threads."""
     there, system = threading.Event(), socket.getaddrinfo
 
     def lookup(host: str, *arguments: Any, **more: Any) -> Any:
@@ -132,8 +132,8 @@ def test_slow_dns_for_dead_members_does_not_block_other_peers(
     async def main() -> None:
         async with Node("n1") as n1, Node("n2") as n2:
             port = n2.transport.address[1]
-            gone = [Member(f"gone{at}", f"gone{at}.test:1", f"http://gone{at}") for at in range(40)]
-            members = [n1.member, *gone, Member("n2", f"localhost:{port}", "http://n2")]
+            dead = [Member(f"gone{at}", f"gone{at}.test:1", f"http://gone{at}") for at in range(40)]
+            members = [n1.member, *dead, Member("n2", f"localhost:{port}", "http://n2")]
             introduce(n1, n2, dial=False)
             n1.transport.set_members(members)
             await until(lambda: n1.transport.connected("n2"))
@@ -145,18 +145,18 @@ def test_slow_dns_for_dead_members_does_not_block_other_peers(
 
 
 def test_an_inbound_connection_wakes_the_dialer(loop: str) -> None:
-    """Its own next attempt would come only after the deadline of the test."""
-    patient = Limits(reconnect_seconds_min=1000.0, reconnect_seconds_max=1000.0)
+    """The dialer's next scheduled attempt would come after the test's deadline."""
+    slow_reconnect = Limits(reconnect_seconds_min=1000.0, reconnect_seconds_max=1000.0)
 
     async def main() -> None:
         with socket.socket() as placeholder:
             placeholder.bind(("127.0.0.1", 0))
             port = placeholder.getsockname()[1]
-            async with Node("n1", limits=patient) as n1:
+            async with Node("n1", limits=slow_reconnect) as n1:
                 n1.transport.set_members([n1.member, Member("n2", f"127.0.0.1:{port}", "http://n2")])
                 await until(lambda: "can't connect" in n1.transport.problem("n2"))
                 placeholder.close()
-                async with Node("n2", port=port, limits=QUICK) as n2:
+                async with Node("n2", port=port, limits=FAST_RECONNECT) as n2:
                     introduce(n1, n2)
                     await connected(n1, n2)
 
@@ -167,7 +167,10 @@ def test_a_secret_mismatch_is_rejected_and_reported_on_both_sides(
     loop: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
-        async with Node("n1", limits=QUICK) as n1, Node("n2", secrets=(b"x" * 32,), limits=QUICK) as n2:
+        async with (
+            Node("n1", limits=FAST_RECONNECT) as n1,
+            Node("n2", secrets=(b"x" * 32,), limits=FAST_RECONNECT) as n2,
+        ):
             introduce(n1, n2)
             await until(
                 lambda: "secret" in n1.transport.problem("n2") and "secret" in n2.transport.problem("n1")
@@ -182,7 +185,7 @@ def test_a_secret_mismatch_is_rejected_and_reported_on_both_sides(
 def test_secret_rotation_does_not_interrupt_connectivity(
     loop: str, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """Each link is replaced by another one, which stands before the old one ends."""
+    """Each link's replacement is established before the old link closes."""
     monkeypatch.setattr(outbound, "RENEW_SECONDS", 0.01)
     new = b"the next secret of this cluster!"
 
@@ -190,13 +193,13 @@ def test_secret_rotation_does_not_interrupt_connectivity(
         return [a.transport.uses_old_secret(b.name) for a in nodes for b in nodes if a is not b]
 
     async def main() -> None:
-        async with Node("n1", limits=QUICK) as n1, Node("n2", limits=QUICK) as n2:
+        async with Node("n1", limits=FAST_RECONNECT) as n1, Node("n2", limits=FAST_RECONNECT) as n2:
             introduce(n1, n2)
             await connected(n1, n2)
             n1.transport.set_secrets((new, SECRET))
             await until(
                 lambda: "does not hold this cluster's secret" in caplog.text
-            )  # n2 has only the old one
+            )  # n2 has only the old secret.
             assert n1.links == ["+n2"]
             assert n2.links == ["+n1"]
             assert old(n1, n2) == [True, False]
@@ -218,7 +221,7 @@ def test_a_dropped_secret_closes_its_connections_and_admits_no_new_ones(loop: st
     new = b"the next secret of this cluster!"
 
     async def main() -> None:
-        async with Node("n1", limits=QUICK) as n1, Node("n2", limits=QUICK) as n2:
+        async with Node("n1", limits=FAST_RECONNECT) as n1, Node("n2", limits=FAST_RECONNECT) as n2:
             introduce(n1, n2)
             await connected(n1, n2)
             n1.transport.set_secrets((new, SECRET))
@@ -226,7 +229,7 @@ def test_a_dropped_secret_closes_its_connections_and_admits_no_new_ones(loop: st
             n1.transport.set_secrets((new,))
             await until(lambda: not n1.transport.connected("n2") and not n2.transport.connected("n1"))
             await until(lambda: "secret" in n2.transport.problem("n1"))
-            n2.transport.set_secrets((SECRET, new))  # it calls with the wrong one first
+            n2.transport.set_secrets((SECRET, new))  # It tries the wrong secret first.
             await connected(n1, n2)
 
     run(loop, main())
@@ -234,7 +237,7 @@ def test_a_dropped_secret_closes_its_connections_and_admits_no_new_ones(loop: st
 
 def test_a_rejected_node_receives_the_reason_and_keeps_retrying(loop: str) -> None:
     async def main() -> None:
-        async with Node("n1", limits=QUICK) as n1, Node("n2", limits=QUICK) as n2:
+        async with Node("n1", limits=FAST_RECONNECT) as n1, Node("n2", limits=FAST_RECONNECT) as n2:
             members = introduce(n1, n2, dial=False)
             formed = Membership("c" * 32, members, (("n1", instance_of("n1")), ("n2", "e" * 32)))
             n1.admission_state = AdmissionState(
@@ -258,7 +261,7 @@ def test_a_rejected_node_receives_the_reason_and_keeps_retrying(loop: str) -> No
 
 def test_an_address_of_the_wrong_member_is_reported(loop: str) -> None:
     async def main() -> None:
-        async with Node("n1", limits=QUICK) as n1, Node("n3", limits=QUICK) as n3:
+        async with Node("n1", limits=FAST_RECONNECT) as n1, Node("n3", limits=FAST_RECONNECT) as n3:
             members = (n1.member, Member("n2", n3.member.peer, "http://n2"), n3.member)
             for node in (n1, n3):
                 node.admission_state = AdmissionState(
@@ -291,7 +294,7 @@ def test_a_newer_connection_of_a_peer_replaces_the_older(loop: str) -> None:
 
 
 def test_frames_use_the_newest_format_that_both_ends_support(loop: str) -> None:
-    """A member with an older release sends those that it knows."""
+    """A member on an older release sends the format that it knows."""
 
     async def main() -> None:
         async with Node("n1") as n1, Node("n2") as n2:
@@ -307,7 +310,7 @@ def test_frames_use_the_newest_format_that_both_ends_support(loop: str) -> None:
 
 
 def test_a_connection_closed_by_a_callback_delivers_nothing_more(loop: str) -> None:
-    """One read holds many messages; the first makes the node drop the peer."""
+    """One read contains many messages, and the first makes the node drop the peer."""
 
     async def main() -> None:
         async with Node("n1") as n1, Node("n2") as n2:
@@ -323,7 +326,7 @@ def test_a_connection_closed_by_a_callback_delivers_nothing_more(loop: str) -> N
 
 def test_a_removed_member_is_disconnected(loop: str) -> None:
     async def main() -> None:
-        async with Node("n1", limits=QUICK) as n1, Node("n2", limits=QUICK) as n2:
+        async with Node("n1", limits=FAST_RECONNECT) as n1, Node("n2", limits=FAST_RECONNECT) as n2:
             members = introduce(n1, n2)
             await connected(n1, n2)
             alone = Membership("c" * 32, members[:1], (("n1", instance_of("n1")),))
@@ -339,7 +342,7 @@ def test_a_removed_member_is_disconnected(loop: str) -> None:
 
 
 def test_a_peer_that_does_not_read_is_disconnected_at_the_backlog_limit(loop: str) -> None:
-    """A peer that shakes hands and then takes nothing: bytes pile up, are counted, and end the link."""
+    """The peer completes the handshake and stops reading, so the backlog grows until the link closes."""
     limits = Limits(backlog_bytes_max=3_000_000)
 
     async def main() -> None:
@@ -363,7 +366,7 @@ def test_a_peer_that_does_not_read_is_disconnected_at_the_backlog_limit(loop: st
 
 def test_bytes_in_the_reverse_direction_close_the_connection(loop: str) -> None:
     async def main() -> None:
-        async with Node("n1", limits=QUICK) as n1, Node("n2", limits=QUICK) as n2:
+        async with Node("n1", limits=FAST_RECONNECT) as n1, Node("n2", limits=FAST_RECONNECT) as n2:
             introduce(n1, n2)
             await connected(n1, n2)
             accepted = n2.transport._listener.admitted["n1"]._transport
@@ -445,9 +448,9 @@ def test_split_address(loop: str, address: str, endpoint: tuple[str, int]) -> No
 def test_three_ports_form_one_cluster(loop: str) -> None:
     async def main() -> None:
         async with (
-            FormingNode("n1", limits=QUICK) as n1,
-            FormingNode("n2", limits=QUICK) as n2,
-            FormingNode("n3", limits=QUICK) as n3,
+            FormingNode("n1", limits=FAST_RECONNECT) as n1,
+            FormingNode("n2", limits=FAST_RECONNECT) as n2,
+            FormingNode("n3", limits=FAST_RECONNECT) as n3,
         ):
             nodes = (n1, n2, n3)
             members = tuple(node.member for node in nodes)
@@ -468,15 +471,18 @@ def test_a_node_with_an_empty_disk_is_notified_that_it_needs_readmission(
     loop: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     async def main() -> None:
-        async with FormingNode("n1", limits=QUICK) as n1, FormingNode("n2", limits=QUICK) as n2:
-            async with FormingNode("n3", limits=QUICK) as n3:
+        async with (
+            FormingNode("n1", limits=FAST_RECONNECT) as n1,
+            FormingNode("n2", limits=FAST_RECONNECT) as n2,
+        ):
+            async with FormingNode("n3", limits=FAST_RECONNECT) as n3:
                 members = introduce(n1, n2, n3, dial=False)
                 for node in (n1, n2, n3):
                     node.form(members)
                 await until(lambda: all(node.formed for node in (n1, n2, n3)))
                 port = n3.transport.address[1]
             empty = AdmissionState(Identity("n3", "f" * 32, ""), None, members)
-            async with FormingNode("n3", limits=QUICK, port=port, admission_state=empty) as wiped:
+            async with FormingNode("n3", limits=FAST_RECONNECT, port=port, admission_state=empty) as wiped:
                 wiped.form(members)
                 await until(lambda: {peer for peer, _ in wiped.refusals} == {"n1", "n2"})
                 assert {refusal.code for _, refusal in wiped.refusals} == {"empty_disk"}

@@ -1,4 +1,4 @@
-"""Frames: what was sealed comes out, whole and in order, and nothing else does."""
+"""Sealed frames are delivered intact and in order, and everything else is rejected."""
 
 from __future__ import annotations
 
@@ -36,7 +36,7 @@ def opener(key: bytes = KEY) -> Opener:
 def opened(
     stream: bytes, *, piece_bytes: int = 1 << 20, by: Opener | None = None
 ) -> tuple[list[bytes], bool]:
-    """The payloads that came out, and whether the stream was refused."""
+    """Returns the decoded payloads, and whether the stream was rejected."""
     by = by or opener()
     out: list[bytes] = []
     try:
@@ -58,8 +58,8 @@ def test_frames_decode_however_the_stream_is_split(items: list[bytes], piece_byt
 def test_a_truncated_stream_yields_only_complete_frames(items: list[bytes], cut: int) -> None:
     frames = sealed(items)
     stream = b"".join(frames)[:cut]
-    whole = sum(1 for i in range(len(frames)) if len(b"".join(frames[: i + 1])) <= cut)
-    assert opened(stream) == (items[:whole], False)
+    complete = sum(1 for i in range(len(frames)) if len(b"".join(frames[: i + 1])) <= cut)
+    assert opened(stream) == (items[:complete], False)
 
 
 def test_any_bit_flip_is_detected() -> None:

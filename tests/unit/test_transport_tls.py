@@ -1,4 +1,4 @@
-"""TLS between members, on real sockets: who gets in, who does not, and what both sides say of it."""
+"""Tests for TLS between members on real sockets: which peers are admitted, and what both sides report."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ from tests.unit.raft_port import LOOPS, BarePeer, Node, connected, introduce, ru
 
 pytestmark = pytest.mark.parametrize("loop", list(LOOPS))
 
-QUICK = Limits(reconnect_seconds_min=0.005, reconnect_seconds_max=0.02)
+FAST_RECONNECT = Limits(reconnect_seconds_min=0.005, reconnect_seconds_max=0.02)
 
 
 @pytest.fixture
@@ -34,8 +34,8 @@ def certificates(tmp_path: Path) -> Certificates:
 def test_members_talk_over_tls(loop: str, certificates: Certificates) -> None:
     async def main() -> None:
         async with (
-            Node("n1", credentials=certificates.peer("n1"), limits=QUICK) as n1,
-            Node("n2", credentials=certificates.peer("n2"), limits=QUICK) as n2,
+            Node("n1", credentials=certificates.peer("n1"), limits=FAST_RECONNECT) as n1,
+            Node("n2", credentials=certificates.peer("n2"), limits=FAST_RECONNECT) as n2,
         ):
             introduce(n1, n2)
             await connected(n1, n2)
@@ -52,7 +52,7 @@ def test_members_talk_over_tls(loop: str, certificates: Certificates) -> None:
 def test_a_peer_that_disconnects_immediately_is_redialed_immediately(
     loop: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """As the system does for one that has just died."""
+    """The kernel does this for a process that has just died."""
     connect = Connector._connect
 
     async def cut(caller: Connector, protocol: asyncio.BaseProtocol) -> asyncio.Transport:
@@ -84,16 +84,16 @@ def test_the_backlog_of_a_slow_peer_is_counted_over_tls(loop: str, certificates:
         ):
             introduce(n1, n2)
             await connected(n1, n2)
-            (heard,) = n2.transport._listener.admitted.values()
-            assert heard._transport is not None
-            heard._transport.pause_reading()
+            (received,) = n2.transport._listener.admitted.values()
+            assert received._transport is not None
+            received._transport.pause_reading()
             part = SnapshotPart("s", 1, 0, b"x" * (1 << 20))
             sent = 0
             while n1.transport.send("n2", part):
                 sent += 1
                 assert n1.transport.backlog_bytes("n2") <= limits.backlog_bytes_max + 2 * len(part.data)
                 await asyncio.sleep(0)
-            assert sent < 100  # of 1 MiB each: what the bound and the kernel's buffers hold
+            assert sent < 100  # The limit and the kernel's buffers hold fewer 1 MiB messages.
             await until(lambda: "-n2" in n1.links)
 
     run(loop, main())
@@ -102,7 +102,7 @@ def test_the_backlog_of_a_slow_peer_is_counted_over_tls(loop: str, certificates:
 # --- who calls --------------------------------------------------------------------------------------------
 
 
-# Each with what the log of the port says of it.
+# Maps each caller to the message that the listener logs for it.
 CALLERS = {
     "no certificate": "no certificate, and this port requires one",
     "expired": "certificate has expired",
@@ -122,8 +122,8 @@ def context_of(caller: str, certificates: Certificates) -> ssl.SSLContext | None
     return old_tls() if caller == "TLS 1.1" else certificates.caller(caller, certificates.pairs().get(caller))
 
 
-async def called(target: Node, context: ssl.SSLContext | None) -> BarePeer:
-    """Passed the handshake with the cluster's secret as n2, or raises."""
+async def dial_as_n2(target: Node, context: ssl.SSLContext | None) -> BarePeer:
+    """Completes the handshake as n2 with the cluster's secret, or raises."""
     reader, writer = await asyncio.open_connection(*target.transport.address, ssl=context)
     try:
         return await BarePeer(reader, writer).shake_hands("n2", target)
@@ -137,23 +137,23 @@ async def called(target: Node, context: ssl.SSLContext | None) -> BarePeer:
 def test_a_dialer_without_the_members_certificate_is_rejected(
     loop: str, caller: str, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """It knows the cluster's secret, and calls itself n2, which is a member."""
+    """The dialer knows the cluster's secret and claims to be the member n2."""
     context = context_of(caller, certificates)
 
     async def main() -> None:
         async with (
-            Node("n1", credentials=certificates.peer("n1"), limits=QUICK) as n1,
-            Node("n2", credentials=certificates.peer("n2"), limits=QUICK) as n2,
+            Node("n1", credentials=certificates.peer("n1"), limits=FAST_RECONNECT) as n1,
+            Node("n2", credentials=certificates.peer("n2"), limits=FAST_RECONNECT) as n2,
         ):
             introduce(n1, n2)
             await connected(n1, n2)
-            heard, links = len(n1.messages), list(n1.links)
+            received, links = len(n1.messages), list(n1.links)
             with pytest.raises((OSError, AssertionError)):
-                await called(n1, context)
+                await dial_as_n2(n1, context)
             await until(lambda: CALLERS[caller] in caplog.text)
-            assert (len(n1.messages), n1.links) == (heard, links)
-            assert n2.transport.send("n1", Echo(2, 1))  # the member's own connection stands
-            await until(lambda: n1.messages[heard:] == [("n2", Echo(2, 1))])
+            assert (len(n1.messages), n1.links) == (received, links)
+            assert n2.transport.send("n1", Echo(2, 1))  # The real member is still connected.
+            await until(lambda: n1.messages[received:] == [("n2", Echo(2, 1))])
 
     with caplog.at_level(logging.WARNING):
         run(loop, main())
@@ -165,7 +165,7 @@ def test_a_dialer_with_the_members_certificate_is_admitted(loop: str, certificat
     async def main() -> None:
         async with Node("n1", credentials=certificates.peer("n1")) as n1, Node("n2") as n2:
             introduce(n1, n2, dial=False)
-            await called(n1, context)
+            await dial_as_n2(n1, context)
 
     run(loop, main())
 
@@ -173,33 +173,35 @@ def test_a_dialer_with_the_members_certificate_is_admitted(loop: str, certificat
 # --- who is called ----------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("shown", ["expired", "wrong CA", "a client's", "a non-member's", "another member's"])
+@pytest.mark.parametrize(
+    "presented", ["expired", "wrong CA", "a client's", "a non-member's", "another member's"]
+)
 def test_a_node_sends_nothing_to_a_listener_with_the_wrong_certificate(
-    loop: str, shown: str, certificates: Certificates
+    loop: str, presented: str, certificates: Certificates
 ) -> None:
-    """Not even its greeting is sent."""
+    """The node does not even send its greeting."""
     server = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    server.load_cert_chain(*certificates.write("impostor", certificates.pairs()[shown]))
-    heard: list[bytes] = []
+    server.load_cert_chain(*certificates.write("impostor", certificates.pairs()[presented]))
+    received: list[bytes] = []
 
     async def listen(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         try:
-            heard.append(await reader.read(100))
+            received.append(await reader.read(100))
         except OSError:
-            heard.append(b"")
+            received.append(b"")
         writer.transport.abort()
 
     async def main() -> None:
         impostor = await asyncio.start_server(listen, "127.0.0.1", 0, ssl=server)
         address = f"127.0.0.1:{impostor.sockets[0].getsockname()[1]}"
-        async with Node("n1", credentials=certificates.peer("n1"), limits=QUICK) as n1:
+        async with Node("n1", credentials=certificates.peer("n1"), limits=FAST_RECONNECT) as n1:
             n1.transport.set_members([n1.member, Member("n2", address, "https://n2")])
             await until(lambda: "certificate" in n1.transport.problem("n2"))
             assert not n1.transport.connected("n2")
         impostor.close()
 
     run(loop, main())
-    assert set(heard) <= {b""}
+    assert set(received) <= {b""}
 
 
 def test_a_plaintext_and_tls_mismatch_is_reported_on_both_sides(
@@ -207,8 +209,8 @@ def test_a_plaintext_and_tls_mismatch_is_reported_on_both_sides(
 ) -> None:
     async def main() -> None:
         async with (
-            Node("n1", credentials=certificates.peer("n1"), limits=QUICK) as secure,
-            Node("n2", limits=QUICK) as plain,
+            Node("n1", credentials=certificates.peer("n1"), limits=FAST_RECONNECT) as secure,
+            Node("n2", limits=FAST_RECONNECT) as plain,
         ):
             introduce(secure, plain)
             await until(lambda: "TLS" in secure.transport.problem("n2"))
@@ -228,11 +230,11 @@ def test_tls_handshakes_time_out_and_the_oldest_is_evicted_at_the_limit(
         limits = Limits(handshake_seconds_max=0.5, unauthenticated_connections_max=3)
         async with (
             Node("n1", credentials=certificates.peer("n1"), limits=limits) as n1,
-            Node("n2", credentials=certificates.peer("n2"), limits=QUICK) as n2,
+            Node("n2", credentials=certificates.peer("n2"), limits=FAST_RECONNECT) as n2,
         ):
             silent = [await BarePeer.call(n1) for _ in range(5)]
-            for each in silent:
-                await each.closed_by_the_port()
+            for connection in silent:
+                await connection.closed_by_the_port()
             introduce(n1, n2)
             await connected(n1, n2)
 
@@ -244,9 +246,9 @@ def test_tls_handshakes_time_out_and_the_oldest_is_evicted_at_the_limit(
 def test_connections_that_are_never_closed_do_not_lock_members_out(
     loop: str, certificates: Certificates, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Any certificate of the members' CA gets through TLS, such as a client's."""
-    patient = partial(inbound.open_port, shutdown_seconds_max=60)
-    monkeypatch.setattr(inbound, "open_port", patient)
+    """Any certificate from the members' CA passes TLS, including a client's."""
+    slow_shutdown = partial(inbound.open_port, shutdown_seconds_max=60)
+    monkeypatch.setattr(inbound, "open_port", slow_shutdown)
     client = certificates.caller("client", certificates.authority.client())
     held: list[socket.socket] = []
 
@@ -259,13 +261,13 @@ def test_connections_that_are_never_closed_do_not_lock_members_out(
         limits = Limits(unauthenticated_connections_max=3)
         async with (
             Node("n1", credentials=certificates.peer("n1"), limits=limits) as n1,
-            Node("n2", credentials=certificates.peer("n2"), limits=QUICK) as n2,
+            Node("n2", credentials=certificates.peer("n2"), limits=FAST_RECONNECT) as n2,
         ):
             for _ in range(16):
                 await asyncio.to_thread(call, n1.transport.address)
             introduce(n1, n2)
             await connected(n1, n2)
-            for each in held:
-                each.close()
+            for connection in held:
+                connection.close()
 
     run(loop, main())

@@ -1,4 +1,4 @@
-"""Who may keep the loop, and when."""
+"""Tests for the fair scheduling of expensive requests on the event loop."""
 
 from __future__ import annotations
 
@@ -11,12 +11,14 @@ from raftkv.api.scheduler import ROUND_S, Scheduler
 
 @dataclass
 class World:
-    """`now` is the time. What was to run soon or later runs in `go_on`. `asks`: who asks for something short,
-    all the time."""
+    """A simulated loop with the clock `now`. Scheduled callbacks run in `run_until_idle`.
+
+    `busy_caller` sends short requests continuously.
+    """
 
     now: float = 0.0
     shared: bool = True
-    asks: str | None = None
+    busy_caller: str | None = None
     due: list[tuple[float, Callable[[], None]]] = field(default_factory=list)
     done: list[tuple[str, float]] = field(default_factory=list)
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
@@ -24,13 +26,13 @@ class World:
     def __post_init__(self) -> None:
         self.turns = Scheduler(
             lambda: self.shared,
-            lambda: self.asks,
+            lambda: self.busy_caller,
             clock=lambda: self.now,
             soon=lambda callback: self.due.append((self.now, callback)),
             later=lambda seconds, callback: self.due.append((self.now + seconds, callback)),
         )
 
-    def ask(self, caller: str, takes_s: float) -> asyncio.Task[None]:
+    def submit(self, caller: str, takes_s: float) -> asyncio.Task[None]:
         async def work() -> None:
             await self.turns.take(caller)
             self.done.append((caller, self.now))
@@ -39,10 +41,9 @@ class World:
         self.tasks.append(asyncio.get_running_loop().create_task(work()))
         return self.tasks[-1]
 
-    async def go_on(self) -> None:
-        """Until nothing is left to do."""
+    async def run_until_idle(self) -> None:
         while True:
-            await asyncio.sleep(0)  # the tasks that can go on
+            await asyncio.sleep(0)  # Let runnable tasks proceed.
             await asyncio.sleep(0)
             if not self.due:
                 return
@@ -55,42 +56,42 @@ class World:
 async def test_long_requests_leave_half_of_the_time_to_others() -> None:
     world = World()
     for _ in range(5):
-        world.ask("a", 0.02)
-    await world.go_on()
+        world.submit("a", 0.02)
+    await world.run_until_idle()
     assert [round(at, 3) for _, at in world.done] == [round(n * 0.04, 3) for n in range(5)]
 
 
 async def test_a_single_caller_is_not_throttled() -> None:
     world = World(shared=False)
     for _ in range(5):
-        world.ask("a", 0.02)
-    await world.go_on()
+        world.submit("a", 0.02)
+    await world.run_until_idle()
     assert [round(at, 3) for _, at in world.done] == [round(n * 0.02, 3) for n in range(5)]
 
 
 async def test_back_to_back_requests_leave_time_for_others() -> None:
-    """Nothing waits in between, and still it rests three times as long as it took."""
-    for asks, pause in (("b", 0.06), ("a", 0.0), (None, 0.0)):
-        world = World(asks=asks)
+    """The caller pauses for three times its run time, even though nothing is queued in between."""
+    for busy_caller, pause in (("b", 0.06), ("a", 0.0), (None, 0.0)):
+        world = World(busy_caller=busy_caller)
         for _ in range(3):
-            world.ask("a", 0.02)
-            await world.go_on()
+            world.submit("a", 0.02)
+            await world.run_until_idle()
         assert [round(at, 3) for _, at in world.done] == [round(n * (0.02 + pause), 3) for n in range(3)]
 
 
 async def test_a_write_is_charged_for_its_apply_time() -> None:
-    world = World(asks="b")
+    world = World(busy_caller="b")
     world.turns.spent("a", 0.01)
-    world.ask("a", 0)
-    world.ask("c", 0)
-    await world.go_on()
+    world.submit("a", 0)
+    world.submit("c", 0)
+    await world.run_until_idle()
     assert [(caller, round(at, 3)) for caller, at in world.done] == [("c", 0), ("a", 0.03)]
 
 
 async def test_short_requests_run_in_one_round() -> None:
     world = World()
     for number in range(10):
-        world.ask(f"{number}", ROUND_S / 20)
+        world.submit(f"{number}", ROUND_S / 20)
     await asyncio.sleep(0)
     assert len(world.done) == 10
 
@@ -98,10 +99,10 @@ async def test_short_requests_run_in_one_round() -> None:
 async def test_callers_take_turns() -> None:
     world = World()
     for _ in range(4):
-        world.ask("greedy", 0.02)
+        world.submit("greedy", 0.02)
     for _ in range(2):
-        world.ask("modest", 0.02)
-    await world.go_on()
+        world.submit("modest", 0.02)
+    await world.run_until_idle()
     assert [caller for caller, _ in world.done] == [
         "greedy",
         "greedy",
@@ -114,18 +115,18 @@ async def test_callers_take_turns() -> None:
 
 async def test_a_cancelled_caller_does_not_block_others() -> None:
     world = World()
-    _, second, third = (world.ask("a", 0.02) for _ in range(3))
+    _, second, third = (world.submit("a", 0.02) for _ in range(3))
     await asyncio.sleep(0)
-    for _ in range(2):  # the first one's turn ends, and the second one's comes
+    for _ in range(2):  # The first caller's turn ends and the second's begins.
         world.due.pop(0)[1]()
     second.cancel()
-    await world.go_on()
+    await world.run_until_idle()
     assert second.cancelled()
     assert third.done()
 
 
 async def test_writes_that_are_expensive_to_apply_run_one_at_a_time() -> None:
-    """They take no time here, and much of it once they are in the log."""
+    """These writes are cheap to submit, but expensive once they are in the log."""
     world = World(shared=False)
 
     async def write(caller: str) -> None:
@@ -135,14 +136,14 @@ async def test_writes_that_are_expensive_to_apply_run_one_at_a_time() -> None:
 
     for caller in ("a", "a", "a", "b"):
         world.tasks.append(asyncio.get_running_loop().create_task(write(caller)))
-    await world.go_on()
+    await world.run_until_idle()
     assert [(caller, round(at, 3)) for caller, at in world.done] == [
         ("a", 0.0),
         ("a", 0.02),
         ("b", 0.04),
         ("a", 0.06),
     ]
-    world.now = 0.07  # nobody has waited, so nobody is next by itself
-    world.ask("c", 0.0)
-    await world.go_on()
+    world.now = 0.07  # No caller is waiting, so no turn is scheduled.
+    world.submit("c", 0.0)
+    await world.run_until_idle()
     assert world.done[-1] == ("c", 0.08)

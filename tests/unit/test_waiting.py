@@ -1,4 +1,4 @@
-"""Callers that wait for a revision, and those who gave up."""
+"""Tests for callers that wait for a revision and then give up."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from raftkv.node.waiting import Waiting
 
 
 async def test_abandoned_waits_do_not_leak_memory() -> None:
-    """Any reader may ask for a revision that never comes, as often as it likes."""
+    """Any reader can repeatedly wait for a revision that never arrives."""
     waiting = Waiting()
-    one_who_waits = asyncio.create_task(waiting.for_revision(1, timeout_s=60))
+    waiter = asyncio.create_task(waiting.for_revision(1, timeout_s=60))
     await asyncio.sleep(0)
     for _ in range(5_000):
         with pytest.raises(TimeoutError):
             await waiting.for_revision(10**18, timeout_s=0)
-    assert sum(isinstance(each, asyncio.Future) for each in gc.get_objects()) < 2_000
+    assert sum(isinstance(tracked, asyncio.Future) for tracked in gc.get_objects()) < 2_000
     waiting.reached(1)
-    await one_who_waits
+    await waiter

@@ -1,4 +1,4 @@
-"""Keys from a file that changes while a node runs. For certificates see `test_credentials.py`."""
+"""Tests for reloading keys from a file while a node runs. For certificates, see `test_credentials.py`."""
 
 from __future__ import annotations
 
@@ -20,43 +20,43 @@ def test_new_keys_are_loaded_and_invalid_ones_are_ignored(
     path = tmp_path / "secret"
     path.write_bytes(OLD)
     keys = Keys("secret", path, (OLD,), lambda path: read_secrets(path, {})[0])
-    told: list[tuple[bytes, ...]] = []
-    keys.on_change.append(told.append)
+    updates: list[tuple[bytes, ...]] = []
+    keys.on_change.append(updates.append)
 
-    def look_twice() -> None:
-        """As a change needs it."""
+    def poll_twice() -> None:
+        """A change takes effect on the second poll."""
         for _ in range(2):
             outcome = keys.look()
             if outcome is not None:
                 keys.take(outcome)
 
-    look_twice()  # the file may have changed since the start has read it
-    assert (keys.current, told) == ((OLD,), [])
+    poll_twice()  # The file may have changed since startup read it.
+    assert (keys.current, updates) == ((OLD,), [])
     path.write_bytes(b"short")
-    look_twice()
-    assert (keys.current, told) == ((OLD,), [])
+    poll_twice()
+    assert (keys.current, updates) == ((OLD,), [])
     assert "has 5 bytes" in keys.problem
     assert "keys_reload_failed use=secret" in caplog.text
     path.write_bytes(NEW + b"\n" + OLD)
-    look_twice()
-    assert (keys.current, told, keys.problem) == ((NEW, OLD), [(NEW, OLD)], "")
+    poll_twice()
+    assert (keys.current, updates, keys.problem) == ((NEW, OLD), [(NEW, OLD)], "")
     assert NEW.decode() not in caplog.text
 
 
 async def test_polling_continues_after_a_file_disappears() -> None:
     class Files:
         def __init__(self) -> None:
-            self.taken: asyncio.Queue[Any] = asyncio.Queue()
-            self.looks = 0
+            self.loaded: asyncio.Queue[Any] = asyncio.Queue()
+            self.polls = 0
 
         def look(self, *, at_once: bool = False) -> Any:
-            self.looks += 1
-            if self.looks == 1:
+            self.polls += 1
+            if self.polls == 1:
                 raise FileNotFoundError("node.pem")
             return "new"
 
         def take(self, outcome: Any) -> None:
-            self.taken.put_nowait(outcome)
+            self.loaded.put_nowait(outcome)
 
         def remind(self, now_s: float) -> None: ...
 
@@ -64,6 +64,6 @@ async def test_polling_continues_after_a_file_disappears() -> None:
     watcher = Watcher([files], look_seconds=0.001)
     watcher.start()
     async with asyncio.timeout(20):
-        assert "node.pem" in str(await files.taken.get())
-        assert await files.taken.get() == "new"
+        assert "node.pem" in str(await files.loaded.get())
+        assert await files.loaded.get() == "new"
     watcher.stop()

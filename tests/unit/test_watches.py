@@ -1,4 +1,4 @@
-"""Cursors over the history: each watcher gets exactly what changed in its ranges, in order, once."""
+"""Each watcher receives exactly the changes in its ranges, in order and once."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ KEEP = KeepHistory(1_000, 1 << 20, 3_600_000, 0)
 
 @dataclass(frozen=True)
 class Text:
-    """Messages that can be read again."""
+    """Encodes messages as text that the tests can parse."""
 
     def encode(self, changes: Sequence[Change]) -> bytes:
         return b"".join(b"%d:%b " % (change.revision, change.key) for change in changes)
@@ -43,7 +43,7 @@ class Text:
 
 
 class Loop:
-    """Runs what was to run soon, when it is told to."""
+    """A fake loop that runs scheduled callbacks on demand."""
 
     def __init__(self) -> None:
         self.ready: list[Callable[[], None]] = []
@@ -79,19 +79,19 @@ class Loop:
         return bool(ready)
 
 
-class Front:
-    """Watches that another process holds for the node. Messages between the two take their time."""
+class Worker:
+    """Watches that a worker process holds for the node. Messages between the two are delayed."""
 
     def __init__(self, node: Watches, loop: Loop) -> None:
         self.following = Following(node, None, lambda each: self._send(self.watches.responded, each))
-        self.watches = HeldWatches(lambda asked: self._send(self._ask, asked), loop.soon)
+        self.watches = HeldWatches(lambda request: self._send(self._poll, request), loop.soon)
         self.sent: deque[tuple[Callable[[Any], None], Any]] = deque()
 
     def _send(self, to: Callable[[Any], None], message: object) -> None:
         self.sent.append((to, message))
 
-    def _ask(self, asked: PollWatches) -> None:
-        for each in asked.wanted:
+    def _poll(self, request: PollWatches) -> None:
+        for each in request.wanted:
             self.following.begin(each)
 
     def deliver(self, count: int) -> None:
@@ -107,7 +107,7 @@ class Reader:
     watches: Watches
     ranges: tuple[Range, ...]
     position: int
-    got: bytes = b""
+    received: bytes = b""
     stopped: bool = False
     compacted: bool = False
     error: RaftkvError | None = None
@@ -128,7 +128,7 @@ class Reader:
             return None
         assert piece.position >= self.position
         self.position = piece.position
-        self.got += piece.message
+        self.received += piece.message
         self.messages += bool(piece.message)
         return not self.feed.is_caught_up(piece.position)
 
@@ -178,14 +178,14 @@ def play(rng: random.Random, *, fronted: bool) -> None:
     machine, loop = Machine(), Loop()
     machine.apply(1, 0, KEEP)
     node = loop.watches(machine)
-    front = Front(node, loop)
-    watches = cast(Watches, front.watches) if fronted else node
+    worker = Worker(node, loop)
+    watches = cast(Watches, worker.watches) if fronted else node
     written: list[tuple[int, bytes]] = []
     readers: list[tuple[Reader, int]] = []
     keys = [b"%b/%d" % (each, n) for each in (b"a", b"b") for n in range(5)]
     for index in range(2, 60):
         if fronted:
-            front.deliver(rng.randrange(4))
+            worker.deliver(rng.randrange(4))
         match rng.randrange(9 if fronted else 8):
             case 0:
                 since = rng.randrange(1, machine.revision + 1)
@@ -202,30 +202,30 @@ def play(rng: random.Random, *, fronted: bool) -> None:
                 reader.stopped = True
             case 8:
                 if rng.random() < 0.5:
-                    node.applied()  # nothing ever comes between this and the entries
+                    node.applied()  # This always directly follows applying the entries.
                     node.check_freshness()
-                elif front.following.paused:
-                    front.following.resume()
+                elif worker.following.paused:
+                    worker.following.resume()
                 else:
-                    front.following.paused = True
+                    worker.following.paused = True
             case _:
-                some = rng.sample(keys, rng.choice((1, 1, 3)))
-                machine.apply(index, 0, Transaction((), tuple(Put(key, b"") for key in some), ()))
-                written += [(machine.revision, key) for key in some]
-                if rng.random() < 0.8:  # else two entries are applied in one go
+                chosen = rng.sample(keys, rng.choice((1, 1, 3)))
+                machine.apply(index, 0, Transaction((), tuple(Put(key, b"") for key in chosen), ()))
+                written += [(machine.revision, key) for key in chosen]
+                if rng.random() < 0.8:  # Otherwise two entries are applied together.
                     node.applied()
     node.applied()
-    if front.following.paused:
-        front.following.resume()
+    if worker.following.paused:
+        worker.following.resume()
     for reader, _ in readers:
         if reader.stopped:
             reader.go_on()
-    while loop.turn() or front.sent:
-        front.deliver(1)
+    while loop.turn() or worker.sent:
+        worker.deliver(1)
     for reader, since in readers:
         ranges = Feed(lambda: machine, reader.ranges, Text())
         expected = [(r, k) for r, k in written if r > since and ranges.has(k)]
-        assert reader.got == b"".join(b"%d:%b " % each for each in expected)
+        assert reader.received == b"".join(b"%d:%b " % each for each in expected)
         assert watches.reached(reader.feed, reader) is not None
     assert watches.count == len(readers)
 
@@ -248,7 +248,7 @@ def test_an_idle_watcher_is_not_compacted_by_unrelated_writes() -> None:
     slow.go_on()
     while loop.turn():
         pass
-    assert (idle.got, idle.compacted) == (b"12:idle ", False)
+    assert (idle.received, idle.compacted) == (b"12:idle ", False)
     assert slow.compacted
 
 
@@ -260,25 +260,28 @@ def test_watchers_at_the_same_position_share_messages() -> None:
     machine.apply(2, 0, Put(b"a", b""))
     watches.applied()
     loop.turn()
-    assert all(reader.got is readers[0].feed.after(1).message or reader.got == b"2:a " for reader in readers)
+    assert all(
+        reader.received is readers[0].feed.after(1).message or reader.received == b"2:a "
+        for reader in readers
+    )
     assert len({id(reader.feed) for reader in readers}) == 1
     machine.apply(3, 0, Delete(b"a"))
     watches.applied()
     while loop.turn():
         pass
-    assert {reader.got for reader in readers} == {b"2:a 3:a "}
+    assert {reader.received for reader in readers} == {b"2:a 3:a "}
 
 
 @given(st.binary(max_size=3), st.binary(max_size=3) | st.none(), st.binary(max_size=4))
 def test_a_key_matches_every_range_that_contains_it(start: bytes, end: bytes | None, key: bytes) -> None:
-    places = FeedIndex()
+    index = FeedIndex()
     feed = Feed(Machine, ((start, end),), Text())
-    places.add(feed)
+    index.add(feed)
     inside = key >= start and (end is None or key < end)
-    assert list(places.at(key)) == ([feed] if inside else [])
-    places.remove(feed)
-    assert not list(places.at(key))
-    assert not places._lengths
+    assert list(index.at(key)) == ([feed] if inside else [])
+    index.remove(feed)
+    assert not list(index.at(key))
+    assert not index._lengths
 
 
 def test_watchers_that_start_together_receive_concurrent_writes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -287,21 +290,21 @@ def test_watchers_that_start_together_receive_concurrent_writes(monkeypatch: pyt
     machine.apply(1, 0, KEEP)
     crowd = loop.watches(machine)
     readers = [Reader(crowd, (prefix(b"a"),), 1) for _ in range(3)]
-    loop.turn()  # the first has learned that there is nothing yet, and the others have not had their turn
+    loop.turn()  # Only the first watcher has been polled, and it found nothing.
     machine.apply(2, 0, Put(b"a", b""))
     crowd.applied()
     for _ in range(100):
         loop.turn()
-    assert [reader.got for reader in readers] == [b"2:a "] * 3
+    assert [reader.received for reader in readers] == [b"2:a "] * 3
     assert not loop.ready
 
 
 def test_a_short_key_matches_a_range_once_regardless_of_longer_ranges() -> None:
-    places = FeedIndex()
+    index = FeedIndex()
     feeds = [Feed(Machine, (prefix(b"a" * length),), Text()) for length in (9, 3, 1)]
     for feed in feeds:
-        places.add(feed)
-    assert list(places.at(b"a")) == feeds[2:]
+        index.add(feed)
+    assert list(index.at(b"a")) == feeds[2:]
 
 
 def started(keep: KeepHistory = KEEP) -> tuple[Machine, Loop, Watches]:
@@ -332,8 +335,8 @@ def test_history_overflow_does_not_cancel_up_to_date_watchers(
     node.applied()
     loop.settle()
     assert machine.history.floor >= 7
-    assert bystander.got == b"8:other/a "
-    assert affected.got == b"".join(b"7:big/%d " % number for number in range(5))
+    assert bystander.received == b"8:other/a "
+    assert affected.received == b"".join(b"7:big/%d " % number for number in range(5))
     loop.pass_seconds(watches.OVERFLOW_S)
     late = Reader(node, (prefix(b"big/"),), 6)
     loop.settle()
@@ -353,7 +356,7 @@ def test_consecutive_large_writes_end_no_watcher_between_their_keys(monkeypatch)
     write(machine, Put(b"m", b""))
     node.applied()
     loop.settle()
-    assert (bystander.compacted, bystander.got) == (False, b"8:m ")
+    assert (bystander.compacted, bystander.received) == (False, b"8:m ")
 
 
 def test_a_large_revision_is_encoded_in_steps_and_sent_in_one_piece(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -365,7 +368,7 @@ def test_a_large_revision_is_encoded_in_steps_and_sent_in_one_piece(monkeypatch:
     while loop.turn():
         turns += 1
     assert turns >= 3
-    assert (reader.messages, len(reader.got.split())) == (1, 900)
+    assert (reader.messages, len(reader.received.split())) == (1, 900)
 
 
 def test_watchers_of_quiet_keys_skip_the_history_of_others() -> None:
@@ -423,5 +426,5 @@ def test_an_idle_watcher_whose_position_is_rolled_back_by_a_restore_is_compacted
     write(machine, Adopt("new", 1), Put(b"after", b""))
     node.applied()
     loop.settle()
-    assert (ahead.compacted, ahead.got) == (True, b"")
-    assert (level.compacted, level.got) == (False, b"1001:after ")
+    assert (ahead.compacted, ahead.received) == (True, b"")
+    assert (level.compacted, level.received) == (False, b"1001:after ")

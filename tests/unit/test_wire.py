@@ -1,4 +1,4 @@
-"""Bytes to meaning: every key survives its encoding, and what is refused says so."""
+"""Tests for request parsing: every key round-trips, and invalid input gets a clear error."""
 
 from __future__ import annotations
 
@@ -153,14 +153,14 @@ def test_an_invalid_content_type_is_never_stored(sent: str) -> None:
 
 
 def test_response_headers() -> None:
-    answer = Response(200, b"{}", headers=(("ETag", '"1"'),))
+    response = Response(200, b"{}", headers=(("ETag", '"1"'),))
     kind = "Content-Type: application/json\r\n"
-    assert fields_of(answer) == f'{kind}Content-Length: 2\r\nETag: "1"\r\n'
+    assert fields_of(response) == f'{kind}Content-Length: 2\r\nETag: "1"\r\n'
     assert (
-        fields_of(answer, chunked=True)
+        fields_of(response, chunked=True)
         == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\nTransfer-Encoding: chunked\r\n'
     )
-    assert fields_of(answer, chunked=False) == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\n'
+    assert fields_of(response, chunked=False) == f'{kind}X-Accel-Buffering: no\r\nETag: "1"\r\n'
     assert fields_of(Response(304)) == ""
 
 

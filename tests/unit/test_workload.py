@@ -1,4 +1,4 @@
-"""What a recording client concludes from answers, and what it sends again."""
+"""Tests for how the recording client interprets responses, and what it retries."""
 
 from __future__ import annotations
 
@@ -12,27 +12,27 @@ from tests.campaigns.history import Record, Recorder
 from tests.campaigns.plain_http import Address
 from tests.campaigns.workload import Client
 
-SILENCE = b""  # the connection is closed without an answer
+SILENCE = b""  # The connection is closed without a response.
 
 
-def answer(status: int, body: str = "", headers: str = "") -> bytes:
+def response(status: int, body: str = "", headers: str = "") -> bytes:
     return f"HTTP/1.1 {status} X\r\n{headers}Content-Length: {len(body)}\r\n\r\n{body}".encode()
 
 
 def problem(status: int, code: str, outcome: str) -> bytes:
-    return answer(status, f'{{"code": "{code}", "outcome": "{outcome}"}}')
+    return response(status, f'{{"code": "{code}", "outcome": "{outcome}"}}')
 
 
-WRITTEN = answer(200, '{"revision": 7}')
+WRITTEN = response(200, '{"revision": 7}')
 NO_LEADER = problem(503, "no_leader", "not_applied")
 TIMEOUT = problem(504, "commit_timeout", "unknown")
 
 
 class Script:
-    """A server that gives the answers in order, and keeps the requests."""
+    """A server that sends the given responses in order and records the requests."""
 
-    def __init__(self, *answers: bytes) -> None:
-        self._answers = iter(answers)
+    def __init__(self, *responses: bytes) -> None:
+        self._responses = iter(responses)
         self.heads: list[str] = []
         self.bodies: list[bytes] = []
 
@@ -43,7 +43,7 @@ class Script:
                 lines = dict(line.split(": ", 1) for line in head.split("\r\n")[1:-2])
                 self.bodies.append(await reader.readexactly(int(lines.get("Content-Length", "0"))))
                 self.heads.append(head)
-                reply = next(self._answers)
+                reply = next(self._responses)
                 if reply == SILENCE:
                     return
                 writer.write(reply)
@@ -65,7 +65,7 @@ async def serving(script: Script) -> AsyncIterator[int]:
 async def client_of(
     script: Script, *, give_up_s: float = 5.0, more: Mapping[str, Address] | None = None
 ) -> AsyncIterator[Client]:
-    """A client that goes to the script's server, n1, first."""
+    """Returns a client that tries the scripted server, n1, first."""
     ticks = itertools.count()
     async with serving(script) as port:
         endpoints = {"n1": ("127.0.0.1", port), **(more or {})}
@@ -87,13 +87,13 @@ def conclusion(record: Record) -> tuple[str, object, int | None]:
 
 async def test_results_match_the_models() -> None:
     script = Script(
-        answer(201, '{"revision": 1}'),
-        answer(200, "v;", 'ETag: "1"\r\nRaftkv-Revision: 5\r\n'),
-        answer(412, '{"code": "precondition_failed", "outcome": "not_applied"}'),
-        answer(200, '{"revision": 2, "length": 4}'),
-        answer(200, '{"revision": 3, "value": 9}'),
-        answer(200, '{"revision": 3, "deleted": 0}'),
-        answer(404, '{"code": "key_not_found"}'),
+        response(201, '{"revision": 1}'),
+        response(200, "v;", 'ETag: "1"\r\nRaftkv-Revision: 5\r\n'),
+        response(412, '{"code": "precondition_failed", "outcome": "not_applied"}'),
+        response(200, '{"revision": 2, "length": 4}'),
+        response(200, '{"revision": 3, "value": 9}'),
+        response(200, '{"revision": 3, "deleted": 0}'),
+        response(404, '{"code": "key_not_found"}'),
     )
     async with client_of(script) as client:
         assert conclusion(await client.put("register/a", "v;")) == ("ok", True, 1)
@@ -108,7 +108,7 @@ async def test_results_match_the_models() -> None:
 
 
 async def test_an_absent_key_is_compared_by_its_absence() -> None:
-    script = Script(answer(404, '{"code": "key_not_found"}'), answer(201, '{"revision": 1}'))
+    script = Script(response(404, '{"code": "key_not_found"}'), response(201, '{"revision": 1}'))
     async with client_of(script) as client:
         await client.get("register/a")
         assert (await client.compare_and_set("register/a", "v;")).result is True
@@ -116,7 +116,7 @@ async def test_an_absent_key_is_compared_by_its_absence() -> None:
 
 
 async def test_a_write_without_a_key_is_not_retried_once_it_may_have_been_applied() -> None:
-    for reply in (SILENCE, TIMEOUT, answer(500)):
+    for reply in (SILENCE, TIMEOUT, response(500)):
         script = Script(reply, WRITTEN)
         async with client_of(script) as client:
             record = await client.put("register/a", "v;", keying="none")
@@ -154,7 +154,7 @@ async def test_a_rejection_after_an_unknown_attempt_leaves_the_outcome_unknown()
 async def test_a_redirect_is_followed_with_method_and_body() -> None:
     leader = Script(WRITTEN)
     async with serving(leader) as port:
-        follower = Script(answer(307, "", f"Location: http://127.0.0.1:{port}/v1/kv/register/a\r\n"))
+        follower = Script(response(307, "", f"Location: http://127.0.0.1:{port}/v1/kv/register/a\r\n"))
         async with client_of(follower, more={"n2": ("127.0.0.1", port)}) as client:
             record = await client.put("register/a", "v;", keying="none")
     assert record.nodes == ("n1", "n2")
@@ -163,9 +163,9 @@ async def test_a_redirect_is_followed_with_method_and_body() -> None:
 
 
 async def test_a_torn_pair_is_recorded_as_a_value_that_was_never_written() -> None:
-    whole = '{"items": [{"key": "pair/a/left", "value": "v;"}, {"key": "pair/a/right", "value": "v;"}]}'
+    intact = '{"items": [{"key": "pair/a/left", "value": "v;"}, {"key": "pair/a/right", "value": "v;"}]}'
     script = Script(
-        WRITTEN, *(answer(200, body) for body in (whole, whole.replace("v;", "u;", 1), '{"items": []}'))
+        WRITTEN, *(response(200, body) for body in (intact, intact.replace("v;", "u;", 1), '{"items": []}'))
     )
     async with client_of(script) as client:
         assert conclusion(await client.put_pair("pair/a", "v;")) == ("ok", None, 7)
