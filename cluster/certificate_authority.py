@@ -51,7 +51,7 @@ class Authority:
         self._key = key
 
     @classmethod
-    def made(cls, name: str = "raftkv development CA", *, days: float = 10 * DAYS) -> Authority:
+    def generate(cls, name: str = "raftkv development CA", *, days: float = 10 * DAYS) -> Authority:
         key = ec.generate_private_key(ec.SECP256R1())
         subject = _named(name)
         builder = (
@@ -135,7 +135,7 @@ def make_all(
     if ca[0].exists() or ca[1].exists():
         authority = Authority.read(*ca)
     else:
-        authority = Authority.made()
+        authority = Authority.generate()
         written += authority.pair.write(directory, "ca")
     for name, hosts in members:
         written += authority.node(name, hosts or LOCAL_HOSTS, days=days).write(directory, name)

@@ -18,7 +18,7 @@ _outside = os.environ.get(_VARIABLE)
 def one_authority(directory: Path) -> tuple[str, str]:
     """The variable that leaves one, and its value. Some clients refuse an empty file."""
     file = directory / "ca.pem"
-    file.write_bytes(Authority.made().pair.certificate)
+    file.write_bytes(Authority.generate().pair.certificate)
     return _VARIABLE, str(file)
 
 

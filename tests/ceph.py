@@ -95,7 +95,7 @@ class Ceph:
     @contextmanager
     def s3_gateway(self) -> Iterator[dict[str, str]]:
         """Runs radosgw, and yields the environment with which AWS tools reach it over TLS."""
-        authority = Authority.made()
+        authority = Authority.generate()
         (ca := self.directory / "gateway-ca.pem").write_bytes(authority.pair.certificate)
         certificate, key = authority.node("gateway").write(self.directory, "gateway")
         port = find_base_port(1)

@@ -17,8 +17,8 @@ class Certificates:
 
     def __init__(self, directory: Path, authority: Authority | None = None) -> None:
         self._directory = directory
-        self.authority = authority or Authority.made()
-        self.stranger = Authority.made("another CA")
+        self.authority = authority or Authority.generate()
+        self.stranger = Authority.generate("another CA")
         self.ca = directory / "test-ca.pem"
         write_private(self.ca, self.authority.pair.certificate)
 

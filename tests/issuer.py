@@ -66,7 +66,7 @@ def _public(name: str, key: PrivateKey) -> dict[str, Any]:
 
 @contextmanager
 def running(directory: Path) -> Iterator[Issuer]:
-    authority = Authority.made()
+    authority = Authority.generate()
     certificate, key = authority.node("issuer").write(directory, "issuer")
     write_private(directory / "issuer-ca.pem", authority.pair.certificate)
 

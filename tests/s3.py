@@ -53,7 +53,7 @@ class S3Server:
         config.write_text(
             json.dumps({"identities": [{"name": "test", "credentials": credentials, "actions": ["Admin"]}]})
         )
-        authority = Authority.made()
+        authority = Authority.generate()
         self.ca.write_bytes(authority.pair.certificate)
         certificate, key = authority.node("s3").write(self._directory, "s3")
         ports = [f"-{name}={self._port + number}" for number, name in enumerate(PORTS)]

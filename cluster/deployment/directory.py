@@ -100,7 +100,7 @@ class ClusterDirectory:
         """Generates a new cluster. The directory must be empty or missing."""
         with _atomic_directory(self.path) as path:
             building = ClusterDirectory(path)
-            Authority.made(f"raftkv CA {secrets.token_hex(4)}").pair.write(path, "ca")
+            Authority.generate(f"raftkv CA {secrets.token_hex(4)}").pair.write(path, "ca")
             write_private(building.token_file, f"{new_token()[1]}\n".encode())
             write_private(path / "secret", f"{secrets.token_hex(32)}\n".encode())
             building.save_plan(plan)

@@ -22,17 +22,17 @@ class File(Protocol):
     """One new file, open for writing."""
 
     def preallocate(self, size: int) -> bool:
-        """Reserves `size` bytes that read as zeros; False where the file system can't."""
+        """Reserves `size` bytes that read as zeros. Returns False if the file system can't."""
 
     def write(self, offset: int, data: bytes) -> None:
-        """Writes all of `data`, or raises OSError after any part of it."""
+        """Writes all of `data`. Raises OSError, possibly after a partial write."""
 
     def sync(self) -> None:
-        """Makes the data durable, and what is needed to read it back."""
+        """Makes the data durable, along with the metadata needed to read it back."""
 
     def begin_sync(self, done: Callable[[OSError | None], None]) -> bool:
-        """As `sync`, but returns at once: `done` is called on the event loop later, with None or what `sync`
-        would have raised. False where that can't be; then nothing has begun."""
+        """Starts a `sync` and returns at once. `done` is later called on the event loop with None or the
+        error. Returns False, without starting anything, if that is not supported."""
 
     def close(self) -> None: ...
 
@@ -40,7 +40,7 @@ class File(Protocol):
 class Disk(Protocol):
     @property
     def directory(self) -> str:
-        """Its path, for messages."""
+        """The directory's path, for error messages."""
 
     def lock(self) -> None:
         """Locks the directory until `close`. Raises JournalLocked if another process has locked it."""
@@ -51,7 +51,7 @@ class Disk(Protocol):
         """Returns up to `size` bytes from `offset` on, or all of them if `size` is -1."""
 
     def create(self, name: str) -> File:
-        """A new, empty file. Raises OSError if the name is taken."""
+        """Creates an empty file. Raises OSError if it already exists."""
 
     def rename(self, name: str, to: str) -> None: ...
 
@@ -84,7 +84,7 @@ class OsFile:
 
     def write(self, offset: int, data: bytes) -> None:
         written = os.pwrite(self._descriptor, data, offset)
-        while written < len(data):  # this ends: each write makes progress, or raises
+        while written < len(data):  # each write makes progress or raises
             count = os.pwrite(self._descriptor, memoryview(data)[written:], offset + written)
             if count == 0:
                 raise OSError(errno.EIO, "the file system wrote nothing and gave no reason")
@@ -116,7 +116,7 @@ class OsFile:
 
 
 class OsDisk:
-    """A real directory, made if it is missing."""
+    """A directory in the file system, created if it is missing."""
 
     def __init__(self, directory: Path, kernel_sync: KernelSync | None = None) -> None:
         self._path = directory
@@ -177,7 +177,7 @@ class OsDisk:
         os.fsync(self._descriptor)
 
     def close(self) -> None:
-        """Releases the lock too."""
+        """Also releases the lock."""
         if self._descriptor >= 0:
             os.close(self._descriptor)
             self._descriptor = -1

@@ -31,7 +31,7 @@ Verdict = Literal["whole", "torn", "damaged", "absent"]
 
 @dataclass(frozen=True, slots=True)
 class RecordReport:
-    """`kind` and the numbers that belong to it; `bytes` is the size of a payload."""
+    """A record's `kind` and its numeric fields. `bytes` is the size of the payload."""
 
     kind: str
     fields: tuple[tuple[str, int | str | None], ...]
@@ -59,7 +59,8 @@ class SegmentReport:
 
 @dataclass(slots=True)
 class Inspection:
-    """`segments` are those that count, as far as they are readable. `message` says what a start would do."""
+    """`segments` lists the live segments, as far as they are readable. `message` describes what startup would
+    do."""
 
     directory: str
     verdict: Verdict = "absent"

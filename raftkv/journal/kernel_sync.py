@@ -34,24 +34,24 @@ EVENT = struct.Struct("=16xq8x")
 
 
 class Loop(Protocol):
-    """What of an event loop this needs."""
+    """The part of an event loop that `KernelSync` uses."""
 
     def add_reader(self, fd: int, callback: Callable[[], Any], /) -> None: ...
     def remove_reader(self, fd: int, /) -> object: ...
 
 
 class KernelSync:
-    """One sync at a time."""
+    """Runs one sync at a time."""
 
     @classmethod
     def open(cls, loop: Loop) -> KernelSync | None:
-        """None where the system has no such thing, or forbids it, as macOS and some sandboxes do."""
+        """Returns None if the system lacks or forbids kernel AIO, as macOS and some sandboxes do."""
         if sys.platform != "linux" or not hasattr(os, "eventfd"):
             return None
         calls = SYSTEM_CALLS.get(os.uname().machine)
         if calls is None or sys.maxsize < 1 << 32:
             return None
-        system_call = ctypes.PyDLL(None).syscall  # keeps the interpreter: only `close` may wait
+        system_call = ctypes.PyDLL(None).syscall  # holds the GIL: only `close` may block
         system_call.restype = ctypes.c_long
         context = ctypes.c_ulong(0)
         if system_call(calls[0], 1, ctypes.byref(context)) != 0:
@@ -78,8 +78,8 @@ class KernelSync:
         loop.add_reader(self._eventfd, self._ended)
 
     def begin(self, file: int, done: Callable[[OSError | None], None]) -> bool:
-        """`done` gets None once the file's data is durable, or what fdatasync would have raised. False: the
-        kernel can't sync such a file this way, and nothing has begun."""
+        """Calls `done` with None once the file's data is durable, or with the error from fdatasync. Returns
+        False, without starting anything, if the kernel can't sync this file asynchronously."""
         assert self._done is None, "one sync at a time"
         IOCB.pack_into(self._iocb, 0, FDSYNC, file, IOCB_FLAG_RESFD, self._eventfd)
         if self._system_call(self._submit, self._context, 1, self._iocbs) != 1:
@@ -88,7 +88,7 @@ class KernelSync:
         return True
 
     def _ended(self) -> None:
-        os.read(self._eventfd, 8)  # so that it can tell of the next one
+        os.read(self._eventfd, 8)  # resets the counter for the next completion
         count = self._system_call(self._getevents, self._context, 1, 1, self._event, None)
         assert count == 1, count
         (result,) = EVENT.unpack(self._event)
@@ -97,7 +97,7 @@ class KernelSync:
         done(OSError(-result, os.strerror(-result)) if result < 0 else None)
 
     def close(self) -> None:
-        """Waits for a sync that has begun. Nobody is told of its end."""
+        """Waits for a sync in progress, without calling its callback."""
         self._loop.remove_reader(self._eventfd)
         self._system_call(self._destroy, self._context)
         os.close(self._eventfd)

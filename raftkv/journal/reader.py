@@ -42,7 +42,7 @@ class Cursor:
 
 @dataclass(frozen=True, slots=True)
 class EntriesRead:
-    """`cursor` leads to the entry after them."""
+    """`cursor` points to the entry after `entries`."""
 
     entries: list[LogEntry]
     cursor: Cursor

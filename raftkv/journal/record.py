@@ -110,8 +110,7 @@ LogEntry = tuple[bytes, int, int]  # (payload, index, term): the order in which 
 
 
 class Unreadable(ValueError):
-    """The bytes are not in this release's format; the message says why. `newer`: they are of a later format
-    version."""
+    """The bytes are not in this release's format. `newer` is set if they have a later format version."""
 
     def __init__(self, message: str, *, newer: bool = False) -> None:
         super().__init__(message)
@@ -123,7 +122,7 @@ class Unreadable(ValueError):
 
 @dataclass(frozen=True, slots=True)
 class Encryption:
-    """`key`: its id. `salt`: 16 random bytes."""
+    """`key` is the key's id, and `salt` is 16 random bytes."""
 
     key: bytes
     salt: bytes
@@ -141,7 +140,7 @@ class SegmentHeader:
 
     @property
     def bytes(self) -> int:
-        """Its own size, where the first frame begins."""
+        """The header's size, which is also the offset of the first frame."""
         return HEADER_BYTES if self.encryption is None else HEADER_BYTES_MAX
 
     @property
@@ -159,12 +158,12 @@ def segment_name(number: int) -> str:
 
 
 def unfinished_name(number: int) -> str:
-    """A segment's name until its first bytes are on disk."""
+    """Returns a segment's temporary name, used until its first bytes are durable."""
     return segment_name(number) + ".new"
 
 
 def parse_name(name: str) -> tuple[int, bool] | None:
-    """`(number, finished)`; None for a file that is not the journal's."""
+    """Returns `(number, finished)`, or None if the file does not belong to the journal."""
     match = _SEGMENT_NAME.match(name)
     return (int(match[1]), match[2] is None) if match else None
 
@@ -190,7 +189,8 @@ def encode_header(header: SegmentHeader) -> bytes:
 
 
 def decode_header(data: bytes) -> SegmentHeader:
-    """From a segment's first `HEADER_BYTES_MAX`, or fewer if it isn't encrypted. Raises Unreadable."""
+    """Decodes a segment's first `HEADER_BYTES_MAX` bytes; fewer suffice if it isn't encrypted. Raises
+    Unreadable."""
     if len(data) < HEADER_BYTES:
         raise Unreadable(f"the file has {len(data)} bytes, its header alone needs {HEADER_BYTES}")
     magic, version, flags, journal_id, number, first, settled, units = _SEGMENT_HEADER.unpack_from(data)
@@ -275,8 +275,8 @@ def encode_frame_at(
 
 
 def _has_nearly_blank_sector(frame: bytes, offset: int) -> bool:
-    """Whether any whole sector of it has fewer than two bytes that are not zero."""
-    if _ZERO_HALF_SECTOR not in frame:  # true nearly always, and quick to check
+    """Whether any full sector of the frame has fewer than two nonzero bytes."""
+    if _ZERO_HALF_SECTOR not in frame:  # the common case, and fast to check
         return False
     starts = range(-offset % SECTOR_BYTES, len(frame) - SECTOR_BYTES + 1, SECTOR_BYTES)
     return any(frame.count(0, start, start + SECTOR_BYTES) > SECTOR_BYTES - 2 for start in starts)
@@ -289,7 +289,7 @@ def _spaced(body: bytes) -> bytes:
 def encode_frame(
     seed: int, sequence: int, record_count: int, parts: Sequence[bytes], version: int = VERSION
 ) -> bytes:
-    """One frame around the encoded records in `parts`, which may be split anywhere."""
+    """Wraps the encoded records in a frame. `parts` may be split at any byte."""
     body_bytes = sum(map(len, parts))
     if body_bytes > FRAME_BODY_BYTES_MAX:
         raise ValueError(f"a frame of {body_bytes} bytes; it can hold {FRAME_BODY_BYTES_MAX}")
@@ -303,8 +303,8 @@ def encode_frame(
 
 
 def decode_frame_head(data: bytes, at: int, seed: int) -> FrameHead | None:
-    """The head at `at`; None unless it is whole and its checksum is right. Raises Unreadable(newer) for a
-    good head of another version."""
+    """Returns the head at `at`, or None if it is incomplete or fails its checksum. Raises Unreadable(newer)
+    for a valid head of another version."""
     if at + FRAME_HEAD_BYTES > len(data) or not data.startswith(FRAME_MAGIC, at):
         return None
     _, version, reserved, sequence, body_bytes, count = _FRAME_START.unpack_from(data, at)
@@ -329,7 +329,7 @@ def is_whole(data: bytes, at: int, head: FrameHead) -> bool:
 
 
 def body_of(data: bytes, at: int, head: FrameHead) -> memoryview:
-    """The records of the whole frame at `at`."""
+    """Returns the encoded records of the intact frame at `at`."""
     start = at + FRAME_HEAD_BYTES
     body = memoryview(data)[start : start + head.body_bytes]
     if not head.spaced:
@@ -379,7 +379,7 @@ class Reset:
 
 
 class Carry(msgspec.Struct, frozen=True):
-    """The state between two segments. `base` is the log's first entry; None: the log is empty."""
+    """The state between two segments. `base` is the log's first entry, or None if the log is empty."""
 
     term: int
     voted_for: str | None
@@ -428,7 +428,7 @@ def encode_carry(carry: Carry) -> bytes:
 
 
 def encode(record: Record) -> bytes:
-    """Any record, whole."""
+    """Encodes a record of any kind, including its payload."""
     match record:
         case Entry(index, term, payload):
             return payload_head(KIND_ENTRY, index, term, len(payload)) + payload
@@ -447,8 +447,8 @@ def encode(record: Record) -> bytes:
 
 
 def decode_body(body: memoryview, record_count: int) -> Iterator[Record]:
-    """The records of one frame, in order. Raises Unreadable: the checksum was right, so this is a bug or a
-    newer release, never a torn write."""
+    """Decodes a frame's records in order. The checksum has matched, so Unreadable means a bug or a newer
+    release, never a torn write."""
     at = 0
     count = 0
     while at < len(body):

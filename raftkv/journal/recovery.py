@@ -87,7 +87,7 @@ DECISIONS: dict[tuple[What, Where], Action] = {
     (What.JUMP, Where.SEALED): Action.REFUSE,
     (What.JUMP, Where.TAIL): Action.REFUSE,
     (What.NOTHING, Where.SETTLED): Action.REFUSE,
-    (What.NOTHING, Where.SEALED): Action.END,  # the successor's first sequence says if this is all
+    (What.NOTHING, Where.SEALED): Action.END,  # the next segment's first sequence reveals a gap
     (What.NOTHING, Where.TAIL): Action.END,
     (What.TORN, Where.SETTLED): Action.REFUSE,
     (What.TORN, Where.SEALED): Action.REFUSE,
@@ -100,7 +100,7 @@ DECISIONS: dict[tuple[What, Where], Action] = {
 
 @dataclass(frozen=True, slots=True)
 class TornTail:
-    """An incomplete last frame, which was left out. Nobody was told that it is durable."""
+    """An incomplete last frame, which was dropped. It was never acknowledged as durable."""
 
     segment: str
     offset: int
@@ -216,8 +216,8 @@ def damaged(name: str, offset: int, reason: str, *, newer: bool = False) -> Jour
 
 
 def _chain(numbers: Sequence[int], read: Callable[[str, int], bytes]) -> list[SegmentHeader]:
-    """The headers of the segments that count, oldest first. They begin with the newest segment that is ANEW.
-    Without one, they begin with the oldest that exists, since compaction deletes the oldest ones."""
+    """Returns the headers of the live segments, oldest first. They begin with the newest ANEW segment or,
+    without one, with the oldest that exists, since compaction deletes the oldest ones."""
     chain: list[SegmentHeader] = []
     for number in reversed(numbers):
         name = segment_name(number)
@@ -252,7 +252,8 @@ def cipher_of(name: str, header: SegmentHeader, keys: DiskKeys) -> BodyCipher | 
 
 
 class _Scan:
-    """Walks a segment. After `frames` is exhausted, `sequence` is the next one and `torn` what was cut."""
+    """Scans a segment. Once `frames` is exhausted, `sequence` is the next sequence number and `torn`
+    describes the dropped tail."""
 
     def __init__(
         self, name: str, data: bytes, header: SegmentHeader, cipher: BodyCipher | None, *, last: bool
@@ -312,7 +313,7 @@ class _Scan:
 
 
 def _used_bytes(data: bytes) -> int:
-    """Up to the last byte that is not zero. In steps, since most of a new segment is empty."""
+    """Returns the length without trailing zeros. It skips in blocks, since a new segment is mostly empty."""
     end = len(data)
     while data.endswith(_ZEROS, 0, end):
         end -= len(_ZEROS)
@@ -321,8 +322,8 @@ def _used_bytes(data: bytes) -> int:
 
 
 def classify(data: bytes, at: int, used: int, seed: int, expected: int) -> tuple[What, str, FrameHead | None]:
-    """What lies at `at`, the reason in words, and the frame's head if that is whole. From `used` on, all
-    bytes are zero. Raises Unreadable for a whole frame of another version."""
+    """Returns what is at `at`, a reason for error messages, and the frame's head if that is intact. From
+    `used` on, all bytes are zero. Raises Unreadable for an intact frame of another version."""
     if used <= at:
         return What.NOTHING, "only zeros follow", None
     head = decode_frame_head(data, at, seed)

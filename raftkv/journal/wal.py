@@ -61,15 +61,16 @@ from raftkv.journal.recovery import Overflow, Recovered, TornTail, recover
 from raftkv.journal.writer import Group, Writer, journal_failure
 
 SEGMENT_BYTES_MAX = 16 * 1024 * 1024
-IMAGE_FRAME_BYTES = 1024 * 1024  # a start rewrites the log in such frames: small enough to encode at once
-AT_ONCE_BYTES_MAX = 64 * 1024  # of a frame that the loop writes itself: some 50 µs
+IMAGE_FRAME_BYTES = 1024 * 1024  # the frame size when startup rewrites the log; fast to encode
+AT_ONCE_BYTES_MAX = 64 * 1024  # the largest frame written on the loop, in about 50 µs
 _PLACEHOLDER = b"\x01"  # a no-op; the first entry of a compacted log stands for its index and term only
-RELEASED_AT_ONCE = 1000  # entries freed before other threads get their turn: some 50 µs
+RELEASED_AT_ONCE = 1000  # entries freed before yielding to other threads: about 50 µs
 
 
 @dataclass(frozen=True, slots=True)
 class Recovery:
-    """What the start found. `created`: there was no journal. `torn`: what a crash had left unfinished."""
+    """The result of recovery. `created` is set if there was no journal, and `torn` describes a write that a
+    crash interrupted."""
 
     created: bool
     segments: int
@@ -86,14 +87,14 @@ class Batch(msgspec.Struct, frozen=True):
     position: int
     group: Group | None  # None: only segments to delete
     before: Carry
-    cut_below: int | None  # the lowest index that a truncation in here started from
-    last_index: int  # of the entries in here; 0: none
+    cut_below: int | None  # the lowest index at which this batch truncates the log
+    last_index: int  # of this batch's entries, or 0 if it has none
     first_index: int  # where the log starts once this is durable
     released: list[list[LogEntry]]  # dropped from memory; freed on the worker, a few at a time
 
 
 class Wal:
-    """See the module. Make one with `Wal.open`."""
+    """The write-ahead log; see the module docstring. Create one with `Wal.open`."""
 
     @classmethod
     def open(
@@ -106,10 +107,8 @@ class Wal:
         keys: DiskKeys = NOT_ENCRYPTED,
         overflow: Overflow | None = None,
     ) -> Wal:
-        """Locks the directory, recovers, and makes durable what it found. Blocks.
-
-        Raises JournalLocked, JournalDamaged, JournalFailed, DiskFull; ConfigError if a key is missing.
-        """
+        """Locks the directory, recovers the log and makes it durable. Blocks. Raises JournalLocked,
+        JournalDamaged, JournalFailed or DiskFull, or ConfigError if a key is missing."""
         with ExitStack() as on_failure:
             on_failure.callback(disk.close)
             disk.lock()
@@ -158,7 +157,7 @@ class Wal:
         self._commit_index = self._commit_index_written = recovered.commit_index
         self.entries = recovered.entries  # for reading only; a compaction replaces the list
         self._positions = array("Q", bytes(8 * len(self.entries)))  # where each entry was staged
-        self._ends = array("Q")  # for each entry: the bytes of all entries ever, up to its end
+        self._ends = array("Q")  # for each entry, the cumulative bytes up to its end
         self._bytes_before = 0  # the same at the start of the log
         for payload, _, _ in self.entries:
             self._ends.append(self._total_bytes + len(payload))
@@ -185,7 +184,7 @@ class Wal:
         self._keep((command, idx, term))
 
     def deleteEntriesFrom(self, entryFrom: int) -> None:
-        """Truncates: list position `entryFrom` is the first entry to go."""
+        """Removes the entries from list position `entryFrom` on."""
         assert entryFrom >= 0
         if entryFrom >= len(self.entries):
             return
@@ -209,11 +208,11 @@ class Wal:
         return len(self.entries)
 
     def setRaftCommitIndex(self, raftCommitIndex: int) -> None:
-        """A hint. It goes to disk with the next batch, but doesn't cause one."""
+        """Records a hint, which is written with the next batch but doesn't trigger one."""
         self._commit_index = raftCommitIndex
 
     def getRaftCommitIndex(self) -> int:
-        """Between the log's first and last index; 1 for an empty log, as PySyncObj expects."""
+        """Returns an index within the log, or 1 for an empty log, as PySyncObj expects."""
         return max(1, self._commit_hint())
 
     def setCurrentTerm(self, term: int, votedForNodeId: str | None) -> None:
@@ -320,13 +319,13 @@ class Wal:
 
     @property
     def dirty(self) -> bool:
-        """Whether `cut` has something to take once no batch is being written."""
+        """Whether there is work for the next `cut`."""
         return self._record_count > 0 or (
             self._in_flight is None and (self._deletable or bool(self._released))
         )
 
     def cut(self) -> Batch | None:
-        """Everything that is staged, as one frame. None if there is nothing, or while a batch is being
+        """Takes all staged records as one frame. Returns None if there are none, or while a batch is being
         written."""
         if self._in_flight is not None or not self.dirty:
             return None
@@ -360,8 +359,8 @@ class Wal:
                 del entries[-RELEASED_AT_ONCE:]
 
     def begin_write(self, batch: Batch, done: Callable[[JournalFailed | None], None]) -> bool:
-        """As `write`, for a small batch, on the loop and without waiting for the disk: `done` gets None once
-        the batch is there, or what `write` would raise. False: `write` has to do it."""
+        """Starts writing a small batch on the loop, without blocking. `done` is called with None once the
+        batch is durable, or with the error. Returns False if the caller must use `write` instead."""
         if (
             batch.group is None
             or batch.group.frame_bytes > AT_ONCE_BYTES_MAX
@@ -407,7 +406,7 @@ class Wal:
         self._writer.spaces_frames = allowed
 
     def bytes_behind(self, index: int) -> int:
-        """Bytes of the payloads after an entry of the current log."""
+        """Returns the size of the payloads after the entry at `index`."""
         return self._total_bytes - self.offset_after(index)
 
     def offset_after(self, index: int) -> int:
@@ -419,8 +418,8 @@ class Wal:
         return self.entries[0][1] + bisect_left(self._ends, self._total_bytes - size)
 
     def close(self) -> None:
-        """Releases the directory. Don't call it while a batch is being written. Staged records are dropped:
-        nobody was told that they are durable."""
+        """Releases the directory. Don't call it while a batch is being written. Staged records are dropped,
+        since they were never acknowledged."""
         self._writer.close()
         self._disk.close()
 
@@ -446,7 +445,7 @@ class Wal:
         self._staged_index = max(self._staged_index, entry[1])
 
     def _forget_from(self, index: int) -> None:
-        """Entries from `index` on, staged or on disk, are no longer needed."""
+        """Marks the entries from `index` on, staged or on disk, as no longer needed."""
         self._cut_below = index if self._cut_below is None else min(self._cut_below, index)
         self._staged_index = min(self._staged_index, index - 1)
 
@@ -468,7 +467,7 @@ class Wal:
         return Group(self._parts, self._record_count)
 
     def _copy_statistics(self) -> None:
-        """Copies the worker's figures for the loop, while the worker doesn't write."""
+        """Copies the worker's statistics for the loop. The worker must be idle."""
         writer = self._writer
         self._deletable = writer.can_delete(self._durable_first_index)
         self.segments = len(writer.segments)
@@ -490,7 +489,7 @@ def _term_at(terms: Sequence[tuple[int, int]], index: int) -> int:
 
 
 def _image(recovered: Recovered) -> Iterator[Group]:
-    """All that a start keeps, as frames of about `IMAGE_FRAME_BYTES`."""
+    """Encodes the state that startup retains, in frames of about `IMAGE_FRAME_BYTES`."""
     parts = [
         encode_hard_state(recovered.term, recovered.voted_for),
         encode_commit_hint(recovered.commit_index),

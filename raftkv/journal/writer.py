@@ -98,7 +98,7 @@ class Writer:
         return sum(segment.bytes for segment in self.segments)
 
     def begin(self, groups: Sequence[Group], last_index: int) -> None:
-        """Writes a segment that starts the journal anew with all of `groups`. It supersedes older ones."""
+        """Writes a segment that restarts the journal with `groups`, and supersedes all older segments."""
         self._publish(groups, anew=True)
         self.segments[-1].needed_index = last_index
 
@@ -119,8 +119,8 @@ class Writer:
         self._frame_is_on_disk(frame)
 
     def begin_append(self, group: Group, done: Callable[[JournalFailed | None], None]) -> bool:
-        """As `append`, without waiting for the disk: `done` gets None once the group commit is there, or what
-        `append` would raise. False: `append` has to do it."""
+        """Starts an `append` without blocking. `done` is called with None once the group commit is durable,
+        or with the error. Returns False if the caller must use `append` instead."""
         frame = self._next_frame(group)
         if frame is None:
             return False
@@ -149,7 +149,7 @@ class Writer:
             segment.needed_index = min(segment.needed_index, index - 1)
 
     def needs(self, index: int) -> None:
-        """The frame just written holds entries up to `index`."""
+        """Records that the frame just written holds entries up to `index`."""
         self.segments[-1].needed_index = max(self.segments[-1].needed_index, index)
 
     def can_delete(self, compacted_index: int) -> bool:
@@ -210,7 +210,7 @@ class Writer:
             self._sequence += 1
 
     def _next_frame(self, group: Group) -> bytes | None:
-        """None where the segment has no room for it."""
+        """Returns None if the frame does not fit in the current segment."""
         content = self._seed, self._sequence, group.record_count, self._body(group)
         frame = encode_frame_at(self._offset, *content) if self.spaces_frames else encode_frame(*content)
         return frame if self._offset + len(frame) <= self._limit else None
@@ -220,13 +220,13 @@ class Writer:
         self._sequence += 1
 
     def _body(self, group: Group) -> Sequence[bytes]:
-        """Of the next frame, as it lies on disk."""
+        """Returns the next frame's body as it is stored on disk."""
         if self._cipher is None:
             return group.parts
         return [self._cipher.encrypt(self._sequence, group.record_count, group.parts)]
 
     def _frame_bytes(self, group: Group) -> int:
-        """In a new segment."""
+        """Returns the frame's size in a new segment."""
         size = sum(map(len, group.parts))
         return FRAME_OVERHEAD_BYTES + (size if self._key is None else encrypted_bytes(size))
 

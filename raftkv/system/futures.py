@@ -74,7 +74,7 @@ def raising_in_block(background: Completion[None]) -> Iterator[None]:
         yield
     except asyncio.CancelledError:
         if not cancelled or task.cancelling() > earlier_cancellations + 1:
-            raise  # somebody else has cancelled the task too
+            raise  # the task was also cancelled from outside
     finally:
         inside = False
         if cancelled:

@@ -277,7 +277,7 @@ async def test_an_unavailable_issuer_blocks_no_request(
 
 def test_a_renewed_ca_is_trusted_without_a_restart(issuer: Issuer, tmp_path: Path) -> None:
     ca = tmp_path / "ca.pem"
-    ca.write_bytes(Authority.made("the old CA").pair.certificate)
+    ca.write_bytes(Authority.generate("the old CA").pair.certificate)
     read = Reader(ca, None)
     with pytest.raises(URLError, match="certificate verify failed"):
         read(f"{issuer.url}/keys")

@@ -132,7 +132,7 @@ class ControlPlane:
     def _describe(self) -> None:
         """Writes the files that the programs need, and their commands."""
         write = self._directory
-        authority = Authority.made()
+        authority = Authority.generate()
         certificate, key = authority.node("kube-apiserver").write(write, "api")
         write_private(write / "ca.pem", authority.pair.certificate)
         write_private(write / "tokens.csv", f"{ADMIN},admin,admin,system:masters\n".encode())

@@ -240,7 +240,7 @@ def test_expired_ca_next_to_a_valid_one_does_not_block_renewal(
 ) -> None:
     """Nor does it let an expired certificate replace a valid one."""
     credentials = Credentials("peer", files)
-    old = Authority.made("the old CA", days=-1).pair.certificate
+    old = Authority.generate("the old CA", days=-1).pair.certificate
     files.ca.write_bytes(old + certificates.ca.read_bytes())
     outcome = poll_twice(credentials)
     assert isinstance(outcome, Loaded)
