@@ -56,7 +56,7 @@ def drill(
     directory: Path,
     *,
     keys: Sequence[bytes],
-    say: Callable[[str], None],
+    report: Callable[[str], None],
 ) -> list[Check]:
     """With `keys`, the scratch directories are encrypted too. Raises RaftkvError or NodeFailed."""
     started_at = time.monotonic()
@@ -69,7 +69,7 @@ def drill(
         directories = {name: cluster.node_dir(name) for name in cluster.names}
         members = local_members(cluster)
     recovered, restored = restore_from(
-        url, target, directories, members, keys=disk_keys, values=values, say=say
+        url, target, directories, members, keys=disk_keys, values=values, report=report
     )
     restored_at = time.monotonic()
     arguments = ["--encrypt-data-dir"] if keys else []
@@ -87,7 +87,7 @@ def drill(
     expected = _led_on(recovered.machine, directories.values(), disk_keys)
     for name, observation in seen.items():
         checks += _checks_of_node(name, observation, expected)
-    say(
+    report(
         f"restored in {restored_at - started_at:.1f} s, ready after {ready_at - restored_at:.1f} s more, "
         f"compared in {compared_at - ready_at:.1f} s"
     )

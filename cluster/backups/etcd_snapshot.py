@@ -19,7 +19,7 @@ def snapshot_path(source: str) -> Path | None:
     return None if "://" in source or Path(source).is_dir() else Path(source)
 
 
-def read_snapshot(path: Path, target: Target, say: Callable[[str], None]) -> Recovered:
+def read_snapshot(path: Path, target: Target, report: Callable[[str], None]) -> Recovered:
     """Raises BadRequest, SnapshotMissing or SnapshotDamaged."""
     from raftkv.etcd import snapshot_file  # protobuf is slow to import
 
@@ -38,13 +38,13 @@ def read_snapshot(path: Path, target: Target, say: Callable[[str], None]) -> Rec
     except ValueError as error:
         raise SnapshotDamaged(f"{path} is not a usable etcd snapshot: {error}") from error
     if not loaded.verified:
-        say(f"WARNING: {path} has no hash at its end, so damaged values would go unnoticed")
+        report(f"WARNING: {path} has no hash at its end, so damaged values would go unnoticed")
     machine = loaded.machine
     if machine.tokens.enabled:
-        say(f"authentication is enabled, with {len(machine.tokens.users)} users")
+        report(f"authentication is enabled, with {len(machine.tokens.users)} users")
     elif loaded.had_auth:
-        say(
+        report(
             "WARNING: the saved cluster ran with --auth tokens. Without that flag, the new one is open to all"
         )
-    say(f"etcd snapshot: revision {machine.revision}, {machine.keys} keys, {machine.leases.count} leases")
+    report(f"etcd snapshot: revision {machine.revision}, {machine.keys} keys, {machine.leases.count} leases")
     return Recovered(machine, 1, snapshot_file.SOURCE, None, 0, 0, 0, target)

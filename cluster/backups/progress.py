@@ -13,15 +13,15 @@ WIDTH: Final = 30
 
 
 class ProgressBar:
-    """A bar for the current step, on stderr if that is a terminal. `say` prints lines above it."""
+    """A bar for the current step, on stderr if that is a terminal. `report` prints lines above it."""
 
     def __init__(
         self,
-        say: Callable[[str], None],
+        report: Callable[[str], None],
         terminal: TextIO | None = None,
         clock: Callable[[], float] = time.monotonic,
     ) -> None:
-        self._report = say
+        self._report = report
         self._terminal = terminal or sys.stderr
         self._live = self._terminal.isatty()
         self._clock = clock
@@ -34,7 +34,7 @@ class ProgressBar:
     def __exit__(self, *_: object) -> None:
         self._draw("")
 
-    def say(self, text: str) -> None:
+    def report(self, text: str) -> None:
         self._draw("")
         self._report(text)
 

@@ -54,9 +54,9 @@ def restore_from(
     keys: DiskKeys = NOT_ENCRYPTED,
     new_cluster: str = "",
     values: Destination | None = None,
-    say: Callable[[str], None],
+    report: Callable[[str], None],
 ) -> tuple[Recovered, Restored]:
-    """`keys` decrypt the store, and determine how the directories are encrypted. `say` receives reports of
+    """`keys` decrypt the store, and determine how the directories are encrypted. `report` receives reports of
     what was read and how long it took. A terminal also shows a progress bar. Raises RaftkvError.
 
     With `new_cluster`, other machines may restore other members of the same cluster. The store therefore
@@ -69,11 +69,11 @@ def restore_from(
     if not directories:
         raise Fatal("no member to restore")
     if (path := snapshot_path(url)) is not None:
-        with ProgressBar(say) as bar:
-            recovered = read_snapshot(path, target, bar.say)
+        with ProgressBar(report) as bar:
+            recovered = read_snapshot(path, target, bar.report)
             cluster = new_cluster and _id_for_state(new_cluster, recovered)
             return recovered, _write(recovered, directories, members, bar, cluster=cluster, disk_keys=keys)
-    with open_store(url, keys.keys) as remote, ProgressBar(say) as bar:
+    with open_store(url, keys.keys) as remote, ProgressBar(report) as bar:
         if new_cluster:
             for name, directory in directories.items():
                 claimant = unfinished_claimant(directory)
@@ -128,7 +128,7 @@ def _read_as_planned(
         plan = restore_plan.make_plan(remote.bucket, membership, requested, recovered)
         if plan.target == recovered.target:
             return recovered
-    bar.say("another machine is also restoring this cluster: reading the state that it found")
+    bar.report("another machine is also restoring this cluster: reading the state that it found")
     recovered = _read(remote, plan.target, bar)
     restore_plan.check_matches_plan(plan, recovered)
     return recovered
@@ -145,16 +145,18 @@ def _refuse_used_id(remote: BackupStore, cluster: str) -> None:
 
 def _read(remote: BackupStore, target: Target, bar: ProgressBar) -> Recovered:
     started_at = time.monotonic()
-    recovered = recover(remote, target, bar.say, bar.show)
+    recovered = recover(remote, target, bar.report, bar.show)
     machine = recovered.machine
     if recovered.entries:
-        bar.say(
+        bar.report(
             f"log: {recovered.entries} entries of {recovered.ranges} ranges after it, the last one from "
             f"{text_of(recovered.time_ms)}"
         )
     elif recovered.snapshot is not None:
-        bar.say(f"log: nothing after the snapshot, which is from {text_of(time_of(recovered.snapshot.id))}")
-    bar.say(
+        bar.report(
+            f"log: nothing after the snapshot, which is from {text_of(time_of(recovered.snapshot.id))}"
+        )
+    bar.report(
         f"read and verified in {time.monotonic() - started_at:.1f} s: index {machine.applied_index}, "
         f"revision {machine.revision}, {machine.keys} keys, state hash "
         f"{machine.state_hash.hex() or 'unknown'}"
@@ -171,7 +173,7 @@ def _write(
 ) -> Restored:
     started_at = time.monotonic()
     restored = restore(recovered, directories, members, progress=bar.show, **options)
-    bar.say(
+    bar.report(
         f"written in {time.monotonic() - started_at:.1f} s: cluster {restored.membership.cluster} (was "
         f"{recovered.cluster}), {len(restored.directories)} of {len(members)} members"
     )

@@ -66,10 +66,10 @@ def copy_to_cluster(
     old, new = Objects(source.bucket, recovered.cluster), Objects(target.bucket, cluster)
     target.identify(cluster, None)
     if target.has_copied_values(cluster):
-        bar.say(f"values: {target.url} has them already")
+        bar.report(f"values: {target.url} has them already")
         return
     started_at, sizes = time.monotonic(), live_objects(machine)
-    bar.say(f"values: copying {sum(sizes.values())} bytes to {target.url}, for cluster {cluster}")
+    bar.report(f"values: copying {sum(sizes.values())} bytes to {target.url}, for cluster {cluster}")
     try:
         if lost := copy_values(machine, old, new, bar.show):
             problem = describe_lost(machine, old, lost)
@@ -78,14 +78,14 @@ def copy_to_cluster(
                     f"{problem}. Restore from a mirror or another moment, or add --skip-lost-values to "
                     "restore everything else"
                 )
-            bar.say(f"WARNING: {problem}")
+            bar.report(f"WARNING: {problem}")
         target.mark_copied_values(cluster)
     except BaseException:
         if not shared:
             with suppress(RaftkvError):
                 target.forget(cluster, (name for entry in sizes.items() for name in new.part_names(*entry)))
         raise
-    bar.say(f"values: copied and verified in {time.monotonic() - started_at:.1f} s")
+    bar.report(f"values: copied and verified in {time.monotonic() - started_at:.1f} s")
 
 
 def with_value(item: Item, objects: Objects) -> Item:

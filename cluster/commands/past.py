@@ -105,10 +105,10 @@ def _bar() -> ProgressBar:
     return ProgressBar(lambda text: click.echo(escaped(text), err=True))
 
 
-def _report_backup_age(history: History, target: Target, say: Reporter) -> None:
+def _report_backup_age(history: History, target: Target, report: Reporter) -> None:
     """Reports how recent the backup is. It lags behind the cluster if the store was unreachable."""
     if target == Target(cluster=target.cluster) and history.as_of_ms:
-        say(f"the store has the writes up to {text_of(history.as_of_ms)}")
+        report(f"the store has the writes up to {text_of(history.as_of_ms)}")
 
 
 @contextmanager
@@ -117,7 +117,7 @@ def _state(url: str, target: Target) -> Iterator[tuple[Recovered, Objects]]:
     with opened(url) as store:
         with _bar() as bar:
             recovered = read_history(
-                store, target.cluster, lambda history: history.state(target), bar.say, bar.show
+                store, target.cluster, lambda history: history.state(target), bar.report, bar.show
             )
         yield recovered, Objects(store.bucket, recovered.cluster)
 
@@ -174,7 +174,7 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
     """
 
     def read(history: History) -> tuple[TableView, TableView, str]:
-        _report_backup_age(history, end, bar.say)
+        _report_backup_age(history, end, bar.report)
         before = history.state(begin)
         old = keys.of(before)
         return old, keys.of(history.state(end, before)), history.cluster
@@ -182,7 +182,7 @@ def diff(keys: Keys, begin: Target, end: Target, url: str, cluster: str, output:
     with opened(url) as store:
         try:
             with _bar() as bar:
-                old, new, cluster = read_history(store, cluster, read, bar.say, bar.show)
+                old, new, cluster = read_history(store, cluster, read, bar.report, bar.show)
         except NotRestorable as error:
             click.echo(f"raftkv: {error}".replace("--to-index ", "index:"), err=True)
             sys.exit(EXIT_OTHER)
@@ -238,11 +238,11 @@ def changes(keys: Keys, deletes: bool, count: int, url: str, target: Target, out
     """
 
     def read(history: History) -> tuple[list[Changed], str]:
-        _report_backup_age(history, target, bar.say)
+        _report_backup_age(history, target, bar.report)
         return _search(history, keys, target, count, deletes)
 
     with opened(url) as store, _bar() as bar:
-        history_changes, end = read_history(store, target.cluster, read, bar.say, bar.show)
+        history_changes, end = read_history(store, target.cluster, read, bar.report, bar.show)
     if end:
         click.echo(f"no {'older' if history_changes else 'such'} change was found: {end}", err=True)
     if not history_changes:

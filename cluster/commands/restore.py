@@ -155,7 +155,7 @@ def restore(
             keys=disk_keys(),
             new_cluster=new_cluster_id,
             values=values,
-            say=click.echo,
+            report=click.echo,
         )
         return snapshots_argument(recovered.machine, values) if member or snapshots else ""
 

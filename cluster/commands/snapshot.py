@@ -391,7 +391,7 @@ def drill_command(url: str, target: Target, nodes: int) -> None:
     """
     with exit_on_refusal(), tempfile.TemporaryDirectory(prefix="raftkv-drill-") as directory:
         try:
-            checks = drill(url, target, nodes, Path(directory), keys=backup_keys(), say=click.echo)
+            checks = drill(url, target, nodes, Path(directory), keys=backup_keys(), report=click.echo)
         except NodeFailed as error:
             click.echo(f"FAILED: {error}", err=True)
             sys.exit(EXIT_OTHER)

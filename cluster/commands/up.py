@@ -176,7 +176,7 @@ def _renew_certificates(directory: Path) -> None:
 
     renewed = renew(directory)
     if renewed:
-        say(f"new certificates for {', '.join(renewed)}: the old ones have expired or expire soon")
+        report(f"new certificates for {', '.join(renewed)}: the old ones have expired or expire soon")
 
 
 def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path | None, store: str) -> None:
@@ -193,7 +193,7 @@ def _restore(cluster: LocalCluster, url: str, old_cluster: str, key_file: Path |
         members = local_members(cluster)
         target = Target(cluster=old_cluster)
         restore_from(
-            url, target, directories, members, keys=DiskKeys(keys), values=Destination(store), say=say
+            url, target, directories, members, keys=DiskKeys(keys), values=Destination(store), report=report
         )
 
 
@@ -219,7 +219,7 @@ class _Supervisor:
                 self._supervise()
                 self._report_changes(self._cluster.statuses())
                 if all(node.given_up for node in self._nodes.values()):
-                    say("every node is down for good; see above")
+                    report("every node is down for good; see above")
                     return 1
             self._stop_in_order()
         finally:
@@ -248,7 +248,7 @@ class _Supervisor:
             if node.restart_at is not None:
                 if now >= node.restart_at:
                     self._start(name)
-                    say(f"{name} started again, pid {self._cluster.pid(name)}")
+                    report(f"{name} started again, pid {self._cluster.pid(name)}")
             elif not self._cluster.alive(name):
                 self._handle_exit(name, node, now)
 
@@ -260,25 +260,27 @@ class _Supervisor:
         self._view.ready = False
         if code > 0:
             node.given_up = True
-            say(f"{name} REFUSED TO GO ON (exit code {code}); it is not started again. Its last words:")
+            report(f"{name} REFUSED TO GO ON (exit code {code}); it is not started again. Its last words:")
         elif node.deaths > RESTARTS_MAX:
             node.given_up = True
-            say(f"{name} DIED {node.deaths} times in a row ({cause_of(code)}): not started again. Its log:")
+            report(
+                f"{name} DIED {node.deaths} times in a row ({cause_of(code)}): not started again. Its log:"
+            )
         else:
             delay = RESTART_DELAYS_SECONDS[min(node.deaths, len(RESTART_DELAYS_SECONDS)) - 1]
             node.restart_at = now + delay
-            say(f"{name} DIED ({cause_of(code)}), to be started again in {delay:g} s. Its log ends:")
+            report(f"{name} DIED ({cause_of(code)}), to be started again in {delay:g} s. Its log ends:")
         for line in self._cluster.last_log_lines(name, 8):
             click.echo(f"    {line}")
 
     def _stop_in_order(self) -> None:
         leader = self._cluster.leader()
         order = sorted(self._cluster.names, key=lambda name: name == leader)
-        say(f"stopping {', '.join(filter(self._cluster.alive, order))} (Ctrl-C again: at once)")
+        report(f"stopping {', '.join(filter(self._cluster.alive, order))} (Ctrl-C again: at once)")
         for name in order:
             if self._cluster.alive(name):
                 code = self._cluster.stop(name)
-                say(f"{name} stopped" + ("" if code == 0 else f" ({cause_of(code or 0)})"))
+                report(f"{name} stopped" + ("" if code == 0 else f" ({cause_of(code or 0)})"))
 
     # --- reporting ----------------------------------------------------------------------------------
 
@@ -300,7 +302,7 @@ class _Supervisor:
         }
         leader, term = max(led.items(), key=lambda pair: pair[1], default=(None, view.term))
         if (leader, term) != (view.leader, view.term):
-            say(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
+            report(f"{leader} leads, term {term}" if leader else f"no leader, term {term}")
             view.leader, view.term = leader, term
             pid = self._cluster.pid(leader) if leader else None
             self._leader_pid.write_text(f"{pid or ''}\n")
@@ -317,12 +319,12 @@ class _Supervisor:
                 continue
             kind = re.sub(r"[0-9]+ s\b", "", reason)  # don't report a change in the duration alone
             if kind and kind != self._view.reported_waiting.get(name):
-                say(f"{name} waits: {reason}")
+                report(f"{name} waits: {reason}")
             self._view.reported_waiting[name] = kind
         led = self._view.leader is not None  # the nodes may have become ready after the status poll
         if led and len(reasons) == len(self._nodes) and not any(reasons.values()):
             self._view.ready = True
-            say(f"ready: {len(self._nodes)} of {len(self._nodes)} nodes")
+            report(f"ready: {len(self._nodes)} of {len(self._nodes)} nodes")
             self._example()
 
     def _reason(self, name: str) -> str:
@@ -373,7 +375,7 @@ class _Supervisor:
 # --- formatting -----------------------------------------------------------------------------------------
 
 
-def say(text: str) -> None:
+def report(text: str) -> None:
     """Prints a timestamped line, and flushes it in case stdout is a file."""
     click.echo(f"{time.strftime('%H:%M:%S')}  {text}")
     sys.stdout.flush()

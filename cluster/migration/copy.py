@@ -38,16 +38,16 @@ class Aligned:
 
 
 class Copy:
-    """Copies the keys from `start` up to but excluding `end`. `say` receives progress messages."""
+    """Copies the keys from `start` up to but excluding `end`. `report` receives progress messages."""
 
     def __init__(
-        self, etcd: Etcd, client: Client, start: bytes, end: bytes | None, say: Callable[[str], None]
+        self, etcd: Etcd, client: Client, start: bytes, end: bytes | None, report: Callable[[str], None]
     ) -> None:
         self._etcd = etcd
         self._client = client
         self._start = start
         self._end = end
-        self._report = say
+        self._report = report
         self._leases: dict[int, int] = {}  # the TTL in seconds of each lease that raftkv has
         self._stopping = asyncio.Event()
 

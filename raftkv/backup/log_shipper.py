@@ -43,7 +43,7 @@ UNKNOWN_MS: Final = -(1 << 52)  # the lower bound of an unknown clock
 NOTED_MAX: Final = 10_000
 LEADERS_MAX: Final = 8
 LAGGING_INTERVALS: Final = 5  # an archive is called lagging once it is this many intervals behind
-HANGING_S: Final = 30.0  # longer than any store's own timeout
+STALL_TIMEOUT_S: Final = 30.0  # longer than any store's own timeout
 
 Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
 
@@ -339,12 +339,12 @@ class LogShipper:
         behind_s = 0.0 if self._behind_since is None else now - self._behind_since
         stalled_s = 0.0 if self._job_started_at is None else now - self._job_started_at
         error = "" if self.error is None else str(self.error)
-        if stalled_s > HANGING_S:
+        if stalled_s > STALL_TIMEOUT_S:
             error = f"{self._log.url} has not responded for {stalled_s:.0f} s"
         lagging = behind_s > LAGGING_INTERVALS * max(self._interval_s, 1.0)
         return LogArchiveStatus(
             state="failing"
-            if stalled_s > HANGING_S or (leads and self.failures_in_row)
+            if stalled_s > STALL_TIMEOUT_S or (leads and self.failures_in_row)
             else "standby"
             if not leads
             else "lagging"

@@ -77,17 +77,20 @@ _Result = TypeVar("_Result")
 
 
 def recover(
-    store: BackupStore, target: Target, say: Reporter = lambda _: None, progress: Progress = lambda *_: None
+    store: BackupStore,
+    target: Target,
+    report: Reporter = lambda _: None,
+    progress: Progress = lambda *_: None,
 ) -> Recovered:
     """Raises NotRestorable, BadRequest, SnapshotMissing, SnapshotDamaged, StoreUnavailable."""
-    return read_history(store, target.cluster, lambda history: history.recover(target), say, progress)
+    return read_history(store, target.cluster, lambda history: history.recover(target), report, progress)
 
 
 def read_history(
     store: BackupStore,
     cluster: str,
     read: Callable[[History], _Result],
-    say: Reporter = lambda _: None,
+    report: Reporter = lambda _: None,
     progress: Progress = lambda *_: None,
 ) -> _Result:
     """Calls `read` with the cluster's history, and retries if retention removed data meanwhile. Raises
@@ -95,13 +98,13 @@ def read_history(
     """
     cluster = choose_cluster(store, cluster)
     for retries_left in reversed(range(READS_MAX)):
-        history = History(store, cluster, say, progress)
+        history = History(store, cluster, report, progress)
         try:
             return read(history)
         except (NotRestorable, SnapshotDamaged, SnapshotMissing):
             if not retries_left or history.is_current():
                 raise
-            say("retention has removed some of what was being read: starting again")
+            report("retention has removed some of what was being read: starting again")
     raise AssertionError("unreachable")
 
 
@@ -147,10 +150,10 @@ class History:
         self,
         store: BackupStore,
         cluster: str,
-        say: Reporter = lambda _: None,
+        report: Reporter = lambda _: None,
         progress: Progress = lambda *_: None,
     ) -> None:
-        self._report = say
+        self._report = report
         self._progress = progress
         self._changes: Changes | None = None  # collects the replayed changes
         self._earlier: Recovered | None = None  # a state to continue from

@@ -32,7 +32,7 @@ log = logging.getLogger("raftkv.backup")
 
 RETRY_S: Final = (1.0, 60.0)  # the initial and the maximum backoff
 HOUSEKEEPING_S: Final = 600.0  # between clean-ups (retention, abandoned uploads), also without new snapshots
-HANGING_S: Final = 60.0  # without progress; longer than any store's own timeout
+STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
 
 Done = Callable[[Manifest | BaseException], None]
 Run = Callable[[Callable[[], Any], Callable[[Any], None]], None]
@@ -363,12 +363,12 @@ class SnapshotShipper:
         published = self.published if leads else None
         stalled_s = 0.0 if self._progress_at is None else self._clock() - self._progress_at
         error = "" if self.error is None else str(self.error)
-        if stalled_s > HANGING_S:
+        if stalled_s > STALL_TIMEOUT_S:
             error = f"{self.url} has not responded for {stalled_s:.0f} s"
         return ArchiveStatus(
             store=self.url,
             state="failing"
-            if stalled_s > HANGING_S or (leads and self.failures_in_row > 0)
+            if stalled_s > STALL_TIMEOUT_S or (leads and self.failures_in_row > 0)
             else "standby"
             if not leads
             else "publishing"

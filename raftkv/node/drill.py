@@ -73,12 +73,12 @@ def problem_of(store: BackupStore, expected: Manifest, sleep: Callable[[float], 
     _wait_for(store, expected, sleep)
     damage: list[str] = []
 
-    def say(message: str) -> None:
+    def report(message: str) -> None:
         if message.startswith("DAMAGED"):
             damage.append(message)
 
     target = Target(cluster=expected.cluster, to_index=expected.index, tokens_index=expected.index)
-    recovered = recover(store, target, say)
+    recovered = recover(store, target, report)
     restored = _manifest_of(recovered, expected)
     same_cutting = restored.cutting == expected.cutting  # false if an older release made the node's snapshot
     for attribute in ("keys", "state_hash", *(["sha256"] if same_cutting else [])):

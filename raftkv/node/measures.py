@@ -124,7 +124,7 @@ _COUNTERS: Numbers = (
         "ReadIndex rounds. Each serves all waiting reads.",
         lambda engine: engine.reads.rounds,
     ),
-    ("snapshots_made", "Local snapshots taken.", lambda engine: engine.compaction.made),
+    ("snapshots_made", "Local snapshots taken.", lambda engine: engine.compaction.snapshots_taken),
     (
         "snapshot_failures",
         "Failed attempts to take a local snapshot.",

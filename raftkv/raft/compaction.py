@@ -115,7 +115,7 @@ class Compaction:
         self._next_drop_at = float("-inf")
         self.archived: Callable[[], int] = lambda: NO_ARCHIVE  # the last index that is backed up
         self.served: Callable[[], Collection[str]] = lambda: ()  # the snapshots that followers are fetching
-        self.made = 0  # snapshots taken since startup
+        self.snapshots_taken = 0  # since startup
         self.failures = 0
         self.failures_in_row = 0
         self.seconds_last = 0.0
@@ -303,7 +303,7 @@ class Compaction:
             if isinstance(result, Fatal):
                 self._fail(result)
         else:
-            self.made += 1
+            self.snapshots_taken += 1
             self.failures_in_row = 0
             self.seconds_last = self._clock() - self._started_at
             self.published(result)

@@ -33,7 +33,7 @@ from raftkv.kv.machine import Machine
 from raftkv.kv.operations import EndLease, RenewLeases
 
 STEP_S_MAX = 0.25  # ticks come every 20 ms
-READ_A_TICK = 5_000
+READS_PER_TICK = 5_000
 EXPIRIES_PER_TICK_MAX = 200  # each may delete thousands of keys
 RETRY_S = 0.1
 GRACE_S = 2.0
@@ -41,11 +41,11 @@ GRACE_S = 2.0
 # loss below a tenth of the next lease to end, and below a quarter of the leader's time in office.
 CHECKPOINT_S_MIN = 0.25
 CHECKPOINT_S_MAX = 10.0
-_SPARE = 1_000  # entries of leases that are gone, beside as many as there are
+_SPARE = 1_000  # stale queue entries allowed, beyond one per live lease
 
 
 class Deadlines:
-    """`propose(command)` hands a command to the log, or raises why not."""
+    """`propose(command)` submits a command to the log, or raises an error."""
 
     def __init__(
         self,
@@ -59,14 +59,14 @@ class Deadlines:
         self._read = clock()
         self._now = 0.0
         self._ends: dict[int, float] = {}
-        self._queue: list[tuple[float, int]] = []  # at or before its end each lease stands here
+        self._queue: list[tuple[float, int]] = []  # each lease is queued at or before its deadline
         self._ending: set[int] = set()
         self._leads = False
         self._started_at = 0.0
         self._started_ms = 0  # the log time at that moment
         self._epoch = (0, 0)
         self._logged = (0, 0.0)  # the newest log time, and when it was reached or a checkpoint was proposed
-        self._unread: int | None = 0  # leases behind this id have yet to be looked at since then
+        self._unread: int | None = 0  # leases after this id have not been read since then
         self.restart(leads=False)
 
     def restart(self, *, leads: bool) -> None:
@@ -97,15 +97,16 @@ class Deadlines:
         return self._started_at + remaining_s
 
     def _advance(self) -> None:
-        """Before each deadline that is set, too: its time begins then, not with the last tick."""
+        """Also called before setting a deadline, so that it counts from now rather than from the last
+        tick."""
         read, self._read = self._read, self._clock()
         self._now += min(self._read - read, STEP_S_MAX)
 
     def _read_batch(self) -> None:
         assert self._unread is not None
-        leases = self._machine().leases.after(self._unread, READ_A_TICK)
+        leases = self._machine().leases.after(self._unread, READS_PER_TICK)
         for lease in leases:
-            if lease.id not in self._ends:  # else it was granted or kept since
+            if lease.id not in self._ends:  # otherwise it was granted or renewed since
                 self._set(lease.id, self._inherited_end(lease))
         self._unread = leases[-1].id if leases else None
 
@@ -135,7 +136,7 @@ class Deadlines:
             heapq.heapify(self._queue)
 
     def tick(self) -> None:
-        """A few times a second at least."""
+        """Must be called several times per second."""
         self._advance()
         if self._unread is not None:
             self._read_batch()
@@ -149,15 +150,15 @@ class Deadlines:
             end = self._ends.get(lease)
             if end is None or lease in self._ending:
                 continue
-            if end > self._now:  # it was kept meanwhile
+            if end > self._now:  # it was renewed in the meantime
                 heapq.heappush(queue, (end, lease))
                 continue
             granted = self._machine().leases.get(lease)
-            assert granted is not None, lease  # its end would have been news
+            assert granted is not None, lease  # `news` would have reported its end
             try:
                 self._propose(encode(EndLease(lease, expired=True, granted=granted.granted)))
                 self._ending.add(lease)
-            except RaftkvError:  # too much is on its way already, or leadership is
+            except RaftkvError:  # too many proposals are pending, or leadership is moving
                 heapq.heappush(queue, (self._now + RETRY_S, lease))
 
     def _checkpoint(self) -> None:
@@ -185,14 +186,14 @@ class Deadlines:
         granted = self._machine().leases.get(lease)
         if granted is None or lease in self._ending:
             return None
-        if lease in self._ends:  # where it stands in the queue already
+        if lease in self._ends:  # it is already in the queue
             self._ends[lease] = self._now + granted.ttl_ms / 1000
         else:
             self._set(lease, self._now + granted.ttl_ms / 1000)
         return granted.ttl_ms
 
     def left_ms(self, lease: int) -> int | None:
-        """How long it still has; None where there is no such lease."""
+        """Returns the lease's remaining time, or None if it does not exist."""
         granted = self._machine().leases.get(lease)
         if granted is None:
             return None

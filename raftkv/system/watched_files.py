@@ -23,15 +23,15 @@ POLL_SECONDS = 1.0  # between checks of the files
 class Watched(Protocol):
     """What a `Watcher` keeps up to date."""
 
-    def look(self, *, at_once: bool = False) -> Any:
+    def poll(self, *, at_once: bool = False) -> Any:
         """Returns the new content, a ConfigError, or None if nothing changed. It runs on a thread, so it must
         not modify shared state.
         """
 
     def take(self, outcome: Any) -> None:
-        """Applies the result of `look`. Runs on the event loop."""
+        """Applies the result of `poll`. Runs on the event loop."""
 
-    def remind(self, now_s: float) -> None:
+    def warn_if_due(self, now_s: float) -> None:
         """Runs on the loop after each check."""
 
 
@@ -84,7 +84,7 @@ class Keys:
         self._read = read
         self._changes = Changes([path], read=False)  # it may have changed since it was read
 
-    def look(self, *, at_once: bool = False) -> tuple[bytes, ...] | ConfigError | None:
+    def poll(self, *, at_once: bool = False) -> tuple[bytes, ...] | ConfigError | None:
         if not self._changes.due(at_once=at_once):
             return None
         try:
@@ -104,16 +104,16 @@ class Keys:
             for changed in self.on_change:
                 changed(outcome)
 
-    def remind(self, now_s: float) -> None:
+    def warn_if_due(self, now_s: float) -> None:
         pass
 
 
 class Watcher:
     """Checks the files once a second, and at once when `poll_now` is called (on SIGHUP)."""
 
-    def __init__(self, watched: Sequence[Watched], *, look_seconds: float = POLL_SECONDS) -> None:
+    def __init__(self, watched: Sequence[Watched], *, poll_seconds: float = POLL_SECONDS) -> None:
         self._watched = tuple(watched)
-        self._poll_seconds = look_seconds
+        self._poll_seconds = poll_seconds
         self._loop: asyncio.AbstractEventLoop
         self._wake = threading.Event()
         self._force = self._stopping = False
@@ -154,14 +154,14 @@ class Watcher:
 
     def _warn(self) -> None:
         for watched in self._watched:
-            watched.remind(self._loop.time())
+            watched.warn_if_due(self._loop.time())
 
 
 def _poll(watched: Watched, *, at_once: bool) -> Any:
-    """Calls `Watched.look` and converts any exception to a ConfigError. A file may vanish during the read,
+    """Calls `Watched.poll` and converts any exception to a ConfigError. A file may vanish during the read,
     and libraries raise many types of errors. The thread must survive them, or reloading would stop.
     """
     try:
-        return watched.look(at_once=at_once)
+        return watched.poll(at_once=at_once)
     except Exception as error:  # noqa: BLE001  # the edge: whatever it is, the operator is told
         return ConfigError(f"the changed files can't be read: {error}")

@@ -35,7 +35,7 @@ T = TypeVar("T")
 
 PERIOD_S: Final = 5.0  # between rounds, and so about the time by which the mirror lags
 POLL_S: Final = 0.5  # while this node is not the leader
-HANGING_S: Final = 60.0  # without progress; longer than any store's own timeout
+STALL_TIMEOUT_S: Final = 60.0  # without progress; longer than any store's own timeout
 SCANNED_AT_ONCE: Final = 1_000  # objects, before other tasks get the event loop
 
 
@@ -268,4 +268,4 @@ class _Job:
         if self.term is None or self._member.leading_term() != self.term:
             return ""
         silent_s = 0.0 if self._progress_at is None else time.monotonic() - self._progress_at
-        return f"a store has not responded for {silent_s:.0f} s" if silent_s > HANGING_S else self.error
+        return f"a store has not responded for {silent_s:.0f} s" if silent_s > STALL_TIMEOUT_S else self.error

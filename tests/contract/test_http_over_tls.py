@@ -187,7 +187,7 @@ async def test_certificates_are_renewed_under_load_without_a_failed_request(tmp_
     api = certificates.api()
     cert, key = api.files.cert, api.files.key
     node = await start_node(Limits(), security=Security(api), tls=client_context(certificates.ca))
-    watcher = Watcher([api], look_seconds=0.01)
+    watcher = Watcher([api], poll_seconds=0.01)
     watcher.start()
     statuses: list[int] = []
     seen: set[bytes] = set()

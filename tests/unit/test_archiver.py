@@ -13,8 +13,8 @@ from raftkv.backup import catalogue, stored_log
 from raftkv.backup.catalogue import Window
 from raftkv.backup.ranges import Clock
 from raftkv.backup.snapshot_shipper import (
-    HANGING_S,
     HOUSEKEEPING_S,
+    STALL_TIMEOUT_S,
     ArchivePolicy,
     ShipperInput,
     SnapshotShipper,
@@ -414,10 +414,10 @@ def test_hung_store_is_reported_but_slow_store_is_not(node: Node, monkeypatch: p
     node.snapshot(5)
     node.advance()
     for _ in range(5):
-        node.now_s += HANGING_S - 1
+        node.now_s += STALL_TIMEOUT_S - 1
         node.archiver._should_continue(1)  # a chunk was uploaded
         assert node.archiver.status().state == "publishing"
-    node.now_s += HANGING_S + 1
+    node.now_s += STALL_TIMEOUT_S + 1
     status = node.archiver.status()
     assert (status.state, "has not responded for 61 s" in status.error) == ("failing", True)
 

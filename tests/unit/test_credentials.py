@@ -34,9 +34,9 @@ def files(certificates: Certificates) -> PeerFiles:
 
 def poll_twice(credentials: Credentials) -> Loaded | ConfigError | None:
     """Polls twice, as a change requires."""
-    first = credentials.look()
+    first = credentials.poll()
     assert first is None
-    return credentials.look()
+    return credentials.poll()
 
 
 # --- at start ---------------------------------------------------------------------------------------------
@@ -125,7 +125,7 @@ def test_old_files_stay_in_use_while_the_new_ones_are_invalid(
     assert any(
         record.levelname == "ERROR" and "tls_reload_failed" in record.message for record in caplog.records
     )
-    assert credentials.look() is None  # reported once, not every second
+    assert credentials.poll() is None  # reported once, not every second
 
 
 def test_expired_certificate_is_reported_but_does_not_prevent_startup(
@@ -134,8 +134,8 @@ def test_expired_certificate_is_reported_but_does_not_prevent_startup(
     """The clock may be wrong rather than the certificate."""
     cert, key = certificates.write("old", certificates.authority.node(NAME, days=-1))
     credentials = Credentials("peer", PeerFiles(NAME, cert, key, certificates.ca))
-    credentials.remind(0.0)
-    credentials.remind(1.0)
+    credentials.warn_if_due(0.0)
+    credentials.warn_if_due(1.0)
     assert [record.levelname for record in caplog.records] == ["ERROR"]
     assert "certificate_expired" in caplog.text
 
@@ -174,7 +174,7 @@ def test_upcoming_expiry_is_logged_once_a_day(
     credentials = Credentials("api", ApiFiles(cert, key))
     monkeypatch.setattr("raftkv.net.tls.credentials.EXPIRES_SOON_SHARE", 1.0)
     for now_s in (0.0, 1.0, 86_399.0, 86_401.0):
-        credentials.remind(now_s)
+        credentials.warn_if_due(now_s)
     assert [record.levelname for record in caplog.records] == ["WARNING", "WARNING"]
 
 
@@ -186,7 +186,7 @@ def test_new_key_pair_is_loaded_into_new_contexts(files: PeerFiles, certificates
     server, client = credentials.server, credentials.client
     pair = certificates.authority.node(NAME, days=10)
     files.cert.write_bytes(pair.certificate)
-    assert credentials.look() is None
+    assert credentials.poll() is None
     files.key.write_bytes(pair.key)
     outcome = poll_twice(credentials)
     assert isinstance(outcome, Loaded)
@@ -194,7 +194,7 @@ def test_new_key_pair_is_loaded_into_new_contexts(files: PeerFiles, certificates
     assert credentials.server is not server
     assert credentials.client is not client
     assert 9 * 86_400 < credentials.certificates[0].seconds_left() < 10 * 86_400
-    assert credentials.look() is None
+    assert credentials.poll() is None
 
 
 def test_expired_certificate_does_not_replace_a_valid_one(
@@ -216,7 +216,7 @@ def test_not_yet_valid_certificate_is_loaded_once_it_is_valid(
     outcome = poll_twice(credentials)
     assert isinstance(outcome, ConfigError)
     assert "not valid before" in str(outcome)
-    assert credentials.look() is None
+    assert credentials.poll() is None
 
     class Later(datetime):
         @classmethod
@@ -224,8 +224,8 @@ def test_not_yet_valid_certificate_is_loaded_once_it_is_valid(
             return datetime.now(tz) + timedelta(days=2)
 
     monkeypatch.setattr("raftkv.net.tls.credentials.datetime", Later)
-    assert isinstance(credentials.look(), Loaded)
-    assert credentials.look() is None
+    assert isinstance(credentials.poll(), Loaded)
+    assert credentials.poll() is None
 
 
 def test_corrected_permissions_count_as_a_change(files: PeerFiles) -> None:
@@ -299,7 +299,7 @@ def test_watcher_reloads_changes_and_checks_immediately_on_request(
 ) -> None:
     async def main() -> None:
         credentials = Credentials("peer", files)
-        watcher = Watcher([credentials], look_seconds=3600)  # only the explicit request can trigger it
+        watcher = Watcher([credentials], poll_seconds=3600)  # only the explicit request can trigger it
         watcher.start()
         try:
             put(files, certificates.authority.node(NAME))

@@ -757,7 +757,7 @@ def test_members_stagger_their_snapshots() -> None:
         leader.put(b"k")
         trio.wait(0.02)
         for moments, node in zip(when, trio.nodes.values(), strict=True):
-            if node.engine.compaction.made > len(moments):
+            if node.engine.compaction.snapshots_taken > len(moments):
                 moments.add(number)
     assert all(len(moments) >= 5 for moments in when)
     assert len(set.intersection(*when)) <= 1
@@ -776,11 +776,11 @@ def test_unarchived_entries_stay_in_the_log_up_to_a_bound() -> None:
             trio.wait(0.02)
 
     write(30)
-    count_before = compaction.made
+    count_before = compaction.snapshots_taken
     assert count_before > 1
     assert wal[0][1] == 5
     write(3)
-    assert compaction.made <= count_before + 1  # unarchived entries trigger no further snapshot
+    assert compaction.snapshots_taken <= count_before + 1  # unarchived entries trigger no further snapshot
     archived = 20
     trio.wait(2)
     assert wal[0][1] == 20
@@ -831,11 +831,11 @@ def test_slow_follower_catches_up_under_continuous_writes() -> None:
     trio, leader, behind = leader_with_lagging_follower()
     leader.held_lanes = {"snapshot-read"}
     trio.reconnect()
-    count_before = leader.engine.compaction.made
+    count_before = leader.engine.compaction.snapshots_taken
     for number in range(60):
         leader.put(b"more %d" % number)
         trio.wait(0.02)
-    assert leader.engine.compaction.made > count_before + 3
+    assert leader.engine.compaction.snapshots_taken > count_before + 3
     leader.held_lanes = set()
     trio.wait(2)
     assert behind.engine.machine.keys == 100

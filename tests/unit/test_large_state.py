@@ -39,14 +39,14 @@ def test_snapshot_cost_per_write_is_constant_and_the_in_memory_log_stays_short(k
     trio = Trio(LIMITS)
     leader = trio.elect()
     write(trio, leader, range(keys))
-    before = {node: node.engine.compaction.made for node in trio.nodes.values()}
+    before = {node: node.engine.compaction.snapshots_taken for node in trio.nodes.values()}
     writes = 600
     for number in range(writes):
         write(trio, leader, [number % keys])
         assert all(len(node.engine.wal) <= 15 for node in trio.nodes.values())
 
     for node, snapshots_before in before.items():
-        rewritten_keys = (node.engine.compaction.made - snapshots_before) * keys
+        rewritten_keys = (node.engine.compaction.snapshots_taken - snapshots_before) * keys
         assert 0.5 <= rewritten_keys / writes <= 2.0
 
 
@@ -90,11 +90,14 @@ def left_behind(*, snapshot: bool = True) -> tuple[Trio, Node, Node]:
 @pytest.mark.parametrize("snapshot", [False, True])
 def test_a_follower_gets_evicted_entries_from_the_journal(snapshot: bool) -> None:
     trio, leader, behind = left_behind(snapshot=snapshot)
-    snapshots_before = leader.engine.compaction.made
+    snapshots_before = leader.engine.compaction.snapshots_taken
     trio.reconnect()
     trio.wait(2)
 
-    assert (behind.engine.catch_up.installed, leader.engine.compaction.made) == (snapshot, snapshots_before)
+    assert (behind.engine.catch_up.installed, leader.engine.compaction.snapshots_taken) == (
+        snapshot,
+        snapshots_before,
+    )
     assert behind.engine.machine.state_hash == leader.engine.machine.state_hash
 
 

@@ -108,7 +108,7 @@ def test_a_leader_pause_does_not_expire_leases(leader: Leader) -> None:
 def test_a_new_leader_resets_every_lease_to_its_full_ttl(
     leader: Leader, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(lease_deadlines, "READ_A_TICK", 3)
+    monkeypatch.setattr(lease_deadlines, "READS_PER_TICK", 3)
     leases = [leader.grant(5) for _ in range(10)]
     leader.wait(4)
     leader.deadlines.restart(leads=True)

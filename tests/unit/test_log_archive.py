@@ -10,7 +10,7 @@ import pytest
 
 from raftkv.backup import log_shipper
 from raftkv.backup.bucket import Register
-from raftkv.backup.log_shipper import FOLLOWER_POLL_S, HANGING_S, LogShipper, Position
+from raftkv.backup.log_shipper import FOLLOWER_POLL_S, STALL_TIMEOUT_S, LogShipper, Position
 from raftkv.backup.ranges import Entry
 from raftkv.backup.store import BackupStore
 from raftkv.backup.stored_log import StoredLog
@@ -234,7 +234,7 @@ def test_slow_and_hung_stores_are_reported(node: Node) -> None:
         node.pass_time(1)
     assert len(node.held) == 1
     assert node.archive.status().state == "lagging"
-    node.pass_time(HANGING_S - 15)
+    node.pass_time(STALL_TIMEOUT_S - 15)
     status = node.archive.status()
     assert status.state == "failing"
     assert "has not responded for" in status.error

@@ -31,7 +31,7 @@ def run_steps(out: io.StringIO) -> tuple[list[str], list[str]]:
             bar.show("reading", done, 10)
             now_s += 1.0
             if done == 5:
-                bar.say("a line")
+                bar.report("a line")
     return lines, out.getvalue().split("\r\x1b[K")
 
 
@@ -54,7 +54,7 @@ def test_a_restore_shows_each_step_to_completion(tmp_path: Path, monkeypatch: py
     steps: dict[str, tuple[int, int]] = {}
     monkeypatch.setattr(ProgressBar, "show", lambda _, step, *progress: steps.update({step: progress}))
     members = [Member("n1", "127.0.0.1:8401", "http://127.0.0.1:8400")]
-    restore_from((tmp_path / "store").as_uri(), Target(), {"n1": tmp_path / "n1"}, members, say=str)
+    restore_from((tmp_path / "store").as_uri(), Target(), {"n1": tmp_path / "n1"}, members, report=str)
     assert list(steps) == ["reading the snapshot", "reading the log", "writing n1"]
     assert all(done == total for done, total in steps.values())
 
@@ -69,5 +69,7 @@ def test_a_restore_reports_the_time_of_its_state(tmp_path: Path, with_log: bool)
         state_time_ms = source.recover().time_ms
     lines: list[str] = []
     members = [Member("n1", "127.0.0.1:8401", "http://127.0.0.1:8400")]
-    restore_from((tmp_path / "store").as_uri(), Target(), {"n1": tmp_path / "n1"}, members, say=lines.append)
+    restore_from(
+        (tmp_path / "store").as_uri(), Target(), {"n1": tmp_path / "n1"}, members, report=lines.append
+    )
     assert any(line.startswith("log: ") and line.endswith(f"of {text_of(state_time_ms)}") for line in lines)

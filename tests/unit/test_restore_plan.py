@@ -36,7 +36,7 @@ def restore_one(
         {name: directory},
         MEMBERS,
         new_cluster=cluster,
-        say=lambda _: None,
+        report=lambda _: None,
     )
     return restored
 
@@ -128,7 +128,7 @@ def test_different_members_or_state_under_the_same_id_are_rejected(source: Sourc
             {"n2": tmp_path / "n2"},
             MEMBERS[:2],
             new_cluster=NEW,
-            say=lambda _: None,
+            report=lambda _: None,
         )
 
 

@@ -26,7 +26,7 @@ def test_new_keys_are_loaded_and_invalid_ones_are_ignored(
     def poll_twice() -> None:
         """A change takes effect on the second poll."""
         for _ in range(2):
-            outcome = keys.look()
+            outcome = keys.poll()
             if outcome is not None:
                 keys.take(outcome)
 
@@ -49,7 +49,7 @@ async def test_polling_continues_after_a_file_disappears() -> None:
             self.loaded: asyncio.Queue[Any] = asyncio.Queue()
             self.polls = 0
 
-        def look(self, *, at_once: bool = False) -> Any:
+        def poll(self, *, at_once: bool = False) -> Any:
             self.polls += 1
             if self.polls == 1:
                 raise FileNotFoundError("node.pem")
@@ -58,10 +58,10 @@ async def test_polling_continues_after_a_file_disappears() -> None:
         def take(self, outcome: Any) -> None:
             self.loaded.put_nowait(outcome)
 
-        def remind(self, now_s: float) -> None: ...
+        def warn_if_due(self, now_s: float) -> None: ...
 
     files = Files()
-    watcher = Watcher([files], look_seconds=0.001)
+    watcher = Watcher([files], poll_seconds=0.001)
     watcher.start()
     async with asyncio.timeout(20):
         assert "node.pem" in str(await files.loaded.get())

@@ -227,8 +227,8 @@ def _refusal(check: Callable[[], None]) -> str:
 def _check_handshake(
     server: ssl.SSLContext, client: ssl.SSLContext, subject: str, peer: str, host: str | None = None
 ) -> None:
-    """Checks that the two contexts accept each other's certificates. Validity periods are left to `look` and
-    `remind`, since a wrong clock must not keep a node from starting."""
+    """Checks that the two contexts accept each other's certificates. Validity periods are left to `poll` and
+    `warn_if_due`, since a wrong clock must not keep a node from starting."""
     ends = [(ssl.MemoryBIO(), ssl.MemoryBIO()) for _ in range(2)]
     called = server.wrap_bio(*ends[0], server_side=True)
     calling = client.wrap_bio(*ends[1], server_hostname=host)
@@ -291,7 +291,7 @@ class Credentials:
         """Why other nodes would reject this certificate, or "" if they would accept it."""
         return self._loaded.refused
 
-    def look(self, *, at_once: bool = False) -> Loaded | ConfigError | None:
+    def poll(self, *, at_once: bool = False) -> Loaded | ConfigError | None:
         """Reloads the files if they have changed, and otherwise returns None. A certificate that is not yet
         valid is retried once it is, since the CA's clock may be ahead."""
         begins = self._usable_from is not None and datetime.now(UTC) >= self._usable_from
@@ -314,7 +314,7 @@ class Credentials:
         return loaded
 
     def take(self, outcome: Loaded | ConfigError) -> None:
-        """Applies the result of `look`."""
+        """Applies the result of `poll`."""
         if isinstance(outcome, ConfigError):
             self.failures += 1
             self.problem = str(outcome)
@@ -326,7 +326,7 @@ class Credentials:
         self._warned_at = float("-inf")
         log.info("tls_reloaded use=%s not_after=%s", self.use, time_text(outcome.certificates[0].not_after))
 
-    def remind(self, now_s: float) -> None:
+    def warn_if_due(self, now_s: float) -> None:
         """Logs once a day which certificates have expired or soon will."""
         if now_s - self._warned_at < WARNING_INTERVAL_SECONDS:
             return

@@ -44,7 +44,7 @@ SMALL: dict[str, tuple[float, ...]] = {
     "BUFFERED_PARTS_MAX": (1,),  # A longer etcd range is encoded while it is sent.
     "RENEWALS_PER_COMMAND": (2,),
     "_PARTS_AT_ONCE": (3,),  # Of the state hash.
-    "READ_A_TICK": (1,),  # Leases that a new leader looks at in one tick.
+    "READS_PER_TICK": (1,),  # Leases that a new leader looks at in one tick.
     "EXPIRIES_PER_TICK_MAX": (2,),
 }
 

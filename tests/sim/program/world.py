@@ -395,7 +395,7 @@ class World:
                     directories,
                     self.founders,
                     new_cluster=f"{self.seed:032x}",
-                    say=lambda text: self.log("restore", node.name, text),
+                    report=lambda text: self.log("restore", node.name, text),
                 )
             except MemberExists as refused:
                 self.log("restore", node.name, refused)
