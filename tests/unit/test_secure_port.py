@@ -183,11 +183,11 @@ def test_a_just_closed_connection_has_no_bytes_in_flight(loop: str, certificates
     class Closing(Echo):
         def data_received(self, data: bytes) -> None:
             self._transport.abort()
-            self.look()
+            self.sample()
 
         def sample(self) -> None:
             if next(turns, None) is not None:
-                asyncio.get_running_loop().call_soon(self.look)
+                asyncio.get_running_loop().call_soon(self.sample)
                 in_flight.append(bytes_taken(self._transport))
 
     async def main() -> None:
