@@ -46,8 +46,8 @@ from loadtest.bench.systems import SYSTEMS, System
 PACKAGES = ("wrk", "etcd-server", "redis-server", "golang-go", "golang-etcd-server-dev")
 CONNECTIONS = (1, 16, 64, 256)
 VALUE_BYTES = (128, 4096)
-START_SECONDS = 8  # of one system in one round: start, warm-up, filling, stop
-CASE_SECONDS = 1  # of a case beside the load itself
+START_SECONDS = 8  # per system and round: start, warm-up, fill and stop
+CASE_SECONDS = 1  # overhead per case, excluding the load
 
 
 def arguments() -> argparse.Namespace:

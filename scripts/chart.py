@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""Writes the parts of helm/raftkv that are made from something else. Run it after a change of that.
+"""Writes the parts of helm/raftkv that are generated. Run it after changing their sources.
 
 scripts/chart.py            writes them
-scripts/chart.py --check    says which are not what this file makes
+scripts/chart.py --check    lists those that are out of date
 
-    files/                the alert rules and the dashboard: a chart can hold only what lies in it
+    files/                the alert rules and the dashboard: a chart can only use its own files
     values.schema.json    what `config` may hold, from the settings of `raftkv serve`
     Chart.yaml            the icon, from icon.svg, and the version, from pyproject.toml
-    README.md             the table of values, from values.yaml: a value's comment is what stands above it
+    README.md             the table of values, from values.yaml: a value's comment is the one above it
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 """Writes cluster/monitoring/dashboard.json, for Grafana 9 and newer. Change the dashboard here.
 
 scripts/dashboard.py            writes it
-scripts/dashboard.py --check    says whether it is what this file makes
+scripts/dashboard.py --check    checks that it is up to date
 """
 
 from __future__ import annotations
@@ -17,17 +17,17 @@ PLACE = Path(__file__).resolve().parents[1] / "cluster" / "monitoring" / "dashbo
 SOURCE = {"type": "prometheus", "uid": "${source}"}
 COLUMNS = 24
 
-# What every query selects: the cluster, and the nodes that were chosen above. Two namespaces may each have a
-# release of one name; without Kubernetes there is no such label, and it is empty.
+# Every query selects the cluster and the nodes chosen above. Two namespaces may each have a release with the
+# same name. Outside Kubernetes the namespace label is empty.
 CLUSTER = 'namespace="$namespace", job="$job"'
 NODES = CLUSTER + ', instance=~"$instance"'
 KEY = 'route="/v1/kv/{key}"'
-# Of clients, by any API: without probes, scrapes, and what matches no route.
+# Client requests on any API, excluding probes, scrapes and unmatched routes.
 OF_CLIENTS = 'route!~"/metrics|/livez|/readyz|/startupz|unmatched"'
 CALLS = f"{NODES}, {OF_CLIENTS}"
 REDIRECTS = NODES + ', status="307"'
 FAILURES = NODES + ', status=~"5..|429"'
-# Of kube-state-metrics, where the chart's drill runs.
+# Selects the kube-state-metrics series of the chart's drill.
 DRILL = 'namespace="$namespace", cronjob=~"$job(-raftkv)?-drill"'
 
 
@@ -96,7 +96,7 @@ def yes_or_no(no: str, yes: str) -> dict[str, Any]:
     return {"mappings": [{"type": "value", "options": words}]}
 
 
-# What somebody who was woken up asks, in that order.
+# The on-call engineer's questions, in order.
 ON_CALL = [
     stat(
         "Up for clients",
@@ -684,7 +684,7 @@ def variables() -> Iterator[dict[str, Any]]:
 
 
 def marks_on_the_graphs() -> Iterator[dict[str, Any]]:
-    """What happened when: every graph shows it."""
+    """Returns the event annotations that every graph shows."""
     firing = f'ALERTS{{alertname=~"Raftkv.*", alertstate="firing", {CLUSTER}}}'
     started = f"changes(raftkv_process_start_time_seconds{{{CLUSTER}}}[1m]) > 0"
     for name, color, query, title in (

@@ -1,11 +1,11 @@
 #!/usr/bin/env python3
-"""Fuzzes every reader of bytes that this process did not make: `scripts/fuzz.py --inputs 1000000` (--help).
+"""Fuzzes every parser of external bytes: `scripts/fuzz.py --inputs 1000000` (--help).
 
 The targets are in `tests/fuzz/targets.py`: the raft port's handshake, frames and messages; the journal; the
 snapshots, their chunks and pages; the archived log; log entries and memberships; the identity; HTTP. Each
 runs in a process of its own, under a bound on time, on traced allocations, and on its address space.
 
-With atheris, which `scripts/venv --dev` installs, inputs are guided by what they reach in the code; without
+With atheris, which `scripts/venv --dev` installs, inputs are guided by coverage; without
 it, or with --engine mutation, they are valid samples changed at random, the same ones for the same seed.
 Guided inputs stay in build/fuzz/samples/, and the next run begins from them. What breaks a bound is printed
 with the command that repeats it, and its input kept in build/fuzz/. Exit code 1 then.

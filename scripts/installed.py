@@ -13,7 +13,7 @@ ROOT = Path(__file__).resolve().parents[1]
 
 if importlib.util.find_spec("msgspec") is None:
     if subprocess.run([ROOT / "scripts" / "venv", "--dev"]).returncode:
-        sys.exit(1)  # it said why
+        sys.exit(1)  # the reason was already printed
     python = str(ROOT / ".venv" / "bin" / "python")
     os.execv(python, [python, *sys.argv])
 sys.path.insert(0, str(ROOT))

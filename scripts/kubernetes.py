@@ -1,7 +1,7 @@
 #!/usr/bin/env python3
 """The chart on a real Kubernetes, which keeps everything in raftkv.
 
-    scripts/kubernetes.py walk               starts them, plays every situation, ends them
+    scripts/kubernetes.py walk               starts them, runs every scenario, ends them
     scripts/kubernetes.py walk restored      the same with this one alone
     scripts/kubernetes.py up                 only starts them, until Ctrl-C; says how to use kubectl
 
@@ -67,7 +67,7 @@ def walk(kubernetes: Machines, chosen: Collection[str]) -> None:
 
 
 def losses(kv: Release) -> None:
-    """What happens to pods and machines by itself."""
+    """Tests unplanned losses of pods and machines."""
     kubernetes = kv.kubernetes
 
     say("a container is killed")
@@ -85,7 +85,7 @@ def losses(kv: Release) -> None:
     say("two pods are deleted at once, the leader's among them")
     leader = kv.leader()
     other = next(name for name in kv.members() if name != leader)
-    with counted(kv, gap_seconds_max=60):  # nobody can write before one of them is back
+    with counted(kv, gap_seconds_max=60):  # writes are unavailable until one of them is back
         kubernetes.kubectl("delete", "pod", leader, other, *AT_ONCE)
         kv.expect(3)
 
@@ -97,7 +97,7 @@ def losses(kv: Release) -> None:
 
 
 def changes(kv: Release) -> None:
-    """What people do, each taken back by `helm rollback`, under load."""
+    """Makes operator changes under load, and reverts each with `helm rollback`."""
     steps: tuple[tuple[str, dict[str, Any], int], ...] = (
         ("to 5 members", {"replicas": 5}, 5),
         ("a setting", {"config": {"log_format": "json"}}, 3),
@@ -114,7 +114,7 @@ def changes(kv: Release) -> None:
 
 
 def refusals(kv: Release) -> None:
-    """What would do harm. Helm says why it did not happen, and what to do."""
+    """Tests harmful changes. Helm must reject each with a reason and a remedy."""
     kubernetes = kv.kubernetes
 
     say("to 1 member while the one that would stay is away: no pod stops")
@@ -223,7 +223,7 @@ def say(what: str) -> None:
 
 
 def fails(action: Callable[[], Any]) -> str:
-    """What it said."""
+    """Returns the output of the failed command."""
     try:
         action()
     except Failed as failed:
@@ -279,7 +279,7 @@ class Release:
         return {each["name"]: each["role"] for each in json.loads(listed)["members"]}
 
     def expect(self, members: int) -> None:
-        """So many voters, all ready, one of which leads."""
+        """Expects this many voters, all ready, with one leader."""
 
         def holds() -> bool:
             self.raftkv("cluster", "health")
@@ -304,8 +304,8 @@ def timed(what: str) -> Iterator[None]:
 
 @contextlib.contextmanager
 def counted(release: Release, *, gap_seconds_max: float = 5.0) -> Iterator[None]:
-    """Adds to one counter through the client Service meanwhile: each answer must be one more than the last,
-    and no gap longer than the bound."""
+    """Increments a counter through the client Service in the background. Each result must be one more than
+    the last, and no gap may exceed the bound."""
     ended = threading.Event()
     with ThreadPoolExecutor(1) as pool:
         counting = pool.submit(asyncio.run, count(release.url(), ended))
@@ -336,7 +336,8 @@ async def count(url: str, ended: threading.Event) -> tuple[int, int, float]:
 
 @contextlib.contextmanager
 def prometheus(release: Release) -> Iterator[Callable[[], set[str]]]:
-    """One that finds the release's pods and has its rules, as the operator does it. Gives what fires."""
+    """Runs a Prometheus with the release's pods and rules, as the operator would. Provides the firing
+    alerts."""
     kubernetes = release.kubernetes
     among = objects(MONITORING, name=release.name, namespace="default")
     (endpoint,) = one(among, "ServiceMonitor")["spec"]["endpoints"]

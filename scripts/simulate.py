@@ -14,7 +14,7 @@ tests/sim/program.
     scripts/simulate.py --mutant all                    plants each bug in turn; each must be found. With
                                                         --program those that show there alone
 
-Exits 0 when what was asked for held: no violation, or, with --stock or --mutant, violations found.
+Exits 0 on the expected result: no violation, or, with --stock or --mutant, violations found.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ def main() -> int:
 
 def _prepare(program: bool) -> None:
     """In each process, before it imports raftkv."""
-    logging.disable(logging.CRITICAL)  # nodes tell of every fault; the transcript has it all, and in order
+    logging.disable(logging.CRITICAL)  # nodes log every fault; the transcript has them all in order
     if program:
         from tests.sim.program import system
 

@@ -1,7 +1,7 @@
-"""Whom nodes and commands trust in the tests: none of the system's certificate authorities.
+"""Keeps nodes and commands from loading the system's certificate authorities in tests.
 
 aiohttp reads all of those, twice, whenever it is imported: a seventh of the start of a node, and the tests
-start more than a thousand processes. Only what downloads something needs them.
+start more than a thousand processes. Only downloads need them.
 """
 
 from __future__ import annotations

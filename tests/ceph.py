@@ -1,6 +1,6 @@
 """A real Ceph for the tests that need one: one monitor and one OSD, by `scripts/ceph-dev.sh`, on loopback.
 
-Started when the first test asks for it, stopped at the end of the run; all of its state is in one directory.
+It starts on first use and stops at the end of the run; all of its state is in one directory.
 """
 
 from __future__ import annotations
@@ -42,7 +42,7 @@ class Ceph:
         return done.stdout
 
     def start(self) -> None:
-        """And writes what a client's configuration usually is: without the script's own settings for one."""
+        """Starts Ceph and writes a typical client configuration, without the script's client settings."""
         self.run("start")
         lines = (self.directory / "ceph.conf").read_text().splitlines(keepends=True)
         self.conf.write_text("".join(line for line in lines if not line.startswith("objecter")))
@@ -132,7 +132,7 @@ class Ceph:
                 gateway.kill()
 
     def object_names(self, location: Location) -> set[str]:
-        """By a listing, which only a test may trust: the daemons are up, and nobody writes."""
+        """Lists the objects. This is reliable only because the daemons are up and nothing is writing."""
         bucket = RadosBucket(location)
         try:
             with bucket._io() as io:

@@ -1,4 +1,4 @@
-"""Certificates for the TLS tests: one authority, and everything that can be wrong with what it signs."""
+"""Certificates for the TLS tests: one CA, and valid and invalid certificates of every kind."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from raftkv.net.tls.credentials import PEER_SUFFIX, ApiFiles, Credentials, PeerF
 
 
 class Certificates:
-    """Files in a directory, each made when it is asked for."""
+    """Certificate files in a directory, each created on demand."""
 
     def __init__(self, directory: Path, authority: Authority | None = None) -> None:
         self._directory = directory
@@ -29,17 +29,17 @@ class Certificates:
         return self.write(f"node-{name}", self.authority.node(name))
 
     def peer(self, name: str) -> Credentials:
-        """Of a member's raft port."""
+        """Returns the TLS settings for a member's Raft port."""
         cert, key = self.node(name)
         return Credentials("peer", PeerFiles(name, cert, key, self.ca))
 
     def api(self, name: str = "api", *, clients: bool = False) -> Credentials:
-        """Of a node's API port; `clients`: they must show a certificate."""
+        """Returns the TLS settings for a node's API port. `clients` requires client certificates."""
         cert, key = self.node(name)
         return Credentials("api", ApiFiles(cert, key, self.ca if clients else None, self.ca))
 
     def pairs(self) -> dict[str, Pair]:
-        """What a caller of a raft port may show, by what is wrong with it for a call under the name n2."""
+        """Returns the pairs that a caller claiming to be n2 may present, keyed by their defect."""
         return {
             "expired": self.authority.node("n2", days=-1),
             "wrong CA": self.stranger.node("n2"),
@@ -54,7 +54,7 @@ class Certificates:
         return self.authority.sign(name, hosts, [ExtendedKeyUsageOID.SERVER_AUTH], days=1)
 
     def caller(self, name: str, pair: Pair | None) -> ssl.SSLContext:
-        """A caller's context that shows the pair, and looks at nothing of what it is shown."""
+        """Returns a client context that presents the pair and does not verify the server."""
         context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
         context.check_hostname = False
         context.verify_mode = ssl.CERT_NONE

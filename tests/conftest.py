@@ -1,7 +1,7 @@
-"""What every test shares: Hypothesis runs that repeat, an end to what hangs, and an environment without the
-person's own settings.
+"""Shared test setup: deterministic Hypothesis runs, a timeout for hangs, and an environment without the
+user's own settings.
 
-The default profile tries the same examples every time, so a change is judged by the same tests before and
+The default profile tries the same examples every time, so a change runs the same tests before and
 after; `scripts/soak` looks for new ones with `--hypothesis-profile=soak`.
 """
 

@@ -1,6 +1,6 @@
-"""A Docker for the tests that need one: the machine's own where it answers, else a daemon started for them.
+"""Docker for tests: the machine's daemon if it responds, otherwise a private one.
 
-All that the own daemon has is in one directory, and all of it goes at the end. It leaves the machine's
+The private daemon keeps its state in one directory, which is deleted at the end. It leaves the machine's
 firewall alone (`--iptables=false`), because Docker's rules would drop what other tests forward; so builds use
 the host's network, and published ports go through Docker's proxy. No image is pulled: scripts/base-image
 makes the one that Dockerfiles begin with.
@@ -26,7 +26,7 @@ ROOT = Path(__file__).parents[1]
 
 
 class Docker:
-    """The command line, against one daemon. `environment` is what a shell needs to talk to it, too.
+    """The Docker CLI, bound to one daemon. `environment` lets a shell reach the same daemon.
 
     No command has a timeout: how long a build takes is up to the machine. A test that hangs is ended anyway.
     """
@@ -34,7 +34,7 @@ class Docker:
     def __init__(self, command: str, host: str | None) -> None:
         self.command = command
         self.environment = {**environment_to_download(), "RAFTKV_DOCKER": command}
-        # Docker's own directory first, so that `docker` is the same for what is started from here.
+        # Put Docker's directory first, so that child processes use the same `docker`.
         self.environment["PATH"] = f"{Path(command).parent}:{os.environ['PATH']}"
         if host is not None:
             self.environment["DOCKER_HOST"] = host
@@ -43,7 +43,7 @@ class Docker:
         return self.shell(self.command, *words)
 
     def shell(self, *words: str, more: Mapping[str, str] | None = None) -> str:
-        """stdout of any command that finds this Docker; fails with all that it said."""
+        """Runs a command against this daemon and returns its stdout. A failure includes all output."""
         done = subprocess.run(
             words,
             cwd=ROOT,

@@ -1,4 +1,4 @@
-"""An identity provider on loopback: an HTTPS server that says where its keys are, and signs tokens."""
+"""An identity provider on loopback: an HTTPS server that publishes its keys and signs tokens."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class Issuer:
         self.url = url
         self.ca = ca
         self.asked: list[str] = []
-        self.authorization: str | None = None  # of the last one who asked
+        self.authorization: str | None = None  # from the latest request
         self.keys: dict[str, PrivateKey] = {}
         self.add("first", rsa.generate_private_key(public_exponent=65537, key_size=2048))
 

@@ -1,6 +1,6 @@
 """A real server that speaks S3, on loopback: SeaweedFS, from PATH or from where `scripts/test` puts it.
 
-Started when the first test asks for it, stopped at the end of the run. The environment then has what every
+It starts on first use and stops at the end of the run. The environment then has what every
 AWS tool needs to find it, and nodes inherit that.
 """
 
@@ -69,7 +69,7 @@ class S3Server:
                 stderr=log,
             )
         self._wait(self._has_bucket)
-        # For its first 10 seconds it makes no second volume, and some writes hang. This answers after that.
+        # For its first 10 seconds it creates no second volume, and some writes hang. Wait until that is over.
         self._wait(self._has_volumes)
 
     def stop(self) -> None:
@@ -122,7 +122,7 @@ def s3_is_here() -> bool:
 
 @contextmanager
 def running_s3(directory: Path) -> Iterator[S3Server]:
-    """Meanwhile the environment has what every AWS tool needs to find the server."""
+    """Runs the server and sets the environment variables that AWS tools need to find it."""
     program = shutil.which("weed", path=PLACES)
     assert program is not None, MISSING
     server = S3Server(directory, program)

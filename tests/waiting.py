@@ -1,4 +1,4 @@
-"""Waits for what nobody tells. The deadlines are there against hangs alone."""
+"""Polling helpers. Their deadlines only guard against hangs."""
 
 from __future__ import annotations
 
@@ -11,14 +11,14 @@ HANG_S = 300.0
 
 
 async def until(condition: Callable[[], object]) -> None:
-    """For what happens in this process."""
+    """Waits for a condition in this process."""
     async with asyncio.timeout(HANG_S):
         while not condition():  # noqa: ASYNC110  # that's what this is for
             await asyncio.sleep(0.001)
 
 
 def wait_until(condition: Callable[[], Any], what: str = "") -> Any:
-    """For what happens in others. Returns what `condition` found. `what`: says what is wrong otherwise."""
+    """Waits for a condition in another process and returns its value. `what` describes a timeout."""
     deadline = time.monotonic() + HANG_S
     while not (found := condition()):
         assert time.monotonic() < deadline, what

@@ -1,7 +1,7 @@
 """Rounds of systems and cases: A B C, A B C, …, each system alone on the machine while it is measured.
 
 A round starts each system in turn on fresh data, fills it, runs its cases and stops it; so what changes on
-the machine over the minutes (neighbours, the disk) meets every system in every round. A sample counts only
+the machine over the minutes (neighbours, the disk) affects every system in every round. A sample counts only
 if nothing failed and the system has what it acknowledged: see `check`.
 """
 
@@ -52,7 +52,7 @@ def play_round(
 def play_system(
     number: int, system: System, cases: Sequence[Case], directory: Path, seconds: int, say: Reporter
 ) -> list[Sample]:
-    """A system that does not start, or dies, gives failed samples rather than an end of the whole run."""
+    """A system that fails to start or crashes yields failed samples instead of ending the run."""
     samples: list[Sample] = []
     home = Path(
         tempfile.mkdtemp(prefix=f"{system.name}-", dir=MEMORY_DIRECTORY if system.in_memory else directory)
@@ -119,10 +119,10 @@ def measure(number: int, system: System, case: Case, seconds: int) -> Sample:
 
 
 def check(system: System, case: Case, tag: str, load: Load, writes_before: int | None) -> str:
-    """A sentence on what is wrong with the answers; empty where nothing is.
+    """Describes what is wrong with the responses, or returns an empty string.
 
     The load generators see statuses above 399 and broken connections. What they don't see: redirects, which
-    write nothing (the system's own count of writes tells), answers without the value (their size tells), and
+    write nothing (detected by the system's write count), responses without the value (detected by size), and
     values that are not what was put (a few are read back).
     """
     if load.errors:
@@ -158,7 +158,7 @@ def line(sample: Sample) -> str:
 
 
 def sync_ms(directory: Path) -> tuple[float, float]:
-    """Median and 99th percentile of appending 4 KiB and fdatasync, in ms: what a durable write can't beat."""
+    """Returns the median and p99 in ms of a 4 KiB append plus fdatasync, the floor for a durable write."""
     taken: list[float] = []
     with tempfile.TemporaryFile(dir=directory, buffering=0) as file:
         for _ in range(SYNC_PROBES):

@@ -1,18 +1,18 @@
-"""As fast as one Python process can answer in raftkv's words, when nothing stands behind the answer.
+"""The upper bound on raftkv's request rate: one Python process that returns constant responses.
 
     python -m loadtest.bench.ceiling protocol PORT VALUE_BYTES
     python -m loadtest.bench.ceiling parser PORT VALUE_BYTES
 
-Both run in one process, on the same loop (uvloop) as a node, and give answers of the same size with the same
-headers; nothing is stored, no other process is asked.
+Both run in one process, on the same loop (uvloop) as a node, and send responses of the same size with the
+same headers; nothing is stored, no other process is involved.
 
-`protocol` is the node's own HTTP side, `raftkv.http`, as it is: every request is parsed, checked against the
-limits, given an id, timed and answered by the code of a node. Only what it asks is a constant: each key has
+`protocol` is the node's own HTTP side, `raftkv.http`, unchanged: every request is parsed, checked against the
+limits, given an id, timed and answered by the code of a node. Only the service is a stub: each key has
 one value, each write succeeds at once. What raftkv reaches of this is what replication, journal and state
 machine leave.
 
-`parser` is the least that Python needs to answer HTTP at all: `httptools`, a parser in C, takes target,
-headers and body in, and nobody looks at them. What raftkv's protocol reaches of that is what its checks and
+`parser` is the least that Python needs to serve HTTP at all: `httptools`, a parser in C, takes target,
+headers and body in, and they are ignored. What raftkv's protocol reaches of that is what its checks and
 headers cost, on top of having no C of its own.
 """
 
@@ -100,7 +100,7 @@ class Constant(asyncio.Protocol):
 
 
 class ConstantService:
-    """What the protocol asks of a `KVService`, answered without a look at the question."""
+    """A stub `KVService` that ignores the request and returns constants."""
 
     name = "n1"
     leads = True

@@ -23,7 +23,7 @@ LABELS = {
 
 
 def bars(samples: Sequence[Sample]) -> dict[str, list[float | None]]:
-    """Of each system that was measured at all: a median for each group, None where there is none."""
+    """Returns each measured system's median per group, or None for a missing one."""
     middle = summaries(samples)
     rows: dict[str, list[float | None]] = {}
     for system in LABELS:

@@ -1,6 +1,6 @@
 """The load generators: wrk for whatever speaks HTTP, and two Go programs, built on first use, for the rest.
 
-Each runs for a given time, in bounded time, on one core at most as far as it can be told so, and says how
+Each runs for a given time, in bounded time, on one core at most where that is configurable, and reports how
 many requests succeeded, how long they took, and what CPU time it used itself.
 """
 
@@ -32,7 +32,7 @@ class LoadFailed(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What a load generator saw. `errors` counts everything that is not a success as far as it can tell."""
+    """A load generator's results. `errors` counts every failure that it can detect."""
 
     requests: int
     errors: int
@@ -41,7 +41,7 @@ class Load:
     p99_ms: float
     max_ms: float
     client_cpu_seconds: float
-    bytes_an_answer: float | None = None  # head and body; None where it does not say
+    bytes_an_answer: float | None = None  # headers and body; None if not reported
 
 
 def parse(document: Mapping[str, float], client_cpu_seconds: float) -> Load:
@@ -131,8 +131,8 @@ def go_tool() -> str | None:
 
 
 def build(name: str, programs: Path) -> None:
-    """Builds go/<name> into `programs`; quick if it is there and newer than its source. Needs the network if
-    that has a go.mod, and Debian's packages otherwise. Raises LoadFailed with the compiler's words."""
+    """Builds go/<name> into `programs` unless it is up to date. Needs the network if it has a go.mod, and
+    Debian's packages otherwise. Raises LoadFailed with the compiler's output."""
     source, target = HERE / "go" / name / "main.go", programs / name
     if target.exists() and target.stat().st_mtime > source.stat().st_mtime:
         return

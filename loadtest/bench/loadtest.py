@@ -1,10 +1,10 @@
 """k6 scripts against a cluster that is started for them: `loadtest/run NAME`.
 
 Each script has its own setup, teardown and thresholds; k6's exit code says whether those held. This starts
-the nodes, kills the leader where a script is about that, keeps the summaries, and says how much of the
+the nodes, kills the leader if the script calls for it, keeps the summaries, and says how much of the
 machine k6 itself took: it is a heavy client, and on few cores often the slower half.
 
-`rate` is another thing: it runs one script against raftkv and against etcd's JSON gateway in turn, each
+`rate` is different: it runs one script against raftkv and against etcd's JSON gateway in turn, each
 alone on the machine, and compares the 99th percentiles.
 """
 
@@ -45,9 +45,9 @@ DURATIONS = {
     "rate": "20s",
 }
 OVERRUN_SECONDS = 120  # setup, teardown, graceful stop; then k6 is ended
-K6_CORES_MANY = 0.8  # from here on k6, of one process but many threads, is likely what limits
+K6_CORES_MANY = 0.8  # above this, k6 (one process, many threads) is probably the bottleneck
 RATE_RATIO_MAX = 0.8
-DROPPED_SHARE_MAX = 0.01  # of iterations: with more, the rate was not that rate
+DROPPED_SHARE_MAX = 0.01  # if more iterations are dropped, the target rate was not reached
 TREND = "avg,min,med,max,p(90),p(95),p(99)"
 
 
@@ -69,7 +69,7 @@ class Run:
         return self.dropped <= DROPPED_SHARE_MAX * (self.requests + self.dropped)
 
     def notes(self) -> list[str]:
-        """Where k6, rather than the cluster, is what was measured."""
+        """Returns notes on runs in which k6, not the cluster, was the bottleneck."""
         found = []
         cores = self.k6_cpu_seconds / self.seconds
         if cores >= K6_CORES_MANY or self.k6_cpu_seconds > self.node_cpu_seconds:
@@ -91,7 +91,7 @@ def run_k6(
     *,
     quiet: bool = False,
 ) -> Run:
-    """Writes OUTPUT.txt and .json, and where not `quiet` .html. k6 asks nothing of the internet."""
+    """Writes OUTPUT.txt, OUTPUT.json and, unless `quiet`, OUTPUT.html. k6 makes no internet requests."""
     output.parent.mkdir(parents=True, exist_ok=True)
     command = [
         *(str(k6()), "run", "--no-usage-report", "--no-color", "--quiet", "--summary-trend-stats", TREND),
@@ -159,7 +159,7 @@ def read_summary(
 
 
 def children_cpu_seconds() -> float:
-    """Of children that have ended; here that is k6 alone while the nodes run."""
+    """Returns the CPU time of exited children, which is only k6 while the nodes are running."""
     used = resource.getrusage(resource.RUSAGE_CHILDREN)
     return used.ru_utime + used.ru_stime
 

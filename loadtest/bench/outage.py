@@ -1,4 +1,4 @@
-"""How long nobody takes writes after the leader's process was killed: `scripts/bench.py --outage`.
+"""Measures the write outage after the leader is killed: `scripts/bench.py --outage`.
 
 Each round starts each system in turn on fresh data, kills its leader with SIGKILL, and writes until another
 member acknowledges that. Election timeouts are as `systems.py` sets them, or the system's own.
@@ -25,7 +25,7 @@ OUTAGE_SECONDS_MAX = 60.0
 
 
 def run(rounds: int, directory: Path) -> int:
-    """Says what came out and keeps it as `outage.json`. 1 where a system did not come back."""
+    """Prints the results and saves them as `outage.json`. Returns 1 if a system did not recover."""
     systems = [SYSTEMS[name](directory / "programs") for name in MEMBERS]
     for system in list(systems):
         if lacking := system.missing():

@@ -4,9 +4,9 @@
 
 Fills a state machine; then, while the loop thread applies a steady stream of writes (decoding them as it
 would from the log), takes an image and reads it page by page, and a worker thread encodes, compresses and
-syncs the pages into a directory. At the end the snapshot is loaded again and compared. A step is what the
-loop does without looking up: one page, or one batch of writes. Its cost is CPU time of the loop thread
-(`time.thread_time`), so neighbours on the machine don't count; wall time is shown beside it.
+syncs the pages into a directory. At the end the snapshot is loaded again and compared. A step is one
+uninterrupted piece of work on the loop: one page, or one batch of writes. Its cost is CPU time of the loop
+thread (`time.thread_time`), so neighbours on the machine don't count; wall time is shown beside it.
 
 Exits 1 where a step or a garbage collection took more than 10 ms, or the memory is more than 2.5 times the
 data (keys and values).

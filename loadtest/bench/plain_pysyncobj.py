@@ -1,10 +1,10 @@
-"""Where raftkv comes from: a replicated dictionary behind a plain HTTP server, in the shape of PySyncObj's
+"""The baseline: a replicated dictionary behind a plain HTTP server, in the shape of PySyncObj's
 own key-value example. For comparison only: it loses acknowledged writes (nothing is fsynced).
 
     python -m loadtest.bench.plain_pysyncobj HTTP_PORT RAFT_ADDRESS JOURNAL [PARTNER_ADDRESS …]
 
 GET and POST of /KEY; a POST is answered once PySyncObj says that the command is applied. The journal is
-PySyncObj's own. A thread a connection, and the stock library: its own thread, its own timers.
+PySyncObj's own. One thread per connection, and the stock library: its own thread, its own timers.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class Storage(SyncObj):  # type: ignore[misc]
 class Handler(BaseHTTPRequestHandler):
     protocol_version = "HTTP/1.1"
     disable_nagle_algorithm = True
-    wbufsize = -1  # an answer is one write; unbuffered, its head and body are two packets
+    wbufsize = -1  # one write per response; unbuffered, headers and body are two packets
     storage: Storage
 
     def do_GET(self) -> None:

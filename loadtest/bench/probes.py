@@ -1,14 +1,14 @@
 """How a cluster of raftkv behaves where a table of rates does not show it: `scripts/bench.py --probe NAME`.
 
     knee          more and more requests under way, until more bring nothing, and beyond: no collapse
-    follower      what a slow, a stopped, a returning and a dead follower cost those who write
+    follower      what a slow, a stopped, a returning and a dead follower cost writers
     hop           a PUT through a follower, which passes it on, beside one at the leader
     growth        what an operation costs beside 1,000 keys and beside 1,000,000
     instruments   what counting and timing cost: nodes as they are, and nodes that count nothing
     history       what the latest changes cost a PUT that nobody watches: nodes as they are, and without them
 
-Each plays its situations one after another, round after round, so that neighbours on the machine meet all of
-them. Compared are medians of successful requests a second, and of the CPU time of all nodes for one of them,
+Each runs its scenarios one after another, round after round, so that neighbours on the machine affect all of
+them. It compares medians of successful requests a second, and of the CPU time of all nodes for one of them,
 which neighbours disturb least. The load is wrk's, on the leader but for `hop`.
 """
 
@@ -42,13 +42,13 @@ ROOT = Path(__file__).resolve().parents[2]
 VALUE_BYTES = 128
 FEW, MANY = 1_000, 1_000_000  # keys there are
 SAMPLED = 20_000  # of the many, drawn at random: more than the processor's caches hold
-FILL_LINES = 2_000  # of one batch
+FILL_LINES = 2_000  # lines per batch
 LOADS = (16, 32, 64, 128, 256, 512, 1024, 2048)  # requests under way, each twice the one before
-PIPELINE = 64  # requests in a row on one connection: what a node takes before it stops reading
+PIPELINE = 64  # pipelined requests per connection that a node accepts before it stops reading
 OVERLOAD_CONNECTIONS = 512  # times PIPELINE: three times the writes that a node admits
 HOP_CONNECTIONS = (1, 16, 256)
 KNEE_GAIN = 1.1  # twice the load brings less than this much more: that is the knee
-PUT_LOG_BYTES = 200  # of log that a PUT takes, about
+PUT_LOG_BYTES = 200  # approximate log bytes per PUT
 SNAPSHOT_LOG_BYTES = 64 << 20  # --snapshot-log-bytes-max as it is by default
 SETTLE_SECONDS = 90  # a snapshot of a million keys takes 10 s where nothing else is to do
 DUTY_SECONDS = 0.05  # a slow follower is stopped for so long, and runs for so long
@@ -58,7 +58,7 @@ Reporter = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """What a ratio between two situations must be; PURE like all down to `show`."""
+    """A bound on the ratio between two scenarios. Everything from here to `show` is PURE."""
 
     title: str
     situation: str
@@ -190,7 +190,7 @@ class Loaded:
         seconds: int,
         url: str | None = None,
     ) -> Seen:
-        """`url`: of the node to ask, by default the leader."""
+        """`url` is the node to load, by default the leader."""
         case = Case("put", VALUE_BYTES, connections)
         url, pids = url or self.url, self.pids
         cpu, busy, began = cpu_seconds(pids), machine_busy_seconds(), time.monotonic()
@@ -296,7 +296,7 @@ def hop(directory: Path, rounds: int, seconds: int, say: Reporter) -> tuple[list
 
 @contextlib.contextmanager
 def limping(pid: int | None) -> Iterator[None]:
-    """The process is stopped and goes on, in turns."""
+    """Alternately stops and resumes the process."""
     assert pid is not None
     ended = threading.Event()
 
@@ -320,11 +320,11 @@ NAMES: dict[Operation, str] = {"put": "PUT, 256", "get": "linearizable GET, 64",
 
 
 def growth(directory: Path, rounds: int, seconds: int, say: Reporter) -> tuple[list[Seen], list[Bound]]:
-    """The same requests beside few keys and beside many. Asked for are as many of the many as there are few:
-    neighbours, which says what the number of keys costs alone; then spread over all of them, each on pages of
-    memory of its own; and then a larger sample drawn at random, which no cache of the processor holds. The
-    last two would cost more in one plain dict as well. Each begins at rest, so that none pays for a snapshot
-    that the one before made due; what a snapshot costs is said apart."""
+    """Runs the same requests with few keys and with many. With many, it first requests as many keys as the
+    small case has: adjacent ones, which isolates the cost of the key count, then ones spread over separate
+    memory pages. Last comes a random sample too large for the CPU caches. The last two would also be slower
+    in a plain dict. Each case starts idle, so that none pays for the previous one's snapshot, whose cost is
+    reported separately."""
     neighbours = range(MANY // 2, MANY // 2 + FEW)
     spread = range(0, MANY, MANY // FEW)
     drawn = random.Random(1).sample(range(MANY), SAMPLED)
@@ -375,7 +375,7 @@ def fill_and_weigh(loaded: Loaded, keys: int) -> str:
 
 
 def weigh_snapshot(loaded: Loaded, keys: int) -> str:
-    """What it costs the node that makes one, and so each PUT until the next is due."""
+    """Measures a snapshot's cost to the node, and its amortized cost per PUT."""
     leader = loaded.cluster.wait_leader()
     pid = loaded.cluster.pid(leader)
     assert pid is not None
@@ -459,7 +459,7 @@ def history(directory: Path, rounds: int, seconds: int, say: Reporter) -> tuple[
 
 @contextlib.contextmanager
 def scraped(urls: Sequence[str]) -> Iterator[None]:
-    """`/metrics` of each node once a second, as Prometheus would ask."""
+    """Scrapes each node's `/metrics` once per second, as Prometheus would."""
     ended = threading.Event()
 
     def scrape() -> None:
@@ -496,7 +496,7 @@ def line(seen: Seen) -> str:
 
 
 def probe(name: str, rounds: int, seconds: int, directory: Path) -> int:
-    """Plays it, says what came out, keeps it as `probe-NAME.json`; 1 where a bound did not hold."""
+    """Runs the probe, prints the results and saves `probe-NAME.json`. Returns 1 if a bound failed."""
     with tempfile.TemporaryDirectory(prefix="data-", dir=directory) as data:
         seen, bounds = PROBES[name](
             Path(data), rounds, seconds, lambda text: print(text, file=sys.stdout, flush=True)

@@ -23,7 +23,7 @@ libc = ctypes.CDLL(None, use_errno=True)
 
 
 class StartFailed(Exception):
-    """A process ended, or did not answer in time, where it should have started."""
+    """A process exited or timed out during startup."""
 
 
 class Children:
@@ -82,7 +82,7 @@ class Children:
         self._processes.clear()
 
     def kill(self, name: str) -> None:
-        """With SIGKILL; from now on nobody misses it."""
+        """Sends SIGKILL. The process is no longer expected to be running."""
         process = self._processes.pop(name)
         process.kill()
         process.wait()

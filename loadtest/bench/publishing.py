@@ -135,7 +135,7 @@ async def _writes(
 
 
 def settled(url: str) -> dict[str, Any]:
-    """The archive's status once what was asked for is in the store."""
+    """Returns the archive's status once the requested snapshot is in the store."""
     while True:
         archive: dict[str, Any] = json.loads(ask(url, "GET", "/v1/status"))["archive"]
         snapshot = json.loads(ask(url, "GET", "/v1/status"))["snapshot"]

@@ -1,8 +1,8 @@
-"""What a benchmark asks, as the bytes that go over the wire. PURE.
+"""Benchmark requests in wire format. PURE.
 
-Every system gets the same keys and the same values; only the dialect differs. A list of requests goes round
-and round for as long as a case runs, so the first keys of the list are surely asked for, however slow a
-system is: those are looked at afterwards.
+Every system gets the same keys and the same values; only the dialect differs. A list of requests is
+cycled for as long as a case runs, so the first keys of the list are always requested, however slow a
+system is: those are verified afterwards.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import Literal
 KEYS = 1000
 MIX_WRITE_EVERY = 10  # one in ten requests of the mix is a PUT
 BATCH_LINES_MAX = 1000
-BATCH_BYTES_MAX = 1 << 20  # of values in one body
+BATCH_BYTES_MAX = 1 << 20  # total size of the values in one body
 
 Operation = Literal["put", "get", "stale", "mix", "batch"]
 Dialect = Literal["raftkv", "etcd", "consul", "plain"]
@@ -114,7 +114,7 @@ def batch(tag: str, size: int) -> bytes:
 
 
 def requests(dialect: Dialect, case: Case, tag: str) -> list[bytes]:
-    """The list that goes round and round. `tag` makes this case's values differ from every other's."""
+    """Returns the list of requests to cycle through. `tag` makes this case's values unique."""
     size = case.value_bytes
     match case.operation:
         case "put":
@@ -151,7 +151,7 @@ def written(case: Case, requests_done: int) -> range:
 
 
 def writes_expected(case: Case, requests_done: int) -> int:
-    """The least number of writes that a server has made when it answered so many requests."""
+    """Returns the minimum number of writes that a server has made after this many responses."""
     match case.operation:
         case "put":
             return requests_done
@@ -164,5 +164,5 @@ def writes_expected(case: Case, requests_done: int) -> int:
 
 
 def pack(items: Sequence[bytes]) -> bytes:
-    """For wrk.lua: each as its length in ASCII, a newline, and its bytes."""
+    """Encodes each request for wrk.lua as its length in ASCII, a newline and its bytes."""
     return b"".join(b"%d\n%s" % (len(item), item) for item in items)

@@ -1,7 +1,7 @@
 """Samples, their medians, the ratios between systems, and all of it as text. PURE.
 
-A sample is one case on one system in one round. Ratios are of medians over the rounds; beside each stands
-the range of the ratios within the single rounds, which says how much a median is worth.
+A sample is one case on one system in one round. Ratios are of medians over the rounds; each comes with
+the range of the ratios within the single rounds, which shows how reliable the median is.
 """
 
 from __future__ import annotations
@@ -45,7 +45,7 @@ def from_document(document: dict[str, Any]) -> Sample:
 
 
 def joined(documents: Sequence[Mapping[str, Any]]) -> tuple[list[Sample], dict[str, Any]]:
-    """Several runs, as they were saved, as the rounds of one; what is said about it is the first one's."""
+    """Merges saved runs as the rounds of one run, keeping the first run's metadata."""
     samples: list[Sample] = []
     about = {**documents[0]["about"], "sync_ms": []}
     for document in documents:
@@ -110,7 +110,7 @@ def summarise(system: str, case: Case, samples: Sequence[Sample]) -> Summary:
 
 @dataclass(frozen=True, slots=True)
 class Bar:
-    """What a ratio of operations per second must be at least; None: it is told beside the others."""
+    """The minimum for a ratio of operations per second. None means that it is only reported."""
 
     title: str
     over: tuple[str, Case]

@@ -2,7 +2,7 @@
 
 Load always goes to the leader, so no system pays for a redirect or a proxied request. What a system did is
 checked on the system itself after each case (`writes_made`, `fetch`), since a load generator that is fast
-enough looks at little more than the status of an answer.
+enough checks little more than the response status.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ READS_AND_WRITES: tuple[Operation, ...] = ("put", "get", "stale", "mix")
 
 
 class Refused(Exception):
-    """A system answered something else than success to a request outside the load."""
+    """A system returned an error for a request outside the load."""
 
 
 class System(ABC):
@@ -46,8 +46,8 @@ class System(ABC):
     name: str
     about: str
     operations: tuple[Operation, ...]
-    stores = True  # False: what was put can't be had back
-    address: str  # host:port of who takes the load
+    stores = True  # False if written values cannot be read back
+    address: str  # host:port of the node that receives the load
     in_memory = False  # True: its directory is to be on a tmpfs
 
     def __init__(self, programs: Path) -> None:
@@ -55,7 +55,7 @@ class System(ABC):
 
     @abstractmethod
     def missing(self) -> str | None:
-        """A sentence on what must be installed; None where nothing is."""
+        """Describes what must be installed, or returns None if nothing is missing."""
 
     @abstractmethod
     def start(self, directory: Path) -> None:
@@ -66,7 +66,7 @@ class System(ABC):
         """Points the load at the leader of this moment. Writes nothing."""
 
     def kill_leader(self) -> None:
-        """With SIGKILL. `aim` finds the next one."""
+        """Sends SIGKILL to the leader. `aim` finds the next one."""
         raise NotImplementedError
 
     @abstractmethod
@@ -90,7 +90,7 @@ class System(ABC):
 
     @abstractmethod
     def fetch(self, number: int) -> str | None:
-        """What the system has under the key now; None where it has nothing."""
+        """Returns the key's current value, or None if it is absent."""
 
     def writes_made(self) -> int | None:
         """A number that grows by one with every write; None where the system has none."""
@@ -239,7 +239,7 @@ class RaftkvSecured(RaftkvWithTokens):
 
 
 class RaftkvGuarded(RaftkvSecured):
-    """Its load comes with the token of a role."""
+    """The load uses a token that has a role."""
 
     name = "raftkv-guarded"
     about = "the same with roles, and reads and writes in the audit log"
@@ -360,7 +360,7 @@ class ParserCeiling(Ceiling):
 
 
 class Etcd(WithChildren):
-    """What all ways of asking etcd share: the server."""
+    """The etcd server, shared by all of its client protocols."""
 
     operations = READS_AND_WRITES
     _tls: ssl.SSLContext | None = None
@@ -440,7 +440,7 @@ class EtcdGateway(Etcd):
 
 
 class EtcdSecured(EtcdGateway):
-    """Its load comes with the token of a user with a role."""
+    """The load uses the token of a user that has a role."""
 
     name = "etcd-secured"
     about = "the same gateway with etcd's users and tokens, and TLS for clients and between members"
@@ -614,7 +614,7 @@ class Nats(WithChildren):
         return (self.programs / name).absolute()
 
     def _client(self, operation: str, *words: str, lines: str = "") -> str:
-        """Asks once, through the load generator. Raises Refused."""
+        """Sends one request through the load generator. Raises Refused."""
         place = ("-endpoint", self.address, "-patience", self._patience)
         command = [str(self._program("nats")), *place, "-operation", operation, *words]
         done = subprocess.run(command, input=lines, capture_output=True, text=True, timeout=30, check=False)
@@ -623,7 +623,7 @@ class Nats(WithChildren):
         return done.stdout
 
     def kill_leader(self) -> None:
-        """Nobody answers what is asked before there is another one, so it has to be asked again."""
+        """Requests sent before a new leader is elected get no response and must be retried."""
         super().kill_leader()
         self._patience = "250ms"
 

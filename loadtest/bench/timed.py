@@ -1,4 +1,4 @@
-"""`raftkv` that times every step of its loop: what the loop does without looking up.
+"""`raftkv` that times every step of its event loop.
 
 python -m loadtest.bench.timed serve …        as python -m raftkv
 

@@ -2,8 +2,8 @@
 
     python -m loadtest.bench.uncounted serve …        as python -m raftkv
 
-What stays is the clock that is read for each request and the numbers that flow control goes by: those are
-no instruments. Never for anything but a measurement: such a node's /metrics is empty of what it did.
+The per-request clock read and the inputs of flow control remain, since they are not instrumentation. Use
+it only for measurements: the node's /metrics shows no activity.
 """
 
 from __future__ import annotations

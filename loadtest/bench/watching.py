@@ -22,8 +22,8 @@ from loadtest.bench.processes import cpu_seconds
 from loadtest.bench.results import markdown
 from loadtest.bench.systems import EtcdGateway, Raftkv, System, package_missing
 
-WATCHERS = {1: "1 watcher", 100: "100 watchers", 1_000: "1,000 watchers"}  # of one prefix
-IDLE = 10_000  # watches, each of a key that nobody writes
+WATCHERS = {1: "1 watcher", 100: "100 watchers", 1_000: "1,000 watchers"}  # all on one prefix
+IDLE = 10_000  # watches, each on a key that is never written
 
 
 @dataclass(frozen=True, slots=True)
@@ -92,7 +92,7 @@ class Player:
             self._note(IDLE_PUTS, IDLE_CPU)
 
     def _note(self, puts: Measure, cpu: Measure) -> None:
-        """Writes alone, and what one costs all nodes."""
+        """Records the write-only rate and the cost of one write across all nodes."""
         before = cpu_seconds(self._system.pids)
         told = self._run(0)
         self._add(puts, told["writes"] * 1e6 / told["write_us"])
@@ -131,8 +131,8 @@ class Player:
 
 
 def run(rounds: int, seconds: int, directory: Path) -> int:
-    """Says what came out and keeps it as `watch.json`; then the probe of what the history costs those who
-    don't watch. 1 where something was missed, or raftkv is not the better one."""
+    """Prints the results, saves `watch.json`, then probes the history's cost without watchers. Returns 1 if
+    an event was missed or raftkv did not win."""
     programs = directory / "programs"
     lacking = missing(programs)
     if lacking:
@@ -158,7 +158,7 @@ def run(rounds: int, seconds: int, directory: Path) -> int:
 
 
 def missing(programs: Path) -> str | None:
-    """What must be installed; builds the client."""
+    """Builds the client and reports what must be installed."""
     lacking = package_missing("etcd", "etcd-server") or package_missing("wrk", "wrk")
     if lacking is None:
         try:

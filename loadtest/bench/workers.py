@@ -1,4 +1,4 @@
-"""What `--workers` is worth, beside the same nodes without: CPU time, rates, and the heartbeats under stress.
+"""Compares nodes with and without `--workers`: CPU time, rates, and the heartbeats under stress.
 
     .venv/bin/python -m loadtest.bench.workers [--rounds 3] [--seconds 5] [--watchers 5000]
 
@@ -197,7 +197,7 @@ def watching(cluster: LocalCluster, count: int) -> Iterator[None]:
 
 
 async def watch(url: str, ca_file: str, token: str, count: int) -> None:
-    """Says so once all watches stand, and reads them until it is killed."""
+    """Reports when all watches are established, then reads them until it is killed."""
     parts, context = urlsplit(url), ssl.create_default_context(cafile=ca_file)
     opening = asyncio.Semaphore(OPENING_MAX)
     asked = f"GET /v1/watch?prefix=bench/ HTTP/1.1\r\nHost: {parts.netloc}\r\n"

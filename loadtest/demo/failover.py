@@ -1,8 +1,8 @@
 """The leader's container is killed under load, and every write that was acknowledged is read back.
 
 k6 writes at a fixed rate to all three nodes of docker-compose.cluster.yml, each key once. After a third of
-the time the container of whoever leads is killed with SIGKILL, and after two thirds started again. Then each
-node is asked, by a linearizable read, for all that k6 was told had been written.
+the time the leader's container is killed with SIGKILL, and after two thirds started again. Then each
+node must return every acknowledged write in a linearizable read.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ NAMES = ("n1", "n2", "n3")
 PORTS = {"n1": 8400, "n2": 8410, "n3": 8420}
 UP_SECONDS_MAX = 900.0  # the first time, the image is built
 READY_SECONDS_MAX = 60.0
-OVERRUN_SECONDS_MAX = 90.0  # of k6: its graceful stop, and start and end
+OVERRUN_SECONDS_MAX = 90.0  # for k6's startup, graceful stop and exit
 
 
 class DemoFailed(Exception):
-    """What could not be done, and what was said."""
+    """A step failed. The message includes its output."""
 
 
 @dataclass(frozen=True, slots=True)
 class Acknowledged:
-    """A write that k6 was told had happened, and when it was told."""
+    """A write that was acknowledged to k6, and the time of the acknowledgement."""
 
     key: str
     at: datetime
@@ -96,7 +96,7 @@ class Compose:
             raise DemoFailed(f"{' '.join([*self._command, *words])}:\n{done.stdout}")
 
     def start(self) -> None:
-        """And waits until each node is ready."""
+        """Starts the nodes and waits until each is ready."""
         self.run("up", "--detach", *NAMES, timeout_s=UP_SECONDS_MAX)
         self.wait_ready()
 
@@ -131,7 +131,7 @@ def _is_ready(url: str) -> bool:
 
 
 def compose_command(environment: Mapping[str, str]) -> list[str]:
-    """RAFTKV_COMPOSE, or what is installed."""
+    """Returns RAFTKV_COMPOSE, or the installed compose command."""
     if environment.get("RAFTKV_COMPOSE"):
         return environment["RAFTKV_COMPOSE"].split()
     if shutil.which("docker"):
@@ -144,7 +144,7 @@ def compose_command(environment: Mapping[str, str]) -> list[str]:
 
 
 def demonstrate(compose: Compose, duration_s: int, rate: int) -> bool:
-    """Prints what it does and finds; whether nothing was lost."""
+    """Prints its steps and findings, and returns whether no write was lost."""
     prefix = f"demo/{secrets.token_hex(4)}/"
     compose.start()
     click.echo(f"three nodes are ready; k6 writes {rate} keys a second for {duration_s} s")
@@ -210,7 +210,7 @@ def _sleep_until(moment: float, load: subprocess.Popen[bytes]) -> None:
 
 
 def _there(url: str, prefix: str) -> dict[str, str]:
-    """What one node says there is, linearizably."""
+    """Reads one node's data linearizably."""
     with SyncClient(url, timeout_s=30) as client:
         items = (json.loads(line) for line in client.export_lines(prefix))
         return {item["key"]: item.get("value", "") for item in items if "key" in item}

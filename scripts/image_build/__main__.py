@@ -74,7 +74,7 @@ def this_machine() -> str:
 
 
 def make_layers(directory: Path, machine: str, snapshot: str | None) -> list[Path]:
-    """What changes with each commit is a layer of its own, so that an upgrade transfers little."""
+    """Puts the files that change with each commit in their own layer, so that upgrades are small."""
     below, above = directory / "dependencies", directory / ABOVE
     below.mkdir(parents=True)
     packages = debian.Packages(debian.CACHE, machine, snapshot)

@@ -7,7 +7,7 @@ The file is a tar with an OCI layout, https://github.com/opencontainers/image-sp
     blobs/sha256/…      its index, and each platform's manifest, configuration and layers
     manifest.json       the same images for Docker before version 25, which knows no index
 
-Users, ports, environment and the rest of the configuration stand in the last stage of cluster/Dockerfile.
+Users, ports, environment and the rest of the configuration come from the last stage of cluster/Dockerfile.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ OCI = "application/vnd.oci.image"
 
 
 def configuration(dockerfile: str, arguments: Mapping[str, str]) -> dict[str, Any]:
-    """What the last stage says about containers. COPY is left out: the caller has the files."""
+    """Returns the container configuration of the last stage. COPY is ignored: the caller has the files."""
     last_stage = re.split(r"^FROM .*\n", dockerfile, flags=re.MULTILINE)[-1]
     lines = [line for line in last_stage.splitlines() if not line.startswith("#")]
     values: dict[str, str] = {}
@@ -85,7 +85,7 @@ def _health_check(text: str) -> dict[str, Any]:
 
 
 def write_layer(root: Path, layer: Path, *, owners: Mapping[str, int], modified: int) -> None:
-    """All below `root`, in order, and with one time. What `owners` doesn't name belongs to root."""
+    """Writes the tree under `root`, sorted and with one timestamp. Paths not in `owners` belong to root."""
 
     def described(entry: tarfile.TarInfo) -> tarfile.TarInfo:
         entry.uid = entry.gid = owners.get(entry.name, 0)
@@ -103,7 +103,7 @@ def write_layer(root: Path, layer: Path, *, owners: Mapping[str, int], modified:
 
 @dataclass(frozen=True, slots=True)
 class Image:
-    """For one machine, as Docker names it: amd64 or arm64. The layers are tar files, the lowest first."""
+    """An image for one architecture, amd64 or arm64. The layers are tar files, lowest first."""
 
     machine: str
     configuration: Mapping[str, Any]
@@ -139,7 +139,7 @@ def _index(manifests: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 def _add_image(
     archive: _Archive, image: Image, *, created: str, compressed: bool
 ) -> tuple[dict[str, Any], dict[str, Any]]:
-    """(what an index says about it, where the older Docker finds it)."""
+    """Returns the image's index entry and its manifest.json entry for older Docker versions."""
     contents = [_digest(layer) for layer in image.layers]
     configuration = {
         "architecture": image.machine,
@@ -172,7 +172,7 @@ class _Archive:
         self._add_stream(name, io.BytesIO(content), len(content))
 
     def add_json(self, kind: str, value: Mapping[str, Any]) -> dict[str, Any]:
-        """A descriptor, as the layout calls what points at a blob."""
+        """Adds a JSON blob and returns its OCI descriptor."""
         content = _json(value)
         digest = f"sha256:{hashlib.sha256(content).hexdigest()}"
         self.add(_place(digest), content)

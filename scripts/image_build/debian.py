@@ -11,11 +11,11 @@ from pathlib import Path
 
 CACHE = Path(__file__).parents[2] / ".cache/debian"
 
-# Every build takes the packages of this day. Take a newer one when scripts/vulnerabilities says so.
+# Every build uses the packages of this date. Update it when scripts/vulnerabilities reports a fix.
 SNAPSHOT = "20261222T000000Z"
 
-# For a node, and for a person who looks around in its container. tini: as process 1, a program ignores every
-# signal that it has no handler for, and raftkv has none while Python is still importing it.
+# Packages for the node and for debugging in its container. tini is needed because PID 1 ignores signals
+# without a handler, and raftkv has none while Python is still importing it.
 WANTED = (
     *("python3", "python3-rados", "ca-certificates", "tini"),
     *("base-files", "coreutils", "dash", "grep", "libc-bin", "sed"),
@@ -47,11 +47,11 @@ USELESS = ("info", "lintian", "locale", "man", "menu", "bash-completion", "base-
 
 
 class AptError(Exception):
-    """apt can't have what it was asked for. It told why."""
+    """apt failed, and has printed the reason."""
 
 
 class Packages:
-    """What apt knows of Debian for one machine, apart from this computer's own apt.
+    """Debian's package index for one architecture, independent of the host's apt.
 
     `snapshot` is a time such as 20261222T000000Z; None stands for today. `status` has paragraphs as
     `installed` writes them. Every method raises AptError.
@@ -110,7 +110,7 @@ class Packages:
 
 
 def upgrades(planned: str) -> list[str]:
-    """apt also plans to install the same version again, since `installed` doesn't tell all about it."""
+    """apt also plans to reinstall the same version, since `installed` omits some fields."""
     found = re.findall(r"^Inst (\S+ \[(\S+)\] \((\S+) .*)", planned, re.MULTILINE)
     return [line for line, old, new in found if old != new]
 
@@ -127,7 +127,7 @@ def sources(snapshot: str | None) -> str:
 
 
 def installed(name: str, version: str, machine: str) -> str:
-    """As dpkg's status file tells it."""
+    """Returns the installed packages in the format of dpkg's status file."""
     return (
         f"Package: {name}\nStatus: install ok installed\nArchitecture: {machine}\nMulti-Arch: foreign\n"
         f"Version: {version}\nMaintainer: unknown\nDescription: unknown\n"
@@ -135,7 +135,7 @@ def installed(name: str, version: str, machine: str) -> str:
 
 
 def unused(machine: str) -> list[str]:
-    """apt doesn't bring what it believes to be there."""
+    """apt skips packages that it believes to be installed."""
     return [installed(name, "999", machine) for name in UNUSED]
 
 

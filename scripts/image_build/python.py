@@ -11,11 +11,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 VERSION = "3.11"  # Debian 12's. Only the same version writes bytecode for it
-SITE = f"usr/local/lib/python{VERSION}/dist-packages"  # where Debian's Python looks by itself
+SITE = f"usr/local/lib/python{VERSION}/dist-packages"  # on the default path of Debian's Python
 COMPILED = (f"usr/lib/python{VERSION}", "usr/lib/python3", SITE)
 UV = (sys.executable, "-m", "uv", "--quiet", "--no-config")
 
-# botocore has 400 services of AWS. raftkv needs S3, and what gets credentials.
+# botocore ships 400 AWS services. raftkv needs only S3 and the credential providers.
 SERVICES = ("s3", "sts", "sso", "sso-oidc", "signin")
 
 COMMAND = """\

@@ -1,4 +1,4 @@
-"""What is in the image, as a CycloneDX 1.6 document: Python's packages and Debian's."""
+"""Lists the image's Python and Debian packages as a CycloneDX 1.6 document."""
 
 from __future__ import annotations
 
@@ -70,7 +70,7 @@ def _installed(sites: Sequence[Path]) -> Sequence[Distribution]:
 
 
 def _normal(name: str) -> str:
-    """As package indexes compare names."""
+    """Normalizes a name as package indexes do."""
     return re.sub(r"[-_.]+", "-", name).lower()
 
 

@@ -1,6 +1,6 @@
-"""Looks for known vulnerabilities in an image, by the list of what is in it: see scripts/vulnerabilities.
+"""Looks for known vulnerabilities in an image, using its SBOM: see scripts/vulnerabilities.
 
-Debian's security archive has a newer version of each package that was fixed. PyPI tells what is known about
+Debian's security archive has a newer version of each package that was fixed. PyPI lists the advisories for
 each version of a Python package, as "vulnerabilities" in https://docs.pypi.org/api/json/#get-a-release.
 """
 
@@ -25,7 +25,7 @@ WEAK, NOT_CHECKED = 1, 2  # exit codes
 
 
 class NoResponse(Exception):
-    """Nobody can say whether there is a vulnerability."""
+    """The vulnerability lookup failed, so the result is unknown."""
 
 
 def main() -> None:

@@ -124,7 +124,7 @@ def _field_table(shown: Iterable[Field]) -> str:
 
 
 def commands(command: click.Command = cli, *path: str) -> Iterator[tuple[tuple[str, ...], click.Command]]:
-    """Every command with its words, groups before what is in them."""
+    """Lists every command with its path, each group before its subcommands."""
     yield ("raftkv", *path), command
     if isinstance(command, click.Group):
         ctx = click.Context(command)
@@ -135,7 +135,7 @@ def commands(command: click.Command = cli, *path: str) -> Iterator[tuple[tuple[s
 
 
 def cli_page() -> str:
-    """What many commands share stands once, at the top; the settings of `serve` are in configuration.md."""
+    """Shared options appear once, at the top. The settings of `serve` are in configuration.md."""
     shared = _shared_options()
     parts = [
         "# The command line",
@@ -159,7 +159,7 @@ def cli_page() -> str:
 
 
 def _shared_options() -> dict[str | None, click.Parameter]:
-    """By name, what `status` takes: the endpoints and how to reach them, and the form of the output."""
+    """Returns the options of `status` by name: endpoints, connection settings and output format."""
     status = cli.get_command(click.Context(cli), "status")
     assert status is not None
     return {option.name: option for option in status.params}
@@ -175,7 +175,7 @@ def _is_left_out(
 
 
 def _help(words: tuple[str, ...], command: click.Command, params: list[click.Parameter] | None = None) -> str:
-    """As click makes it, but for the width, which it would take from the terminal."""
+    """Returns click's help text at a fixed width instead of the terminal's."""
     shown = copy.copy(command)
     shown.params = command.params if params is None else params
     shown.add_help_option = False
@@ -216,7 +216,7 @@ def api_page() -> str:
 
 
 def _usual_problems(described: Mapping[str, Any]) -> list[str]:
-    """Those that at least half of the operations may answer."""
+    """Returns the problems that at least half of the operations can return."""
     found = Counter(
         code
         for methods in described["paths"].values()

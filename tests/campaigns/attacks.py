@@ -1,10 +1,10 @@
-"""What a client with few rights can do to a node. A process of its own, which `siege.py` starts.
+"""Abusive low-privilege clients, run as a subprocess of `siege.py`.
 
     python -m tests.campaigns.attacks PLAN.json
 
 PLAN.json has `nodes`, [host, port] each, and `tokens`; each token may read and write the keys below its own
-name. Every attack of `ATTACKS` runs with a token of its own, or with several. They are slow on purpose: what
-is to be seen is what a request can do, not how many requests a machine can take. The process prints a line
+name. Every attack of `ATTACKS` runs with a token of its own, or with several. They are slow on purpose: the
+test measures the cost of a request, not the machine's throughput. The process prints a line
 once all have begun, and ends with its stdin.
 """
 
@@ -30,9 +30,9 @@ from raftkv.etcd import messages_pb2 as etcd
 from tests.contract.http2 import Client as Http2Client
 
 MIB = b"x" * (1 << 20)
-VALUES = 8  # of 1 MiB, that `large_values` writes
+VALUES = 8  # 1 MiB each, written by `large_values`
 TCP_ESTABLISHED = 1
-GAVE_UP_S = 1.0  # until an attacker whose connection was cut comes back
+GAVE_UP_S = 1.0  # delay before a disconnected attacker reconnects
 
 Connection = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 
@@ -48,7 +48,7 @@ class Attacker:
 
     @asynccontextmanager
     async def connection(self) -> AsyncIterator[Connection]:
-        """To any node. The kernel takes little of what comes, so that unread answers stay with the node."""
+        """Connects to any node with a small receive buffer, so that unread responses stay in the node."""
         sock = socket.socket()
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
         sock.setblocking(False)
@@ -69,13 +69,13 @@ class Attacker:
         return "\r\n".join([*lines, f"Content-Length: {size}", "", ""]).encode() + body
 
     async def ask(self, data: bytes) -> bytes:
-        """Sends it on a connection of its own. Returns the beginning of the answer."""
+        """Sends the request on a new connection and returns the start of the response."""
         async with self.connection() as (reader, writer), asyncio.timeout(20):
             writer.write(data)
             return await reader.read(1 << 16)
 
     async def hold(self, data: bytes, count: int) -> None:
-        """Sends it on so many connections, and never reads. Whoever is cut off comes back."""
+        """Sends the request on several connections, never reads, and reconnects when disconnected."""
 
         async def one() -> None:
             while True:
@@ -108,7 +108,7 @@ async def repeat(a_second: float, step: Callable[[], Awaitable[object]]) -> None
 
 
 async def every_route(me: Attacker) -> None:
-    """With keys, ids and bodies of all kinds."""
+    """Requests every route with assorted keys, ids and bodies."""
 
     async def step() -> None:
         route = random.choice(ROUTES)
@@ -172,7 +172,7 @@ async def many_leases(me: Attacker) -> None:
 
 
 async def wrong_secrets(me: Attacker) -> None:
-    """Of a token that there is: a node has to hash each of them."""
+    """Sends wrong secrets for an existing token, each of which the node must hash."""
     name = me.token.split("_")[1]
 
     async def step() -> None:
@@ -190,7 +190,7 @@ async def unread_lists(me: Attacker) -> None:
 
 
 async def lists_at_once(me: Attacker) -> None:
-    """Of 8 MiB each."""
+    """Requests concurrent lists of 8 MiB each."""
     for key in me.keys:
         with suppress(OSError, TimeoutError):
             await me.ask(me.request(f"PUT /v1/kv/{key}", MIB))
@@ -202,7 +202,7 @@ async def unread_exports(me: Attacker) -> None:
 
 
 async def unread_watches(me: Attacker) -> None:
-    """Of keys that change all the time."""
+    """Watches keys that change constantly, and never reads the events."""
     writes = repeat(0.5, lambda: me.ask(me.request(f"PUT /v1/kv/{me.own}w", MIB)))
     await asyncio.gather(me.hold(me.request(f"GET /v1/watch?prefix={me.own}&previous=true"), 20), writes)
 
@@ -221,14 +221,14 @@ async def unfinished_batches(me: Attacker) -> None:
 
 
 async def waiting_requests(me: Attacker) -> None:
-    """For a lock that somebody has, and for a key that nobody changes."""
+    """Waits for a held lock and for a key that never changes."""
     lock = me.request(f"POST /v1/locks/{me.own}l?timeout=60s", b'{"ttl": "60s", "wait": "50s"}')
     poll = me.request(f"GET /v1/kv/{me.own}0?after=1000000000&timeout=60s")
     await asyncio.gather(me.hold(lock, 50), me.hold(poll, 50))
 
 
 async def pipelined(me: Attacker) -> None:
-    """A thousand requests at once, whose answers are never read."""
+    """Pipelines a thousand requests and never reads the responses."""
     await me.hold(me.request(f"GET /v1/kv/{me.keys[0]}") * 1000, 5)
 
 
@@ -249,7 +249,7 @@ async def http2_resets(me: Attacker) -> None:
 
 
 async def http2_streams(me: Attacker) -> None:
-    """As many as the node takes, and windows that stay closed."""
+    """Opens as many streams as the node allows and keeps their windows closed."""
 
     async def step() -> None:
         async with Http2Client(*random.choice(me.nodes), reads_bodies=False) as client:
@@ -263,7 +263,7 @@ async def http2_streams(me: Attacker) -> None:
 
 
 async def grpc_watches(me: Attacker) -> None:
-    """A thousand on one stream, whose answers are never read."""
+    """Opens a thousand watches on one stream and never reads the responses."""
     asked = etcd.WatchRequest(
         create_request=etcd.WatchCreateRequest(key=me.own.encode(), range_end=me.own[:-1].encode() + b"0")
     ).SerializeToString()

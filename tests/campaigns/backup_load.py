@@ -5,8 +5,8 @@
 Three nodes send their backup to a store. Clients write at a steady rate. In the midst of that, all nodes are
 killed, and the newest state is read from the store. The campaign fails if the archived log had a gap, if the
 clients could not keep up the rate, or if the store ever lacked acknowledged writes that were older than the
-archive interval and one round trip. The nodes say all the time how much it lacks; the end shows if that is
-true.
+archive interval and one round trip. The nodes report their archive lag continuously, and the final read
+verifies it.
 """
 
 from __future__ import annotations
@@ -37,11 +37,11 @@ WRITERS = 32
 ANSWER_S = 30.0
 LOOK_S = 0.2
 REMEMBERED_S = 60.0  # a loss of more is reported as this much
-BEHIND_S_MAX = 5.0  # of the clients, against the rate that was asked for
+BEHIND_S_MAX = 5.0  # how far the clients may lag behind the target rate
 
 
 class Failed(Exception):
-    """Says what was lost, or why the load was not what it should be."""
+    """Data was lost, or the load missed its target."""
 
 
 @dataclass(slots=True)
@@ -132,7 +132,7 @@ async def run(cluster: LocalCluster, load: Load, seconds: float) -> tuple[float,
 
 
 def _cpu_s(cluster: LocalCluster) -> float:
-    """Of all nodes and threads, since they started."""
+    """Returns the CPU time of all nodes and threads since they started."""
     ticks = 0
     for name in cluster.names:
         fields = Path(f"/proc/{cluster.pid(name)}/stat").read_text().rpartition(")")[2].split()

@@ -1,10 +1,10 @@
 """Every disk is lost, and the cluster comes back from its store: to its end, and to a moment in the middle.
 
 The machine's Debian package index is loaded into three nodes that publish to a store, a snapshot is taken,
-and then a tenth of the keys is overwritten and some are deleted, twice: exports between and after say what
-each moment was. Once the log has reached the store all nodes are killed and all data directories deleted.
+and then a tenth of the keys is overwritten and some are deleted, twice: an export after each round records
+the expected state. Once the log has reached the store all nodes are killed and all data directories deleted.
 What `raftkv restore` makes of the store must export the same bytes, from each node: keys, values, types,
-revisions. A node of the old cluster has no place in the new one, which has another id.
+revisions. A node of the old cluster cannot join the new one, which has another id.
 """
 
 from __future__ import annotations
@@ -37,12 +37,12 @@ Reporter = Callable[[str], None]
 
 
 class Differs(Exception):
-    """What came back is not what was there. Says what."""
+    """The restored data differs from the original."""
 
 
 @dataclass(frozen=True, slots=True)
 class Moment:
-    """An export: its lines without the last, which tells of the rest."""
+    """The lines of an export, without the final summary line."""
 
     keys: int
     revision: int

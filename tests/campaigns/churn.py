@@ -1,8 +1,8 @@
-"""Members that come, go, are replaced and restarted under load, and the verdict on what their clients saw.
+"""Adds, removes, replaces and restarts members under load, and checks the client history.
 
 One change at a time, drawn from a seed, among five nodes of which three found the cluster; beside it, one
-partition at a time. A change that a partition delays is tried until it is done: the promise is that it gets
-done soon after, that no client's history breaks, and that outside partitions writes never stop for long.
+partition at a time. A change that a partition delays is retried. The campaign checks that it completes soon
+after, that the history stays valid, and that outside partitions writes never stop for long.
 """
 
 from __future__ import annotations
@@ -156,7 +156,7 @@ class Churn(Campaign):
         await self._until_voter(name)
 
     async def _transfer(self, name: str) -> None:
-        """May be refused: who is to take over may be away, or too far behind."""
+        """Transfers leadership. This may be rejected if the target is down or too far behind."""
         try:
             await asyncio.to_thread(self._client.transfer_leadership, name)
         except ClientError as error:
@@ -197,7 +197,8 @@ class Churn(Campaign):
         )
 
     def _role(self, name: str) -> str:
-        """As the leader has it, "" for no member. Raises ClientError, LookupError without a leader to ask."""
+        """Returns the role according to the leader, or "" for a non-member. Raises ClientError, or
+        LookupError if there is no leader."""
         leader = self._cluster.leader()
         if leader is None:
             raise LookupError("no leader")
@@ -207,7 +208,7 @@ class Churn(Campaign):
         return next((str(each["role"]) for each in document["members"] if each["name"] == name), "")
 
     async def _until_done(self, what: str, ask: Callable[[], Any] | None, done: Callable[[], object]) -> None:
-        """Asks again where it was refused or its outcome is unknown, until the leader says that it is so."""
+        """Retries after a rejection or an unknown outcome until the leader confirms the change."""
         deadline = time.monotonic() + DONE_SECONDS_MAX
         said = ""
         while True:
@@ -227,7 +228,7 @@ class Churn(Campaign):
             await asyncio.sleep(0.1)
 
     async def _ended(self, name: str) -> None:
-        """A removed node ends by itself, once it hears of it; one that never joined goes on waiting."""
+        """A removed node exits when it learns of its removal. One that never joined keeps waiting."""
         deadline = time.monotonic() + REMOVED_SECONDS_MAX
         while self._cluster.alive(name):
             status = await asyncio.to_thread(self._cluster.status, name)

@@ -3,8 +3,8 @@ while clients write.
 
 Each transaction adds 1 to a counter and writes down the number in a row of its own. Replication is
 synchronous, so whatever was acknowledged must be there in the end, on every database. Which database is the
-primary is judged by what it acknowledged, and on which timeline, not by what Patroni says: PostgreSQL begins
-a new timeline with each promotion.
+primary is determined by what it acknowledged, and on which timeline, not by what Patroni reports: PostgreSQL
+begins a new timeline with each promotion.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from tests.campaigns.postgres import PORT, Databases, databases_on_raftkv, patro
 
 WRITERS = 4
 COUNTERS = 2
-ATTEMPT_SECONDS = 5.0  # then a client leaves its connection, and doesn't know what became of its write
+ATTEMPT_SECONDS = 5.0  # then the client disconnects, and the outcome of its write is unknown
 PAUSE_SECONDS = 0.1  # between two transactions, and before another try: the machine is shared
 HANG_SECONDS = 300.0  # against hangs alone: a failover takes 25 s on a quiet machine
 SHOWN = 20  # violations: one second primary brings hundreds
@@ -61,7 +61,7 @@ class Commit:
 
 
 def judge(commits: Iterable[Commit], entries: Mapping[str, tuple[int, int]]) -> list[str]:
-    """What was broken, given the rows in the end: none where every promise held."""
+    """Checks the final rows and returns the violations, if any."""
     found: list[str] = []
     primaries: dict[int, str] = {}
     numbers: dict[tuple[int, int], Commit] = {}
@@ -116,8 +116,7 @@ class Writer:
         self._count += 1
         key, counter = f"{self._name}-{self._count}", self._random.randrange(COUNTERS)
         began = time.monotonic()
-        # Not a timeout of asyncpg's: it would cancel the wait for the replica, and PostgreSQL then says that
-        # it has committed.
+        # An asyncpg timeout would cancel the wait for the replica, and PostgreSQL would then report a commit.
         end = asyncio.get_running_loop().call_later(ATTEMPT_SECONDS, connection.terminate)
         try:
             await connection.execute("BEGIN")
@@ -155,7 +154,7 @@ async def connect(databases: Databases, database: str) -> Any:
 
 
 async def ask(databases: Databases, database: str, query: str) -> list[Any]:
-    """The rows; none where the database does not answer."""
+    """Returns the rows, or none if the database does not respond."""
     try:
         connection = await connect(databases, database)
     except FAILURES:
@@ -189,7 +188,7 @@ class Report:
 
 
 class Failovers:
-    """The faults, one at a time, each from a cluster that is whole again."""
+    """Injects faults one at a time, each after the cluster has fully recovered."""
 
     def __init__(
         self, cluster: LocalCluster, databases: Databases, links: Network, say: Callable[[str], None]
@@ -318,7 +317,7 @@ class Failovers:
         await self._until(f"{count} more transactions are acknowledged", enough)
 
     async def _is_whole(self) -> bool:
-        """All databases but one are its replicas, and raftkv knows which of them may take its place."""
+        """Returns whether all databases but one are replicas and raftkv knows the failover candidate."""
         return await self._primary() is not None and await asyncio.to_thread(self._databases.has_standby)
 
     async def _primary(self) -> str | None:
@@ -362,8 +361,8 @@ FAULTS = {
     "restart-store": Failovers.restart_store,
 }
 
-# When Patroni 3.0.2 of Debian 12 has stood still, it overwrites the leader's key without a look at who has it
-# by then. Two databases are primaries, and what one of them acknowledged is lost. No store can help it.
+# After a pause, Patroni 3.0.2 (Debian 12) overwrites the leader key without checking its current holder. That
+# leaves two primaries and loses writes that one of them acknowledged. No store can prevent this.
 STANDSTILLS = {"pause-primary", "pause-patroni"}
 STANDS_STILL_SINCE = (3, 0, 3)
 

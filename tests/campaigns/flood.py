@@ -1,8 +1,8 @@
-"""Clients that mean no good: idle connections, and such as drip a header byte a second. A process of its own.
+"""A subprocess that holds idle connections, and slow ones that send one header byte per second.
 
     python -m tests.campaigns.flood URL --idle N --dripping N [--ca-file FILE]
 
-Prints a line of JSON when all connections stand (`standing`), and another when its stdin ends: what the
+Prints a line of JSON when all connections are open (`standing`), and another when its stdin ends: what the
 nodes did to them. A dripping connection that is cut is replaced, so that there are always as many.
 """
 
@@ -39,16 +39,16 @@ FILES_RESERVED = 100
 
 @dataclass
 class Seen:
-    """What became of the connections. `cut_after_s`: from a dripping one's first byte to its end."""
+    """Connection statistics. `cut_after_s` runs from a slow connection's first byte to its close."""
 
     idle_lost: int = 0
     cut_after_s: list[float] = field(default_factory=list)
-    dripping_longest_s: float = 0.0  # of those that stand at the end
+    dripping_longest_s: float = 0.0  # among those still open at the end
     failed: int = 0  # attempts to connect that failed; they are repeated
 
 
 class _Connection(asyncio.Protocol):
-    """Says nothing by itself, and calls `ended` when the node has closed it."""
+    """Sends nothing by itself, and calls `ended` when the node closes it."""
 
     def __init__(self, ended: Callable[[_Connection], None]) -> None:
         self._ended = ended
@@ -116,7 +116,7 @@ class _Flood:
         self.seen.idle_lost += 1
 
     async def _tick(self) -> None:
-        """A byte a second from each dripping connection, some at a time; what was cut is replaced."""
+        """Sends one byte per second on each slow connection, in batches, and replaces closed ones."""
         loop = asyncio.get_running_loop()
         steps = round(DRIP_SECONDS / TICK_SECONDS)
         for step in itertools.count():
@@ -163,13 +163,13 @@ def main() -> None:
 
 
 class Flooding:
-    """The process, as who started it sees it."""
+    """The parent's handle on the flood process."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self._process = process
 
     def end(self) -> Seen:
-        """Ends it; what it saw until then."""
+        """Stops the process and returns its statistics."""
         out, _ = self._process.communicate("", timeout=30)
         return Seen(**json.loads(out.splitlines()[-1]))
 
@@ -215,7 +215,7 @@ def flooding(url: str, *, idle: int, dripping: int, ca_file: Path | None = None)
 
 
 def resident_bytes(pid: int) -> int:
-    """What the process holds in memory now."""
+    """Returns the resident memory of the process."""
     return int(Path(f"/proc/{pid}/statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
 
 

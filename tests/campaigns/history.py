@@ -1,14 +1,14 @@
-"""What clients did and were told, and whether a store that keeps its promises could have said so. PURE.
+"""Client histories and the consistency checks on them. PURE.
 
 A `Record` is one operation of one client, over all its attempts. Its outcome is one of
 
-- `ok`: it took effect once, between `invoked` and `completed`, and answered `result`;
+- `ok`: it took effect once, between `invoked` and `completed`, and returned `result`;
 - `not_applied`: it never took effect and never will;
 - `unknown`: it may take effect at any time after `invoked`, or never.
 
 The key's first path segment says which model it follows: `register/…`, `append/…`, `counter/…`; `pair/…` is
 a register too, kept in two keys that one transaction writes and one list reads.
-Judgements: linearizability of each key, each append exactly once, one order of revisions in real time.
+Checks: linearizability of each key, each append exactly once, one order of revisions in real time.
 """
 
 from __future__ import annotations
@@ -40,20 +40,20 @@ class Record(msgspec.Struct, frozen=True, omit_defaults=True):
     invoked: float
     completed: float | None
     outcome: Outcome
-    value: str | None = None  # put, cas, append: what was written
+    value: str | None = None  # the value written by put, cas or append
     expected: str | None = None  # cas: None for absent
     by: int = 0  # incr
     result: str | int | bool | None = None
-    revision: int | None = None  # of a write that took effect
-    store_revision: int | None = None  # Raftkv-Revision of the answer
-    nodes: tuple[str, ...] = ()  # who was asked, in order of attempts
+    revision: int | None = None  # set if a write took effect
+    store_revision: int | None = None  # the Raftkv-Revision response header
+    nodes: tuple[str, ...] = ()  # the node of each attempt, in order
     idempotency_key: str | None = None
     detail: str = ""  # the last thing that went wrong
 
 
 @dataclass(frozen=True, slots=True)
 class Violation:
-    """`rule` names the promise that was broken, `evidence` says how; `records` are enough to see it."""
+    """`rule` names the violated guarantee, `evidence` explains it, and `records` suffice to show it."""
 
     rule: str
     key: str
@@ -121,7 +121,7 @@ class Recorder:
         return record
 
     def resumed_after_s(self, moment: float) -> float | None:
-        """As the function below, over what has ended so far, newest first: cheap enough to poll."""
+        """Like the function below, but scans completed records newest first, so it is cheap to poll."""
         recent = itertools.takewhile(lambda record: _completed(record) > moment, reversed(self._done))
         return resumed_after_s(recent, moment)
 
@@ -231,11 +231,11 @@ def _value(record: Record) -> bytes:
 
 
 def append_violations(records: Iterable[Record]) -> list[Violation]:
-    """In the value that was read last of each key that only ever grew: every acknowledged token once, every
+    """Checks that the last read of each append-only key has every acknowledged token once, every
     unknown one at most once, no other; and a client's acknowledged tokens in the order it sent them.
 
-    Linearizability implies all this where the key was read after its last append; said by itself it is
-    quicker to understand. A key without such a read is left alone.
+    Linearizability implies all this where the key was read after its last append; a separate check is
+    easier to understand. A key without such a read is skipped.
     """
     found = []
     for key, mine in by_key(records).items():
@@ -282,9 +282,9 @@ def _append_faults(appends: Sequence[Record], value: str) -> list[tuple[str, lis
 
 
 def revision_violations(records: Iterable[Record]) -> list[Violation]:
-    """One number for the whole store, so an order over all keys: no two writes share one, a write that began
-    after another had been acknowledged has a higher one, and a linearizable read knows of every revision
-    that was acknowledged before it began."""
+    """Checks that revisions order the writes to all keys. No two writes share one, a write that began after
+    another was acknowledged has a higher one, and a linearizable read sees every revision acknowledged before
+    it began."""
     found = []
     answered = [record for record in records if record.outcome == "ok"]
     writes = [record for record in answered if record.revision is not None]
@@ -302,7 +302,7 @@ def revision_violations(records: Iterable[Record]) -> list[Violation]:
 
 
 def _late(records: Sequence[Record], revision: Callable[[Record], int], what: str) -> list[Violation]:
-    """Answers with a revision below one that a write had been acknowledged with before they were invoked."""
+    """Finds responses whose revision is below that of a write acknowledged before they were invoked."""
     found = []
     acknowledged = sorted((record for record in records if record.revision is not None), key=_completed)
     highest: Record | None = None

@@ -1,18 +1,18 @@
 """Is a recorded history linearizable? The Wing–Gong–Lowe search, one key at a time. PURE.
 
 A history is linearizable when its operations can be put in one order that a single-threaded store could
-have produced, and that respects real time: what completed before another was invoked stands before it.
+have produced, and that respects real time: what completed before another was invoked precedes it.
 Linearizability is local (Herlihy and Wing 1990, theorem 1), so a history of many keys is checked key by key.
 
 An operation whose outcome is unknown may take effect at any moment after its invocation, or never; what it
-would have answered is unknown as well. An operation that definitely was not applied is no part of a history.
+would have returned is unknown as well. An operation that definitely was not applied is no part of a history.
 
 The search (Wing and Gong 1993, Lowe 2017) tries to linearize, next, each operation that no other one must
-precede, and remembers the configurations that it has seen: (operations linearized, state). Three reductions
-keep it fast where outcomes are unknown. Each keeps every answer, because it maps a completion of the search
+precede, and remembers the configurations that it has seen: (operations linearized, state). Four reductions
+keep it fast where outcomes are unknown. Each preserves the result, because it maps a completion of the search
 that it cuts to one, no longer, that it leaves:
 
-1. A completed operation that only *observed* (by its model's word, whatever the state: a get, a failed
+1. A completed operation that only *observed* (according to its model, in any state: a get, a failed
    compare-and-set) is linearized as soon as it fits, with no other branch. In any completion it can be moved
    to the front: it fits there, and changes nothing for the others. A put that happens to write the value
    which is there already is *not* such an operation: it may be needed later.
@@ -49,7 +49,7 @@ class _Any:
         return "ANY"
 
 
-ANY: Final = _Any()  # the result of an operation that took effect, but whose answer says nothing more
+ANY: Final = _Any()  # the result of an operation that took effect but returned no details
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,10 +75,10 @@ class Model(Protocol[State]):
     initial: State
 
     def apply(self, state: State, call: Hashable) -> tuple[State, object]:
-        """The state after the call, and its answer."""
+        """Returns the state after the call, and the call's result."""
 
     def observes(self, call: Hashable, result: object) -> bool:
-        """True only if the call, wherever it answers `result`, leaves every state as it was."""
+        """Returns True only if the call never changes a state in which it returns `result`."""
 
     def overwrites(self, call: Hashable) -> bool:
         """True only if the state after the call is the same whatever it was before."""
@@ -111,24 +111,24 @@ def check(model: Model[State], operations: Iterable[Operation], *, steps_max: in
 
 @dataclass(frozen=True, slots=True)
 class Get:
-    """Answers the value, None where it is absent."""
+    """Returns the value, or None if the key is absent."""
 
 
 @dataclass(frozen=True, slots=True)
 class Put:
-    """Answers True where it created the key, False where it replaced a value."""
+    """Returns True if it created the key, and False if it replaced a value."""
 
     value: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Delete:
-    """Answers whether there was anything to delete."""
+    """Returns whether the key existed."""
 
 
 @dataclass(frozen=True, slots=True)
 class CompareAndSet:
-    """Answers whether the value was the expected one (None: absent), and so was replaced."""
+    """Returns whether the value matched the expected one (None for absent) and was replaced."""
 
     expected: bytes | None
     value: bytes
@@ -136,14 +136,14 @@ class CompareAndSet:
 
 @dataclass(frozen=True, slots=True)
 class Append:
-    """Answers the length after it."""
+    """Returns the new length."""
 
     value: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Increment:
-    """Answers the sum; an absent value counts as 0."""
+    """Returns the sum. An absent value counts as 0."""
 
     by: int
 
@@ -192,7 +192,7 @@ class AppendString:
 
     @classmethod
     def of(cls, operations: Iterable[Operation]) -> AppendString:
-        """The model with what these operations say about the states that can have been."""
+        """Returns the model, specialized to the states that these operations allow."""
         longest = b""
         for operation in operations:
             match operation.call:
@@ -237,7 +237,7 @@ class AppendString:
 
 
 class Counter:
-    """get and increment. The state is the number; get answers its decimal digits, None while it is absent."""
+    """Models get and increment. Get returns the number's decimal digits, or None if it is absent."""
 
     initial: int | None = None
 

@@ -1,11 +1,11 @@
-"""Faults against real nodes under the workload of `tests/model`, whose checker judges what the clients saw.
+"""Faults against real nodes under the workload of `tests/model`, whose checker verifies the history.
 
 Each node is a `raftkv serve` process in a network namespace of its own. A seed gives the schedule: which
-fault, when, for how long, whom it should hit; faults overlap. *When* a node does something is up to the
+fault, when, for how long, on which node; faults overlap. *When* a node does something is up to the
 machine, so a seed repeats the pressure, not the run; what makes a run worth having is its recorded history,
-which is kept whenever it breaks a promise.
+which is kept whenever it violates a guarantee.
 
-The schedule, and what a set of faults leaves standing, are pure; `Campaign` acts on them.
+The schedule, and the quorum calculation, are pure; `Campaign` acts on them.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ WEIGHTS: Mapping[Kind, float] = {
 }
 BETWEEN_SECONDS = (1.0, 5.0)  # from one fault's start to the next one's
 LASTING_SECONDS = (0.5, 7.0)  # longer than an election, and than the pause to the next: faults overlap
-CALM_SECONDS = 4.0  # of load after everything is healed: writes must have come back
+CALM_SECONDS = 4.0  # load after all faults have healed, during which writes must resume
 RESUME_SECONDS_MAX = 15.0  # for writes to come back after the last fault; elections take one or two
 STOP_SECONDS_MAX = 10.0  # a SIGTERM's promise
 READY_SECONDS_MAX = 60.0
@@ -67,7 +67,7 @@ VIOLATIONS_MAX = 20  # then nodes are no longer restarted: one that can't start 
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """`dice` in [0, 1) decides what is left open until it happens, such as which follower."""
+    """`dice` in [0, 1) decides choices made at injection time, such as which follower to hit."""
 
     kind: Kind
     at_s: float
@@ -91,7 +91,7 @@ def schedule(seed: int, duration_s: float, kinds: Collection[Kind] = tuple(WEIGH
 
 
 def victim(fault: Fault, names: Sequence[str], leader: str | None) -> str:
-    """The node that the fault is aimed at; any node where nobody leads."""
+    """Returns the node that the fault targets, or any node if there is no leader."""
     candidates = list(names)
     if leader is not None and fault.aim == "leader":
         candidates = [leader]
@@ -121,7 +121,7 @@ def links_of(fault: Fault, names: Sequence[str], hit: str) -> frozenset[Link]:
 
 
 def majority_stands(names: Sequence[str], working: Collection[str], cut: Collection[Link]) -> bool:
-    """Is there a majority of working nodes with every link among them whole, none of them in `cut`?"""
+    """Returns whether a majority of running nodes is fully connected, with no link in `cut`."""
     cut = set(cut)
     size = len(names) // 2 + 1
     return any(
@@ -312,7 +312,7 @@ class Campaign:
         self._note_standing()
 
     async def _heal_all(self) -> None:
-        """Each fault undid itself. What is left is to see that the cluster comes back."""
+        """Waits for the cluster to recover. Each fault has already undone itself."""
         assert not self._cuts
         self._tell("calm")
         await self._resumed(time.monotonic())
@@ -381,7 +381,7 @@ class Campaign:
             watch.cancel()
 
     async def _watch(self) -> None:
-        """A node that ends when nobody asked it to is a violation; it is started again, to see more."""
+        """Records an unexpected node exit as a violation, and restarts the node so the run can go on."""
         while True:
             await asyncio.sleep(0.2)
             for name, state in self._state.items():
@@ -481,9 +481,9 @@ def campaign(
     kind: Callable[..., CampaignT],
     say: Callable[[str], None] = print,
 ) -> Iterator[CampaignT]:
-    """A started cluster in namespaces of its own (on loopback, without partitions, where there can't be any).
-    The calling thread is among them meanwhile. A run that broke a promise, or ended early, is saved in
-    `data_dir`. `spares`: nodes beside the founders, for who has a use for them. `secure`: with TLS and
+    """Starts a cluster in its own namespaces, or on loopback without partitions if namespaces are
+    unavailable. The calling thread enters the network for the duration. A run that violates a guarantee or
+    ends early is saved in `data_dir`. `spares` adds nodes beyond the founders, and `secure` enables TLS and
     tokens."""
     names = [f"n{number}" for number in range(1, nodes + spares + 1)]
     why_not = network.unavailable()
@@ -529,7 +529,7 @@ def run(
     workers: int = 0,
     say: Callable[[str], None] = print,
 ) -> Report:
-    """A whole run: `elections` kills of the leader and nothing else, or else the seed's faults."""
+    """Runs a campaign: only `elections` leader kills if given, otherwise the seed's faults."""
     with campaign(
         data_dir, nodes=nodes, seed=seed, secure=secure, workers=workers, kind=Campaign, say=say
     ) as running:

@@ -7,11 +7,11 @@ network's own, the hub, where an nftables set holds the directed pairs of addres
     [raftkv-PID-K-n2: 10.77.0.2] ─┼─ bridge in [raftkv-PID-K-hub: 10.77.0.254]     clients enter the hub
     [raftkv-PID-K-n3: 10.77.0.3] ─┘
 
-Nothing is added to the machine's own namespace, so its firewall has no say (Docker sets FORWARD to DROP),
-nothing can collide with its addresses, and any number of networks can stand side by side. Dropped packets
+Nothing is added to the machine's own namespace, so its firewall does not apply (Docker sets FORWARD to DROP),
+nothing can collide with its addresses, and any number of networks can coexist. Dropped packets
 look to TCP as a broken cable does: silence, no reset. Clients in the hub reach every node at all times.
 
-What a run that was killed left behind is deleted by the next one, by the process id in its name.
+The next run deletes the namespaces of a killed run, which it finds by the process id in their names.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ from pathlib import Path
 NAMESPACES = Path("/run/netns")
 SUBNET = "10.77.0"
 HUB_ADDRESS = f"{SUBNET}.254"
-COMMAND_TIMEOUT_SECONDS = 20.0  # ip and nft answer in milliseconds; a machine that swaps may take seconds
+COMMAND_TIMEOUT_SECONDS = 20.0  # ip and nft take milliseconds, or seconds if the machine is swapping
 _CLONE_NEWNET = 0x40000000
 _NAME = re.compile(r"raftkv-(\d+)-\d+-\w+")
 _numbers = itertools.count(1)
@@ -59,7 +59,7 @@ Link = tuple[str, str]  # from, to: a direction in which packets are dropped
 
 
 class NetworkFailed(Exception):
-    """ip or nft refused; the message holds the command and what it said."""
+    """ip or nft failed. The message contains the command and its output."""
 
 
 def unavailable() -> str | None:

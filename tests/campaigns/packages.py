@@ -1,9 +1,9 @@
-"""The machine's whole Debian package index through the store and back, while nodes die.
+"""Round-trips the machine's Debian package index through the store while nodes are killed.
 
-Each package record of `apt-cache dumpavail` is a value, its key made of name, version and architecture. In
-it goes through `raftkv kv import` while the leader is killed with -9 twice; out it comes through
-`raftkv kv export` from each node, and is put together in the source's order: the same bytes, to the last.
-Then all nodes are killed at once, started again, and asked again.
+Each package record of `apt-cache dumpavail` is a value, its key made of name, version and architecture. It
+is loaded with `raftkv kv import` while the leader is killed with -9 twice; it is read back with
+`raftkv kv export` from each node, and is put together in the source's order: the bytes must be identical.
+Then all nodes are killed at once, restarted and exported again.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from cluster.local import LocalCluster, find_base_port
 KILLS = 2
 END_OF_RECORD = b"\n\n"
 COMMAND_SECONDS_MAX = 600.0  # for the whole index; it takes well under a minute
-RESTART_AFTER_SECONDS = 2.0  # what was killed stays dead long enough for the others to elect without it
+RESTART_AFTER_SECONDS = 2.0  # long enough for the other nodes to elect a new leader
 
 
 class PackagesDiffer(Exception):
-    """What came out is not what went in. Says where."""
+    """The export differs from the import. The message gives the position."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ def key_of(record: bytes) -> str:
 
 
 def index_of(packages: Sequence[Package], values: dict[str, bytes]) -> bytes:
-    """The index again, from what was read under the packages' keys. Raises PackagesDiffer."""
+    """Rebuilds the index from the values under the packages' keys. Raises PackagesDiffer."""
     if missing := [package.key for package in packages if package.key not in values]:
         raise PackagesDiffer(
             f"{len(missing)} of {len(packages)} keys are missing, the first is {missing[0]!r}"
@@ -77,7 +77,7 @@ def index_of(packages: Sequence[Package], values: dict[str, bytes]) -> bytes:
 
 
 def lines_of(packages: Sequence[Package]) -> bytes:
-    """For `raftkv kv import`. Old records are not always UTF-8."""
+    """Formats lines for `raftkv kv import`. Old records are not always UTF-8."""
     lines = []
     for package in packages:
         line: dict[str, str | bytes] = {"key": package.key}
@@ -96,7 +96,7 @@ class _Item(msgspec.Struct):
 
 
 def values_of(lines: bytes) -> dict[str, bytes]:
-    """From `raftkv kv export`. Raises PackagesDiffer for a key that comes twice."""
+    """Parses the output of `raftkv kv export`. Raises PackagesDiffer for a duplicate key."""
     decoder = msgspec.json.Decoder(_Item)
     values: dict[str, bytes] = {}
     for line in lines.splitlines():
@@ -111,7 +111,7 @@ def values_of(lines: bytes) -> dict[str, bytes]:
 
 
 def read_index(records_max: int | None = None) -> bytes:
-    """What apt knows, or its first `records_max` records. Raises ValueError where it knows none."""
+    """Reads up to `records_max` records of apt's index. Raises ValueError if it is empty."""
     index = subprocess.run(["apt-cache", "dumpavail"], check=True, capture_output=True).stdout
     if not index:
         raise ValueError("apt-cache dumpavail says nothing: run apt-get update first")
@@ -179,7 +179,7 @@ def _feed(
 ) -> None:
     lines = source.splitlines(keepends=True)
     assert importing.stdin is not None
-    # An import that ended early is told by its exit code.
+    # If the import ended early, its exit code reports that.
     with contextlib.suppress(BrokenPipeError), importing.stdin as sink:
         for number, gate in enumerate(gates):
             sink.write(b"".join(lines[number * part : (number + 1) * part]))

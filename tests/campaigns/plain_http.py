@@ -1,8 +1,8 @@
 """A minimal HTTP/1.1 client that never repeats a request and says whether it was sent.
 
 Libraries repeat a PUT behind the caller's back when a kept-alive connection drops; a recorded history can't
-have that. Here one call is one request, and it ends in exactly one of: an `Response`; `NotSent`, the server
-can't have seen it; `NoAnswer`, it may have been seen, and whatever it asked for may have happened.
+have that. Here one call is one request, and it ends in exactly one of: a `Response`; `NotSent`, the server
+can't have seen it; `NoAnswer`, it may have been seen, and may have taken effect.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from dataclasses import dataclass
 
 Address = tuple[str, int]
 
-HEAD_BYTES_MAX = 64 * 1024  # of an answer; our nodes send a few hundred
+HEAD_BYTES_MAX = 64 * 1024  # response headers; our nodes send a few hundred bytes
 
 
 class NotSent(Exception):
-    """Not a byte of the request reached the server."""
+    """No part of the request reached the server."""
 
 
 class NoAnswer(Exception):
-    """The request was sent, at least in part, and no whole answer came back."""
+    """The request was sent, at least in part, but no complete response arrived."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -118,7 +118,7 @@ class Connection:
 
 
 async def _read_answer(reader: asyncio.StreamReader) -> tuple[Response, bool]:
-    """The answer, and whether the connection can be used again."""
+    """Returns the response and whether the connection can be reused."""
     status, headers = await _read_head(reader)
     while 100 <= status < 200:
         status, headers = await _read_head(reader)

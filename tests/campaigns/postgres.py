@@ -28,7 +28,7 @@ PORT = 5432
 REST_PORT = 8008
 POLL_SECONDS = 0.1
 END_SECONDS = 20.0  # for killed processes to be gone, on a busy machine
-# What Patroni recommends as the least: loop_wait + 2 * retry_timeout <= ttl.
+# Patroni's recommended minimum: loop_wait + 2 * retry_timeout <= ttl.
 TIMES = {"ttl": 20, "loop_wait": 2, "retry_timeout": 9}
 
 
@@ -41,13 +41,13 @@ def unavailable() -> str | None:
 
 
 def patroni_release() -> tuple[int, ...]:
-    """Of the one that is first in PATH."""
+    """Returns the version of the first Patroni in PATH."""
     shown = subprocess.run(["patroni", "--version"], capture_output=True, text=True, check=True).stdout
     return tuple(int(number) for number in shown.split()[-1].split(".")[:3])
 
 
 class Databases:
-    """Starts, kills and pauses them. What they keep lies in `directory`, which belongs to `postgres`."""
+    """Starts, kills and pauses databases. Their data is in `directory`, which `postgres` owns."""
 
     def __init__(self, directory: Path, links: Network, names: Sequence[str], stores: Sequence[str]) -> None:
         self.names = tuple(names)
@@ -93,7 +93,7 @@ class Databases:
         _signal(self._pids(name), signal.SIGSTOP)
 
     def pause_patroni(self, name: str) -> None:
-        """PostgreSQL goes on, with nobody to tell it that it is no longer the primary."""
+        """Pauses Patroni only, so PostgreSQL keeps running and cannot be demoted."""
         _signal([self._patronis[name].pid], signal.SIGSTOP)
 
     def resume(self, name: str) -> None:

@@ -1,11 +1,11 @@
-"""Records what real nodes tell Prometheus while something happens to them, for tests/unit/test_alerts.py.
+"""Records the metrics of real nodes during various incidents, for tests/unit/test_alerts.py.
 
     python -m tests.campaigns.record_metrics              every situation below; needs root and gcc
     python -m tests.campaigns.record_metrics outage …     only these
 
-Nodes are asked once a second, and the recording is told as if it had been every SECONDS_TOLD: what lasts a
+Nodes are scraped once a second, and the recording is stretched to an interval of SECONDS_TOLD: what lasts a
 quarter of an hour is there in half a minute. Ages are stretched alike. A file has the series that alert rules
-look at, one a line, in promtool's notation: `5 7x3 _` is 5, then 7 four times, then nothing.
+use, one per line, in promtool's notation: `5 7x3 _` is 5, then 7 four times, then nothing.
 """
 
 from __future__ import annotations
@@ -161,7 +161,7 @@ class Nodes:
         return self.cluster.wait_leader()
 
     def fill(self, disk: Path) -> None:
-        """But for 30 MB."""
+        """Fills the disk, leaving 30 MB free."""
         free = int(subprocess.check_output(["df", "--output=avail", "-B1", disk], text=True).split()[1])
         with (disk / "filler").open("wb") as file:
             for _ in range((free - (30 << 20)) >> 20):
@@ -198,7 +198,7 @@ def member_away(nodes: Nodes) -> None:
 
 
 def rolling_restart(nodes: Nodes) -> None:
-    """As an upgrade of the chart: the next one when the last is ready."""
+    """Restarts each node once the previous one is ready, like a chart upgrade."""
     for name in reversed(nodes.cluster.names):
         nodes.cluster.stop(name)
         nodes.watch(2)

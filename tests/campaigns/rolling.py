@@ -1,9 +1,9 @@
-"""A rolling restart under load, and what its clients notice of it: nothing, or it says what.
+"""Runs a rolling restart under load and reports any effect on clients.
 
 One node after another gets SIGTERM and, once it has ended, starts again; the leader always goes next while it
 has not been restarted, so leadership moves as often as it can. The clients do what `docs/running.md` asks
 of a client: repeat what was not applied, and repeat what is unknown under its idempotency key. A request that
-is not answered all the same is a failure of the cluster, not of the client.
+still gets no response is a failure of the cluster, not of the client.
 """
 
 from __future__ import annotations
@@ -30,17 +30,17 @@ from tests.campaigns.workload import Client, Load, endpoints
 
 CLIENTS = 12
 ATTEMPT_SECONDS = 2.0
-BETWEEN_SECONDS = 1.0  # of load with every node well, before the next one goes
+BETWEEN_SECONDS = 1.0  # load with all nodes healthy between two restarts
 WRITE_GAP_SECONDS_MAX = 1.0
 STOP_SECONDS_MAX = 10.0  # a SIGTERM's promise
 READY_SECONDS_MAX = 30.0
-PROBE_SECONDS = 0.01  # between two looks at the readiness of a node that leaves
+PROBE_SECONDS = 0.01  # interval between readiness probes of a stopping node
 
 
 @dataclass(slots=True)
 class Leave:
-    """One node's restart. `ready_after_signal` and `unready` count its answers to /readyz from SIGTERM on:
-    200, and 503 before it was gone."""
+    """One node's restart. `ready_after_signal` and `unready` count its 200 and 503 responses to /readyz
+    between SIGTERM and exit."""
 
     name: str
     led: bool
@@ -100,7 +100,7 @@ class Rolling:
         say: Callable[[str], None] = print,
         before_start: Callable[[str], None] = lambda name: None,
     ) -> None:
-        """`before_start` is called between a node's end and its new start: the place for a new release."""
+        """`before_start` is called while a node is stopped, for example to install a new release."""
         self._cluster = cluster
         self._say = say
         self._before_start = before_start
@@ -169,7 +169,7 @@ class Rolling:
         self._say(f"{time.monotonic() - self._began:7.2f} s  {leave.line()}")
 
     async def _watch_readiness(self, leave: Leave) -> None:
-        """Each look over a connection of its own, as a probe's."""
+        """Uses a new connection for each check, as a probe does."""
         while True:
             answer = await self._probe(leave.name)
             if answer is not None and answer.status == 200:
@@ -205,7 +205,7 @@ class Rolling:
 
 
 def _repeats(record: Record) -> bool:
-    """A redirect asks two nodes once each; more than that was a second attempt."""
+    """A redirect reaches two nodes once each. Anything more is a retry."""
     return len(record.nodes) > 2 or record.nodes[0] == record.nodes[-1]
 
 

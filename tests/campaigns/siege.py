@@ -1,10 +1,10 @@
-"""Many tokens with few rights do their worst to three real nodes, while good clients work.
+"""Runs abusive low-privilege clients against three real nodes, alongside well-behaved clients.
 
     scripts/siege.py                          10 minutes
     scripts/siege.py --minutes 1 --only large_transactions wrong_secrets
     scripts/siege.py --each                   what each attack costs the nodes
 
-`attacks.py` has what the attackers do. The good clients ask one request after another, with a short pause.
+`attacks.py` defines the attacks. The good clients send one request after another, with a short pause.
 They are measured alone and besieged in turns, and compared by the mean over all rounds.
 
 Everybody shares one machine here. What the attackers compute themselves is not the nodes' fault, nor is what
@@ -52,10 +52,10 @@ P99_TIMES_MAX = 2.0
 MEMORY_OVER_MAX = 1.1
 CLIENTS = 12
 PAUSE_S = 0.01
-LOOK_S = 0.25  # between looks at the nodes' memory
+LOOK_S = 0.25  # interval between samples of the nodes' memory
 SETTLE_S = 1.0  # after the attackers have begun or ended
-WAITING_MAX = 0.5  # of the attackers' time, for a CPU
-EACH_S = 5.0  # of each attack alone
+WAITING_MAX = 0.5  # largest share of time that the attackers may wait for a CPU
+EACH_S = 5.0  # duration of each attack when run alone
 
 
 @dataclass
@@ -77,12 +77,12 @@ class Measured:
 
 @dataclass
 class Siege:
-    """What was seen. Ratios are of means over all rounds."""
+    """The measurements. Ratios compare means over all rounds."""
 
     alone: list[Measured] = field(default_factory=list)
     besieged: list[Measured] = field(default_factory=list)
     elections: int = 0
-    memory_bytes: int = 0  # of the node that used most
+    memory_bytes: int = 0  # peak of the node that used the most
     attackers_cpu: float = 0.0  # cores, while they were there
     attackers_waited: float = 0.0  # part of their time, for a CPU
 
@@ -201,8 +201,8 @@ def used(pid: int) -> Used:
 
 
 def run_first(pid: int, rank: int = 2, policy: int = os.SCHED_RR) -> None:
-    """Before everything else on this machine, except for processes of a higher rank. Its loop comes before
-    its other threads: they would keep a core for 100 ms at a time."""
+    """Schedules the process ahead of all but those of a higher rank. Its event loop outranks its other
+    threads, which would otherwise hold a core for 100 ms at a time."""
     for thread in os.listdir(f"/proc/{pid}/task"):
         priority = 2 * rank + (thread == str(pid))
         with suppress(ProcessLookupError):
@@ -228,7 +228,7 @@ def make_tokens(cluster: LocalCluster, kind: str, count: int) -> dict[str, str]:
 
 
 def plan_of(cluster: LocalCluster, times: int, only: Sequence[str]) -> Path:
-    """For the attackers, with tokens of their own."""
+    """Builds the attackers' plan, with separate tokens for them."""
     bad = make_tokens(cluster, f"bad-{only[0] if len(only) == 1 else 'all'}", times * len(only or ATTACKS))
     for name, token in bad.items():
         with SyncClient(cluster.api_urls(), token=token) as client:

@@ -1,9 +1,9 @@
-"""Large data and large requests beside small writes: nobody is held up for long, and no leader is deposed.
+"""Checks that large data and large requests neither stall small writes nor depose the leader.
 
     python -m tests.campaigns.size --keys 2000000
 
-One client puts small values, one after another. Meanwhile others do what is large: put all keys, put values
-of 1 MiB, export everything, take a snapshot, delete a prefix with half of the keys.
+One client puts small values, one after another. Meanwhile others run large operations: put all keys, put
+values of 1 MiB, export everything, take a snapshot, delete a prefix with half of the keys.
 
 Exits 1 unless, in each of these situations,
 - 99.9% of the small puts take less than 50 ms,
@@ -44,7 +44,7 @@ SHOWN = ((0.5, "p50"), (0.99, "p99"), (0.999, "p99.9"), (1.0, "longest"))
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """Of one situation. `terms`: before and after it."""
+    """The measurements of one scenario. `terms` holds the terms before and after it."""
 
     situation: str
     seconds: float
@@ -73,8 +73,8 @@ class Seen:
 
 
 def put_small(url: str, token: str) -> None:
-    """Says when it begins, goes on until its input ends, and says what it saw. It is a process of its own, so
-    that the large work of the others does not delay its clock."""
+    """Announces its start, writes until stdin closes, and prints its measurements. It runs in a separate
+    process so that the large operations do not distort its timing."""
     latencies, failures = [], []
     os.set_blocking(0, False)
     with SyncClient(url, token=token, timeout_s=CLIENT_SECONDS_MAX) as client:
@@ -151,7 +151,7 @@ class Campaign:
         client.batch(puts, _must_succeed)
 
     def _export(self) -> None:
-        """Without a look at the lines, which would take longer than the node does."""
+        """Exports without parsing the lines, which would take longer than the node takes to send them."""
         headers = {"Authorization": f"Bearer {self._cluster.token}"}
         asked = urllib.request.Request(f"{self._url}/v1/export", headers=headers)
         with urllib.request.urlopen(asked, timeout=CLIENT_SECONDS_MAX) as answer:

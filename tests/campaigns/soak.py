@@ -19,7 +19,7 @@
     examples     tests/unit: every Hypothesis test with new examples
 
 Each campaign gets its share of the time and runs in rounds, each round with seeds of its own, drawn from
---seed: the same seed asks the same questions, as many as the time allows. Every round's output is in
+--seed: the same seed runs the same cases, as many as the time allows. Every round's output is in
 build/soak/; one that failed is printed with the command that repeats it. Exits 1 if any failed.
 """
 
@@ -128,7 +128,7 @@ def failover(rng: random.Random, _number: int, _minutes_left: float) -> list[str
 
 
 def fuzz(rng: random.Random, number: int, minutes_left: float) -> list[str]:
-    """The two engines in turn: what one is blind to, inside a decoder in C, the other tries at random."""
+    """Alternates the two engines, since random mutation reaches C decoders that coverage cannot see."""
     inputs = max(10_000, min(FUZZ_INPUTS_MAX, int(minutes_left * FUZZ_INPUTS_A_MINUTE)))
     engine = [] if number % 2 == 0 else ["--engine", "mutation"]
     seed = str(rng.randrange(1 << 31))
@@ -209,7 +209,7 @@ def run(campaign: Campaign, minutes: float, rng: random.Random, logs: Path) -> N
 
 
 def _round(command: list[str], log: Path, timeout_s: float) -> str:
-    """What went wrong, or nothing. Whatever the round started ends with it."""
+    """Runs one round, stops its processes, and returns the failure, if any."""
     with log.open("wb") as output:
         process = subprocess.Popen(
             command, cwd=ROOT, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True

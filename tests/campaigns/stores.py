@@ -59,7 +59,7 @@ def ceph_is_here() -> bool:
 
 @contextmanager
 def _ceph() -> Iterator[str]:
-    """One monitor and one OSD. Their directory's path is short, since sockets lie in it."""
+    """Starts one monitor and one OSD. The directory contains sockets, so its path must be short."""
     directory = Path(tempfile.mkdtemp(prefix="raftkv-ceph-", dir="/tmp"))
     environment = {**os.environ, "CEPH_DIR": str(directory / "c"), "CEPH_OSD_SIZE": str(CEPH_BYTES)}
     ceph = [str(CEPH_SCRIPT)]

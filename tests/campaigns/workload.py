@@ -1,7 +1,7 @@
-"""Clients that record what they did, and the load that they make: the input of the judgements in `history`.
+"""Clients that generate load and record their operations for the checks in `history`.
 
-A write without an idempotency key is sent again only after an answer that says it was not applied. One with
-a key is sent again, to this node or that, until it is answered or its time is up.
+A write without an idempotency key is retried only after a response that says it was not applied. One with
+a key is retried on any node until it gets a response or times out.
 
 Every value that is written is unique, so a compare-and-set by revision (`If-Match`) is one by value too.
 """
@@ -33,7 +33,7 @@ PAUSE_SECONDS = (0.02, 0.1)  # between attempts: an election takes several times
 
 @dataclass(frozen=True, slots=True)
 class Seen:
-    """What a client last read of a key: the condition of its next compare-and-set. No etag: absent."""
+    """A client's last read of a key, used for its next compare-and-set. No etag means absent."""
 
     value: str | None
     etag: str
@@ -49,7 +49,7 @@ class Request:
 
 @dataclass(frozen=True, slots=True)
 class Reply:
-    """How one attempt ended. `final`: it says all there is to know, another attempt would add nothing."""
+    """The outcome of one attempt. `final` means that a retry would add no information."""
 
     outcome: Outcome
     final: bool = False
@@ -94,7 +94,7 @@ class Client:
             connection.close()
 
     def token(self) -> str:
-        """A value that nobody else writes."""
+        """Returns a unique value."""
         return f"{self.name}.{next(self._tokens)}{TOKEN_END}"
 
     # --- operations ---------------------------------------------------------------------------------
@@ -106,7 +106,7 @@ class Client:
         )
 
     async def read(self, key: str, *, node: str | None = None) -> Record:
-        """As the key's model has it."""
+        """Reads the key in the way that its model requires."""
         return await (self.get_pair if key.startswith("pair/") else self.get)(key, node=node)
 
     async def put(self, key: str, value: str, *, keying: Keying = "sequence", route: str = "") -> Record:
@@ -124,7 +124,7 @@ class Client:
     async def compare_and_set(
         self, key: str, value: str, *, keying: Keying = "sequence", route: str = ""
     ) -> Record:
-        """Against what this client last read of the key."""
+        """Compares against this client's last read of the key."""
         seen = self.seen[key]
         condition = {"If-Match": seen.etag} if seen.value is not None else {"If-None-Match": "*"}
         return await self._write(
@@ -138,7 +138,7 @@ class Client:
         return await self._write("put", key, "POST", "", keying, route, value=value, target=TXN, body=body)
 
     async def get_pair(self, key: str, *, node: str | None = None) -> Record:
-        """Both keys in one list. Where they differ the result is one that nobody wrote: a violation."""
+        """Reads both keys in one list. If they differ, the result is a value that was never written."""
         return await self._read(key, f"/v1/kv?prefix={quote(key, safe='')}/", node, _pair)
 
     # --- how ----------------------------------------------------------------------------------------
@@ -190,7 +190,7 @@ class Client:
         if reply.outcome != "ok" or reply.answer is None:
             return self._recorder.end(number, reply.outcome, nodes=nodes, detail=reply.detail)
         result, revision = _result(kind, reply.answer)
-        if target:  # a transaction's answer does not say whether its puts created
+        if target:  # a transaction's response does not say whether its puts created keys
             result = None
         return self._recorder.end(number, "ok", result=result, revision=revision, nodes=nodes)
 
@@ -201,7 +201,7 @@ class Client:
         return f"{self.name}/{number}" if keying == "sequence" else f"{self.name} no. {number}"
 
     async def _ask(self, request: Request, nodes: list[str], node: str | None, *, repeatable: bool) -> Reply:
-        """Attempts until one is final or the time is up. `nodes` receives who was asked."""
+        """Retries until an attempt is final or the deadline passes. Appends each node tried to `nodes`."""
         clock = asyncio.get_running_loop().time
         deadline = clock() + self._give_up_s
         may_have_happened = False
@@ -251,7 +251,7 @@ class Client:
 
 
 def _is_ours(answer: Response) -> bool:
-    """Of the refusals, those that say something about the key: it is missing, or it has another revision."""
+    """Returns whether a rejection is about the key: it is missing or has another revision."""
     if answer.status in (404, 412):
         return _document(answer).get("code") in ("key_not_found", "precondition_failed")
     return True
@@ -266,7 +266,7 @@ def _document(answer: Response) -> dict[str, object]:
 
 
 def _result(kind: Kind, answer: Response) -> tuple[int | bool | None, int | None]:
-    """What the model answers for the operation, and the revision of the write if it made one."""
+    """Returns the operation's result in the model's terms, and the revision of its write, if any."""
     if answer.status == 412:
         return False, None
     body = _document(answer)
@@ -407,7 +407,7 @@ def endpoints(cluster: LocalCluster) -> dict[str, Address]:
 
 
 def export(api_url: str, timeout_s: float = 60.0) -> tuple[int, int, str]:
-    """(items, revision, sha256 of their lines) of a node's whole export; ValueError where it was cut."""
+    """Returns (items, revision, sha256 of the lines) of a full export. Raises ValueError if truncated."""
     parts = urlsplit(api_url)
     assert parts.hostname is not None
     connection = http.client.HTTPConnection(parts.hostname, parts.port, timeout=timeout_s)

@@ -1,10 +1,10 @@
-"""What the chart renders, run as real processes without Kubernetes: a network namespace for each pod, with
-another address whenever it is made anew, /etc/hosts for the Services' names, the volumes at the paths that
+"""Runs the rendered chart as real processes without Kubernetes: a network namespace for each pod, with
+a new address whenever it is recreated, /etc/hosts for the Services' names, the volumes at the paths that
 the template names, and a root file system that can't be written.
 
-A `Namespace` does by hand what Kubernetes does: hooks before an upgrade, pods made and ended together, as
+A `Namespace` emulates Kubernetes: hooks before an upgrade, pods made and ended together, as
 `Parallel` has it, replaced one by one from the last where their template changed, containers started again
-when they end, preStop before SIGTERM, volumes kept by name. What it does not do: images (the container's
+when they end, preStop before SIGTERM, volumes kept by name. It does not emulate images (the container's
 `raftkv` is this checkout's), users other than root, probes by a kubelet, and scheduling.
 """
 
@@ -88,7 +88,7 @@ class Process:
 
 
 class Namespace:
-    """A release of the chart with a place for its pods. Use as a context manager."""
+    """A release of the chart and the environment for its pods. Use it as a context manager."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -152,7 +152,7 @@ class Namespace:
         self._pods[ordinal].kill()
 
     def pause(self, ordinal: int) -> None:
-        """It answers nobody until `resume`."""
+        """Pauses the pod until `resume` is called."""
         self._pods[ordinal].signal(signal.SIGSTOP)
 
     def resume(self, ordinal: int) -> None:
@@ -167,11 +167,11 @@ class Namespace:
         shutil.rmtree(self.volume(ordinal))
 
     def run_test(self) -> str:
-        """`helm test`: what it printed."""
+        """Emulates `helm test` and returns the output."""
         return self.run_job(self._objects, one(self._objects, "Pod"))
 
     def execute(self, ordinal: int, *command: str) -> str:
-        """`kubectl exec`: what it printed. Raises AssertionError where it fails."""
+        """Emulates `kubectl exec` and returns the output. Raises AssertionError on failure."""
         return self._pods[ordinal].execute(list(command))
 
     # --- asking -------------------------------------------------------------------------------------
@@ -186,7 +186,7 @@ class Namespace:
         return f"http://{self.network.addresses[self._slots[ordinal]]}:{port}"
 
     def probe(self, ordinal: int, which: str) -> int:
-        """The status that the pod's startup, readiness or liveness probe gets; 0 for no answer."""
+        """Returns the status of the pod's startup, readiness or liveness probe, or 0 for no response."""
         main = container(pod_of(self._objects))
         get = main[f"{which}Probe"]["httpGet"]
         (port,) = (each["containerPort"] for each in main["ports"] if each["name"] == get["port"])
@@ -206,7 +206,7 @@ class Namespace:
                 return 0, b""
 
     def members(self) -> dict[str, str]:
-        """Name and role of each member, as the leader sees them; {} where none says it leads."""
+        """Returns each member's name and role according to the leader, or {} if there is no leader."""
         for ordinal in self._pods:
             status, body = self.get(self.url(ordinal) + "/v1/cluster")
             members = json.loads(body)["members"] if status == 200 else ()
@@ -244,7 +244,7 @@ class Namespace:
 
     @property
     def _there(self) -> list[Object]:
-        """What Helm's `lookup` finds: the objects of the release, and Secrets that outlived one."""
+        """Returns what Helm's `lookup` finds: the release's objects and Secrets left by an earlier one."""
         return [*self._objects, *self._secrets.values()]
 
     def _keep_secrets(self, among: list[Object]) -> None:
@@ -338,7 +338,7 @@ class Pod:
         self._log = space.directory / f"{name}.log"
 
     def write_files(self, among: list[Object], secrets: Mapping[str, Object]) -> None:
-        """What lies under /etc: the projected volume, and the names of hosts; and what variables refer to."""
+        """Writes the projected volume and hosts file under /etc, and the files that variables refer to."""
         self._maps = {each["metadata"]["name"]: each["data"] for each in among if each["kind"] == "ConfigMap"}
         shutil.rmtree(self._files, ignore_errors=True)
         etc = self._files
@@ -406,7 +406,7 @@ class Pod:
         return Process(self._prefix, command, self._environment(each), self._log)
 
     def _environment(self, each: Object) -> dict[str, str]:
-        """Kubernetes' own expansion of $(NAME), and what the image sets."""
+        """Returns the image's environment and the container's, expanding $(NAME) as Kubernetes does."""
         values = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
             "PYTHONDONTWRITEBYTECODE": "1",

@@ -17,7 +17,7 @@ import yaml
 
 CHART = Path(__file__).parents[2] / "helm" / "raftkv"
 RELEASE, NAMESPACE = "kv", "prod"
-NAME = "kv-raftkv"  # of the objects of that release
+NAME = "kv-raftkv"  # the name of that release's objects
 LOOKUP = "(lookup .version .kind .root.Release.Namespace .name)"
 
 Object = dict[str, Any]
@@ -30,7 +30,7 @@ def _chart() -> helm_python.Chart:
 
 @cache
 def _chart_that_looks() -> helm_python.Chart:
-    """The engine can't look at a cluster: to this copy of the chart, what is there comes with the values."""
+    """Copies the chart so that `lookup` reads from the values, since the engine has no cluster."""
     with tempfile.TemporaryDirectory() as directory:
         copied = shutil.copytree(CHART, Path(directory) / CHART.name)
         helpers = copied / "templates" / "_helpers.tpl"
@@ -48,7 +48,7 @@ def _chart_that_looks() -> helm_python.Chart:
 def render(
     values: Mapping[str, Any] | None = None, *, there: Iterable[Object] | None = None, **options: Any
 ) -> dict[str, str]:
-    """Template: text. `there`: the objects that Kubernetes has already, for `lookup`; None: it can't look.
+    """Returns the text of each template. `there` has the existing objects for `lookup`; None disables it.
 
     Raises helm_python.HelmError where the schema or a template refuses the values.
     """

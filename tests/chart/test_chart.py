@@ -1,5 +1,5 @@
-"""The chart, without Kubernetes: Helm's own engine lints, renders and packages it over many values, and
-what comes out fits the schemas of every supported Kubernetes, and says what it should."""
+"""Lints, renders and packages the chart with Helm's engine over many sets of values, without Kubernetes. The
+output must match the schemas of every supported Kubernetes version and have the expected content."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from tests.chart.rendering import CHART, NAME, container, objects, one, pod_of, 
 
 ROOT = CHART.parents[1]
 VERSIONS = sorted({kubernetes_schemas.major_minor(each) for each in kubernetes_schemas.all_versions()})
-# Of operators that may be there or not: no schema comes with Kubernetes.
+# These kinds belong to optional operators, so Kubernetes has no schema for them.
 OPERATORS_KINDS = {"ServiceMonitor", "PrometheusRule", "HTTPRoute"}
 
 TLS = {"tls": {"enabled": True, "clientCertificates": True}, "peerTls": {"enabled": True}}
@@ -732,7 +732,7 @@ def test_failed_restore_drill_fires_an_alert(tmp_path: Path) -> None:
     drill = one(objects(values), "CronJob")["metadata"]["name"]
 
     def drilled(began: list[int], succeeded: list[int], *, fires: bool) -> dict[str, Any]:
-        """What kube-state-metrics tells, one value for each hour."""
+        """Returns the series that kube-state-metrics would export, with one value per hour."""
         series = [
             {
                 "series": f'kube_cronjob_status_last_{what}_time{{namespace="prod", cronjob="{drill}"}}',

@@ -1,4 +1,4 @@
-"""The examples beside the chart, each rendered as whoever uses it would: by Helm, by Argo CD or by Flux."""
+"""The chart's examples, each rendered by its intended tool: Helm, Argo CD or Flux."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from tests.chart.rendering import CHART, NAME, Object, container, objects, one, 
 from tests.chart.test_chart import VERSIONS, schemas_are_read_once  # noqa: F401  # a fixture
 
 FILES = sorted((CHART / "examples").glob("*.yaml"))
-# What every Kubernetes knows; the schemas of others come with their operators.
+# Built-in API versions. The schemas of the others come with their operators.
 BUILT_IN = {"v1", "apps/v1", "batch/v1", "networking.k8s.io/v1", "policy/v1"}
 
 
@@ -65,7 +65,7 @@ def test_examples_match_the_newest_schemas(version: str) -> None:
 
 @by_example
 def test_examples_are_admitted_to_a_restricted_namespace(name: str) -> None:
-    """As the Pod Security Standard `restricted` has it."""
+    """Checks the rules of the Pod Security Standard `restricted`."""
     for spec in pods(objects(VALUES[name])):
         assert spec["securityContext"]["runAsNonRoot"] is True
         assert spec["securityContext"]["seccompProfile"]["type"] == "RuntimeDefault"

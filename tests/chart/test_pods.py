@@ -133,7 +133,7 @@ def test_rollback_removes_no_voters_while_the_remaining_member_is_down(space: Na
 
 
 def test_invalid_setting_changes_no_pod(space: Namespace) -> None:
-    """The schema knows each setting alone, not what they make together."""
+    """The schema validates each setting alone, not their combination."""
     space.install({**VALUES, "replicas": 1})
     space.wait_ready()
     with pytest.raises(AssertionError, match=r"--election-timeout-ms-max \(1000\) must be greater"):
@@ -157,7 +157,7 @@ def test_single_member_scales_to_three_and_back(space: Namespace) -> None:
     space.upgrade({**VALUES, "replicas": 3})
     space.wait(lambda: sorted(space.members().values()) == ["follower", "follower", "leader"])
     space.wait_ready()
-    space.delete_pod(0)  # whoever leads, another one takes over first
+    space.delete_pod(0)  # if it is the leader, it hands over first
     space.wait_ready()
     space.upgrade({**VALUES, "replicas": 1})
     space.wait(lambda: space.members() == {f"{NAME}-0": "leader"})
@@ -177,7 +177,7 @@ def test_tls_and_tokens_work_from_install_through_scaling(space: Namespace) -> N
     space.upgrade({**values, "replicas": 4})
     space.wait_ready()
     assert space.listed(3) == names(4)
-    for ordinal in range(4):  # three of them pass it on, over TLS, and show who they are
+    for ordinal in range(4):  # three of them forward it over mutual TLS
         assert "revision" in space.execute(ordinal, "raftkv", "kv", "put", f"from {ordinal}", "x")
     space.delete_pod(3)
     space.wait_ready()

@@ -87,7 +87,8 @@ def test_ingress_does_not_buffer_watches_on_either_protocol(
 
 
 def test_every_grpc_service_has_a_route() -> None:
-    """But for health: that is for probes, which ask the pod itself. A Gateway's rule may have eight paths."""
+    """The health service is exempt, since probes reach the pod directly. A Gateway rule allows eight
+    paths."""
     served = {path.rpartition("/")[0] for path in (*(each.path for each in methods()), WATCH)}
     served.remove("/grpc.health.v1.Health")
     (grpc,) = (each for each in ingresses() if each["metadata"]["name"].endswith("-grpc"))

@@ -1,4 +1,4 @@
-"""Real members whose states differ say so: in the status, in the metrics and in the log."""
+"""Real members report diverged state in their status, metrics and log."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ def test_bench_measures_raftkv_with_tls_and_tokens(tmp_path: Path) -> None:
     ],
 )
 def test_probe_runs_its_scenarios(tmp_path: Path, name: str, situations: int) -> None:
-    """Whether its bounds hold is for a quiet machine to say."""
+    """The probe's bounds are not checked, since that needs an idle machine."""
     words = ("--directory", str(tmp_path), "--probe", name, "--seconds", "1", "--rounds", "1")
     done = subprocess.run(
         [sys.executable, str(ROOT / "scripts" / "bench.py"), *words],
@@ -108,7 +108,7 @@ def test_peer_retains_acknowledged_writes(kind: type[PlainPySyncObj | EtcdGatewa
 
 @needs_wrk
 def test_failed_requests_invalidate_a_sample(tmp_path: Path) -> None:
-    """Reads of keys that nobody wrote: every answer is a 404."""
+    """The keys were never written, so every read returns 404."""
 
     class Misdirected(PlainPySyncObj):
         def run(self, case: Case, tag: str, seconds: int) -> Load:

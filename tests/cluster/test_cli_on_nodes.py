@@ -1,4 +1,4 @@
-"""The command line and the client against real nodes: what goes in comes out, also while leaders die."""
+"""Tests the CLI and the client against real nodes, including while leaders are killed."""
 
 from __future__ import annotations
 
@@ -264,7 +264,7 @@ print("interrupts:", count)
 
 
 def test_ctrl_c_reaches_a_command_under_a_lock_once(nodes: LocalCluster) -> None:
-    """Many programs don't clean up when it comes twice."""
+    """Many programs skip their cleanup on a second SIGINT."""
     words = ["lock", "typed", "--endpoints", ",".join(nodes.api_urls()), "--", sys.executable, "-c", COUNTING]
     terminal, inside = os.openpty()
     holding = subprocess.Popen(
@@ -289,7 +289,7 @@ def test_ctrl_c_reaches_a_command_under_a_lock_once(nodes: LocalCluster) -> None
 
 
 def source(path: Path) -> dict[str, bytes]:
-    """An import file of LINES lines, some of them bytes that are no UTF-8, and what must be in the store."""
+    """Returns an import file of LINES lines, some not valid UTF-8, and the expected store contents."""
     values = {
         f"load/{n:06}": (b"\xff%d" % n if n % 10 == 0 else b"value of line %d" % n) for n in range(LINES)
     }

@@ -1,6 +1,6 @@
-"""The table of clients in docs/http.md, as it stands there: each stores through a follower what it sent.
+"""Checks that each client in the table in docs/http.md can store a value through a follower.
 
-Every cell is run by the real client, in a process of its own, on nodes that ask for tokens.
+Every cell is run by the real client, in a process of its own, on nodes that require tokens.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from raftkv.client import SyncClient
 PAGE = (Path(__file__).parents[2] / "docs" / "http.md").read_text()
 VALUES = {"small": bytes(range(256)) * 4, "large": os.urandom(1 << 20)}
 
-# What stands around the code of a cell.
+# The wrapper around a cell's code.
 PYTHON = """
 import asyncio, os
 from urllib.request import Request, urlopen
@@ -57,7 +57,7 @@ CODE
 
 
 def cells() -> list[tuple[str, str, str]]:
-    """(client, what it sends, code) of each cell that has code."""
+    """Returns (client, payload kind, code) for each cell that contains code."""
     found = []
     table = PAGE.partition("| client | a whole value | a stream |")[2].partition("\n\n")[0]
     for row in table.splitlines()[2:]:

@@ -1,4 +1,4 @@
-"""`raftkv completion` in real shells: Tab is pressed, and the line that comes of it is read."""
+"""Tests `raftkv completion` in real shells by pressing Tab and reading the resulting line."""
 
 from __future__ import annotations
 

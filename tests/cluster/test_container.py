@@ -1,6 +1,6 @@
-"""The image and the compose file, for real: built, started, tormented, and the data read back.
+"""Builds the image, starts the compose file, injects faults and reads the data back.
 
-One Docker for all of it, see `tests/docker.py`; what is made in it goes with it, or is removed by name where
+All tests share one daemon (`tests/docker.py`). Their objects go with it, or are removed by name if
 the daemon is the machine's own. Sizes and times are printed in every run.
 """
 
@@ -157,7 +157,7 @@ def test_sbom_lists_debian_and_python_packages(docker: Docker, image: str) -> No
 
 @pytest.fixture
 def lone(docker: Docker, image: str) -> Iterator[tuple[str, str, float]]:
-    """(container, URL, when it was started): one node on the host's network, locked up as far as it goes."""
+    """Runs one fully locked-down node on the host network. Provides (container, URL, start time)."""
     name = f"raftkv-test-{secrets.token_hex(4)}"
     port = find_base_port(1)
     words = ["--read-only", "--tmpfs=/tmp", "--cap-drop=ALL", "--security-opt=no-new-privileges"]
@@ -202,7 +202,7 @@ def test_node_runs_in_a_locked_down_container_and_keeps_its_data(
 
 
 def test_signal_is_handled_during_startup(docker: Docker, lone: tuple[str, str, float]) -> None:
-    """Pid 1 ignores what it has no handler for, and Python takes a moment to set one."""
+    """PID 1 ignores signals that have no handler, and Python takes a moment to install one."""
     name, _, _ = lone
     docker.run("kill", "--signal=TERM", name)
     wait_for("end", lambda: not inspected(docker, name)["State"]["Running"])
@@ -344,7 +344,8 @@ def test_any_node_accepts_writes_from_host_and_container(compose: Compose) -> No
 
 @pytest.mark.soak  # the demo below kills a container, and tests/fault does the rest to processes
 async def test_cluster_survives_a_killed_paused_or_disconnected_container(compose: Compose) -> None:
-    """Under load; then all are restarted. What the clients saw is linearizable, and all nodes agree."""
+    """The faults happen under load, then all nodes restart. The history must be linearizable and all nodes
+    must agree."""
     recorder = Recorder(time.monotonic)
     random = Random(1)
     endpoints = {name: ("127.0.0.1", compose.ports[name]) for name in NAMES}
@@ -442,7 +443,7 @@ def test_the_failover_demo_loses_nothing(compose: Compose) -> None:
 
 @pytest.mark.soak
 def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
-    """The nodes run long before it and find it; it comes back with all it had."""
+    """The nodes start long before Ceph and must find it. Ceph keeps its data across a restart."""
     compose.build("raftkv-ceph:dev", "--file", "cluster/images/ceph/Dockerfile", ".")
     began = time.monotonic()
     compose.run("up", "--detach", "ceph")
@@ -462,8 +463,8 @@ def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
 
 @pytest.mark.soak
 def test_postman_collection_passes(compose: Compose) -> None:
-    """From the host, where the addresses that nodes advertise mean nothing; the store is that of the test
-    before. The leader is asked, since it has the operations that publish."""
+    """Runs from the host, which cannot reach the advertised addresses, with the previous test's store. It
+    targets the leader, which serves the publishing operations."""
     if shutil.which("node") is None or shutil.which("npm") is None:
         pytest.skip("needs node and npm")
     wait_for("the store answers", lambda: _made(compose))
@@ -509,7 +510,7 @@ def test_prometheus_profile_scrapes_every_node(compose: Compose) -> None:
 
 
 def test_every_file_mounted_by_compose_exists(compose: Compose) -> None:
-    """Docker makes a directory of what is missing. Grafana's image can't be had here: this is all of it."""
+    """Docker mounts a missing file as a directory. This is Grafana's only test: its image is unavailable."""
     text = (ROOT / "docker-compose.cluster.yml").read_text()
     sources = re.findall(r"- (\./[^:]+):", text)
     assert len(sources) >= 4

@@ -136,7 +136,7 @@ async def test_plain_http_waiter_resumes_on_the_next_leader(ready: LocalCluster)
 
 
 async def test_waiter_that_disconnects_from_a_follower_is_dequeued(ready: LocalCluster) -> None:
-    """Its place stayed until its lease ended, and held up everybody behind it."""
+    """The waiter used to stay queued until its lease expired, blocking everyone behind it."""
     leader = ready.wait_leader()
     follower = next(name for name in ready.names if name != leader)
     async with client_of(ready) as client, client.lock("left", ttl_s=PATIENCE_S), asyncio.timeout(PATIENCE_S):
@@ -215,4 +215,4 @@ async def test_each_queued_job_completes_once_despite_a_worker_crash(ready: Loca
 
 
 async def _nothing(*_: object, **__: object) -> None:
-    """What a dead process does for its lease."""
+    """Does not renew the lease, like a dead process."""

@@ -90,7 +90,7 @@ def test_rolling_encryption_and_key_rotation(tmp_path: Path) -> None:
 
 
 def check_commands(nodes: Nodes, tmp_path: Path) -> None:
-    """They read and write an encrypted directory of a stopped node with the key, and say so without."""
+    """Checks that commands access a stopped node's encrypted directory with the key, and fail without."""
     directory = nodes.node_dir("n1")
     keys = ("--backup-key-file", str(nodes.keys_path))
     without = raftkv("journal", "verify", str(directory / "journal"))

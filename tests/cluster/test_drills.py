@@ -1,4 +1,4 @@
-"""Real nodes restore their backup by themselves, and say when that would fail."""
+"""Real nodes test-restore their backup automatically and report failures."""
 
 from __future__ import annotations
 

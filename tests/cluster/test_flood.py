@@ -1,4 +1,4 @@
-"""Idle and dripping connections at a real node, over both: cut, kept, bounded, and no harm to who means well.
+"""A real node bounds idle and slow connections, over HTTP and TLS, without harming other clients.
 
 `loadtest/bench/flood.py` does the same with thousands, and measures how late they are cut.
 """
@@ -40,7 +40,7 @@ def test_slow_requests_are_closed_and_idle_connections_are_kept(tmp_path: Path, 
             before = resident_bytes(pid)
             with flooding(cluster.api_url("n1"), idle=IDLE, dripping=DRIPPING, ca_file=ca_file) as flood:
                 began = time.monotonic()
-                # The second in the place of a connection came once the first was seen to end.
+                # A replacement connection opens only after the first was seen to close.
                 while count_cut(cluster) < 2 * DRIPPING:
                     for _ in range(100):
                         client.put("a", b"v")  # raises where it fails
@@ -48,7 +48,7 @@ def test_slow_requests_are_closed_and_idle_connections_are_kept(tmp_path: Path, 
                 after = resident_bytes(pid)
                 seen = flood.end()
         assert len(seen.cut_after_s) >= DRIPPING
-        assert min(seen.cut_after_s) >= HEADER_SECONDS - 0.5  # and not before their time
+        assert min(seen.cut_after_s) >= HEADER_SECONDS - 0.5  # none was closed early
         assert (seen.idle_lost, seen.failed) == (0, 0)
         assert after - before < (IDLE + DRIPPING) * CONNECTION_BYTES_MAX
         assert cluster.stop("n1") == 0

@@ -1,9 +1,9 @@
-"""A battery against real nodes, over HTTP: clients that append, put and get, and never give up, while links
-are bad, the cluster is cut in two, and nodes die.
+"""Clients append, put and get over HTTP on real nodes, retrying forever, while links are unreliable, the
+cluster is partitioned and nodes are killed.
 
 The scenarios are those of the kvraft lab of MIT's course 6.824, written anew for this store. Every write
-carries an idempotency key and is sent again until it is answered, so in the end each one must have taken
-effect exactly once, and each client's appends stand in the order that it sent them. Every history must be
+carries an idempotency key and is retried until it gets a response, so in the end each one must have taken
+effect exactly once, and each client's appends appear in the order that it sent them. Every history must be
 linearizable.
 """
 
@@ -35,11 +35,11 @@ WORK_SECONDS = 4.0
 CALM_SECONDS = 0.5
 OPERATIONS_MIN = 50  # fewer prove little
 PATIENCE_SECONDS = 30.0  # a client that waits longer for one operation has found a cluster that hangs
-SHORT_WAIT_SECONDS = 1.5  # longer than an election: what had a majority would have been done
+SHORT_WAIT_SECONDS = 1.5  # longer than an election, so a majority would have committed by then
 
 
 class World:
-    """A ready cluster, clients of it, and what they recorded."""
+    """A ready cluster, its clients and their recorded history."""
 
     def __init__(
         self, cluster: LocalCluster, links: Network | None, proxies: dict[str, Address] | None, random: Random
@@ -92,7 +92,7 @@ class World:
                 group.create_task(one(self.client(f"c{number}")))
 
     async def check(self) -> list[Record]:
-        """Reads every key on every node, and judges the whole history."""
+        """Reads every key on every node and checks the full history."""
         keys = sorted(history.by_key(self.recorder.records()))
         for name in self.cluster.names:
             reader = self.client(f"reader-{name}", direct=True)
@@ -205,7 +205,7 @@ async def _is_enough(made: World, *, compacted: bool) -> bool:
 
 
 async def _trouble(made: World, scenario: Scenario) -> None:
-    """For the scenario's time; then everything is whole, and runs for a moment more."""
+    """Injects faults for the scenario's duration, then heals everything and runs a little longer."""
     end = time.monotonic() + WORK_SECONDS
     while time.monotonic() < end:
         if scenario.partitions:
@@ -265,7 +265,7 @@ async def test_progress_in_the_majority_and_none_in_the_minority(tmp_path: Path)
 
 @needs_partitions
 async def test_partitioned_leader_steps_down_without_acknowledging_its_tail(tmp_path: Path) -> None:
-    """The old leader takes a write that it can't commit; what the others commit meanwhile stands."""
+    """The old leader accepts a write that it cannot commit. The writes of the majority survive."""
     async with world(tmp_path) as made:
         assert made.links is not None
         leader = await made.leader()
@@ -316,7 +316,7 @@ async def until(condition: Callable[[], Awaitable[bool]], timeout_s: float = 120
 
 LOG_BYTES_MAX = 8 << 20  # half a segment of the journal, which is preallocated whole
 VALUE_BYTES = 32 << 10
-WATCH_EVERY = 8  # values of a client: a look at all journals takes longer than a write
+WATCH_EVERY = 8  # values per client between checks, which take longer than a write
 SNAPSHOT_BY_SIZE = ("--snapshot-log-bytes-max", str(LOG_BYTES_MAX))
 
 
@@ -337,7 +337,7 @@ async def _write_much(made: World, total_bytes: int, watch: Callable[[], None]) 
 
 
 def _journal_bytes(made: World, name: str) -> int:
-    """What it takes on the disk, preallocated or not."""
+    """Returns the journal's size on disk, including preallocated space."""
     journal = made.cluster.node_dir(name) / "journal"
     total = 0
     for path in journal.rglob("*"):

@@ -1,4 +1,4 @@
-"""raftkv runs on macOS too, as far as Linux can show it: without what only Linux has."""
+"""Approximates macOS on Linux by running raftkv without Linux-only features."""
 
 from __future__ import annotations
 

@@ -158,8 +158,8 @@ def test_a_member_comes_is_promoted_and_goes(tmp_path: Path) -> None:
 
 
 def call_as_removed(nodes: LocalCluster, target: str, secret: bytes) -> None:
-    """A removed member n9 calls, and says that the cluster goes on with itself alone. Returns once the node
-    has let it in, or raises AssertionError."""
+    """Connects as the removed member n9 and claims to be the only member. Returns once the node admits it, or
+    raises AssertionError."""
     status = nodes.status(target)
     assert status is not None
     removed = Identity("n9", "9" * 32, status["cluster_id"])
@@ -214,7 +214,7 @@ def test_the_secret_changes_under_load_and_shuts_a_removed_member_out(nodes: Own
 
 
 def write_until(port: int, ended: threading.Event) -> list[int]:
-    """The statuses of writes to one node, without a second try of any. At least `ANSWERS_MIN`,
+    """Returns the statuses of writes to one node, without retries. There are at least `ANSWERS_MIN`,
     however slow the machine is."""
     answers: list[int] = []
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=30)
@@ -228,7 +228,7 @@ def write_until(port: int, ended: threading.Event) -> list[int]:
 
 
 def change_secret(nodes: OwnSecrets, old: str, new: str) -> None:
-    """As `docs/security.md` says."""
+    """Rotates the secret as described in `docs/security.md`."""
 
     def with_old(name: str) -> set[str]:
         return {peer["name"] for peer in (nodes.status(name) or {})["peers"] if peer["old_secret"]}
@@ -340,7 +340,7 @@ def test_no_leader_without_what_was_acknowledged_after_a_disk_is_lost(tmp_path: 
 
 
 def test_two_of_three_that_were_removed_together_come_back_on_their_disks(tmp_path: Path) -> None:
-    """Neither has heard of it. Each still believes in the other, so no majority tells it that it is out."""
+    """Neither knows of its removal. Each still counts the other, so no majority reports the removal."""
     with LocalCluster(tmp_path, base_port=find_base_port()) as cluster:
         cluster.start_all()
         cluster.wait_ready()

@@ -1,5 +1,5 @@
-"""What real nodes tell in `/metrics`: against the documentation, and through a real Prometheus against what
-the dashboard and the alert rules ask for."""
+"""Checks the `/metrics` of real nodes against the documentation and, through a real Prometheus, against the
+queries of the dashboard and the alert rules."""
 
 from __future__ import annotations
 
@@ -59,7 +59,7 @@ def families(nodes: LocalCluster, name: str) -> dict[str, Metric]:
 
 
 def value(found: dict[str, Metric], name: str, sample: str = "", **labels: str) -> float:
-    """Of the one sample of that family with these labels."""
+    """Returns the value of the family's only sample with these labels."""
     (only,) = (
         each.value
         for each in found[name].samples
@@ -69,7 +69,7 @@ def value(found: dict[str, Metric], name: str, sample: str = "", **labels: str) 
 
 
 def exposed(found: dict[str, Metric]) -> set[str]:
-    """Names as a person looks for them: counters with their suffix, histograms without theirs."""
+    """Returns the metric names as users search for them: counters with their suffix, histograms without."""
     return {name + "_total" if family.type == "counter" else name for name, family in found.items()}
 
 
@@ -214,7 +214,7 @@ class Prometheus:
         self._log.close()
 
     def ask(self, path: str) -> Any:
-        """None where it does not answer yet."""
+        """Returns None if Prometheus does not respond yet."""
         status, body = _get(self._port, path)
         document = None if status in (0, 503) else json.loads(body)
         assert document is None or document["status"] == "success", (path, document)
@@ -225,7 +225,7 @@ class Prometheus:
         return [] if found is None else list(found["result"])
 
     def wait(self, expression: str, timeout_s: float = 60) -> list[Any]:
-        """The first answer that is not empty."""
+        """Returns the first non-empty result."""
         deadline = time.monotonic() + timeout_s
         while not (found := self.query(expression)):
             assert time.monotonic() < deadline, f"no answer to {expression} in {timeout_s} s"
@@ -280,7 +280,7 @@ def test_every_panel_has_data_and_no_alert_fires(nodes: LocalCluster, tmp_path: 
     load()
     prometheus = Prometheus(nodes, tmp_path)
     try:
-        for scrapes in range(1, 5):  # what a request adds is to be seen between two of them
+        for scrapes in range(1, 5):  # a request shows up as the difference between two scrapes
             prometheus.wait(f'min(count_over_time(up{{job="raftkv"}}[1m])) >= {scrapes}')
             load()
         prometheus.wait('min(count_over_time(up{job="raftkv"}[1m])) >= 6')
@@ -289,7 +289,7 @@ def test_every_panel_has_data_and_no_alert_fires(nodes: LocalCluster, tmp_path: 
             for where, expression in (
                 (panel["title"], t["expr"]) for panel in PANELS for t in panel["targets"]
             )
-            if "kube_" not in expression  # of Kubernetes, not of these nodes
+            if "kube_" not in expression  # exported by Kubernetes, not by these nodes
             and not prometheus.query(filled_in(expression))
         ]
         assert empty == []
@@ -302,7 +302,7 @@ def test_every_panel_has_data_and_no_alert_fires(nodes: LocalCluster, tmp_path: 
 
 
 def filled_in(expression: str) -> str:
-    """As Grafana does it, with all nodes chosen."""
+    """Substitutes the variables as Grafana does, with all nodes selected."""
     for name, value in {
         "$__rate_interval": "10s",
         "$namespace": "",

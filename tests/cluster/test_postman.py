@@ -98,7 +98,7 @@ PAGE = {"content-encoding", "content-security-policy", "referrer-policy", "vary"
 
 
 def closed(part: Any) -> Any:
-    """The same schema with nothing allowed beside what it names."""
+    """Returns the schema with additional properties forbidden."""
     if isinstance(part, list | tuple):
         return [closed(each) for each in part]
     if not isinstance(part, dict):
@@ -120,7 +120,7 @@ SCHEMAS = {
 
 
 def disagreements(execution: Mapping[str, Any]) -> Iterator[str]:
-    """What an answer has that the document does not say of it, or lacks: status, headers, members."""
+    """Returns the differences between a response and the document in status, headers and fields."""
     request, response = execution["request"], execution["response"]
     path = unquote("/" + "/".join(request["url"]["path"])).encode()
     names = [each["key"].encode() for each in request["url"]["query"]]
@@ -172,7 +172,7 @@ def test_injected_mismatch_is_detected() -> None:
 
 
 class Wrong(BaseHTTPRequestHandler):
-    """Answers everything with 200 and nothing that it should."""
+    """Responds to every request with 200 and an incorrect body."""
 
     def do_GET(self) -> None:
         self.send_response(200)

@@ -1,4 +1,4 @@
-"""What raftkv writes holds keys, values and secrets: on a machine with others, only its user may read it."""
+"""raftkv's files contain keys, values and secrets, so only their owner may read them."""
 
 from __future__ import annotations
 

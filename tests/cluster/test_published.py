@@ -20,8 +20,8 @@ from raftkv.snapshot.loader import verify
 from tests.ceph import Ceph
 from tests.waiting import wait_until
 
-STORE_TIMEOUT_S = 15.0  # what a call to a Ceph that does not answer takes
-PAUSE_S = 0.003  # of the writer, after each write
+STORE_TIMEOUT_S = 15.0  # duration of a call to an unresponsive Ceph
+PAUSE_S = 0.003  # the writer's pause after each write
 
 
 class Published:
@@ -165,7 +165,7 @@ def test_killed_publisher_leaves_no_partial_snapshot_and_the_next_leader_resumes
 
 
 def snapshot_of(name: str) -> str:
-    """The id in an object's name; "" for what belongs to no snapshot."""
+    """Returns the snapshot id in an object's name, or "" if the object belongs to no snapshot."""
     parts = name.split(".")
     return parts[1] if parts[1:] and parts[1].count("-") > 2 else ""
 

@@ -26,7 +26,7 @@ def test_every_readme_command_prints_its_documented_output(tmp_path: Path) -> No
 
 
 def test_quick_start_has_at_most_eight_steps() -> None:
-    """With `git clone` and the console. How long they take depends on the machine: `scripts/walk` tells."""
+    """The count includes `git clone` and the console. `scripts/walk` measures how long the steps take."""
     start, _ = start_and_rest((ROOT / "README.md").read_text())
     assert len([*examples(start)]) + 2 <= 8
 

@@ -1,4 +1,4 @@
-"""A majority of disks lost for good, and a new cluster of what is left, with real processes."""
+"""Recovers a cluster of real processes after the permanent loss of a majority of disks."""
 
 from __future__ import annotations
 

@@ -1,5 +1,6 @@
-"""What `scripts/release` builds works where it is installed: nodes with each supported Python, and the client
-without a node's libraries. `scripts/release` tries all that are on the machine, `scripts/test` the newest."""
+"""Checks that the artifacts of `scripts/release` work when installed: nodes with each supported Python, and
+the client without a node's libraries. `scripts/release` tries all that are on the machine, `scripts/test` the
+newest."""
 
 from __future__ import annotations
 
@@ -128,7 +129,7 @@ def image(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def unpack(image: Path, machine: str, root: Path) -> None:
-    """As an engine of containers does."""
+    """Unpacks the image as a container engine does."""
     with tarfile.open(image) as tar:
 
         def blob(described: dict[str, Any]) -> IO[bytes]:

@@ -54,7 +54,7 @@ def end_to_end(url: str, tmp_path: Path, **environment: str) -> list[packages.Pa
     return packages.packages_of(index)
 
 
-@pytest.mark.soak  # a directory is also what the store that can read nothing is
+@pytest.mark.soak  # the encrypted-store test also covers a directory
 def test_restore_from_a_directory_after_losing_all_disks(tmp_path: Path) -> None:
     end_to_end((tmp_path / "store").as_uri(), tmp_path)
 
@@ -234,9 +234,9 @@ def archived_index(cluster: LocalCluster) -> int:
 
 
 def test_losing_all_disks_loses_only_the_last_second(tmp_path: Path) -> None:
-    """Writers go on while two leaders are killed, then everything is at once. What comes back is what was
-    acknowledged, in order, up to what the store was said to have; never a write without one before it. That
-    it has all within a second is for `test_log_archive.py`, whose seconds don't depend on the machine."""
+    """Writers keep going while two leaders are killed, then all nodes at once. The restore must be a gapless
+    prefix of the acknowledged writes, up to the reported archive position. The one-second bound is tested on
+    a virtual clock in `test_log_archive.py`."""
     url = (tmp_path / "store").as_uri()
     with LocalCluster(tmp_path / "old", base_port=find_base_port(), extra_args=("--snapshots", url)) as old:
         old.start_all()

@@ -1,7 +1,7 @@
-"""What a stranger's generator makes of `/openapi.json`: nothing that fails, no status that is not described.
+"""Requests that Schemathesis generates from `/openapi.json` cause no failure or undocumented status.
 
-Examples follow from the document alone (`derandomize`): every run sends the same ones. A node answers 5xx
-here only where it says so itself and nothing is wrong with it: 501 for what it does not implement, 503 where
+Examples follow from the document alone (`derandomize`): every run sends the same ones. A healthy node
+returns 5xx only in documented cases: 501 for what it does not implement, 503 where
 there is no other member to take leadership, 507 where there is no room.
 """
 
@@ -22,7 +22,7 @@ from schemathesis.schemas import APIOperation
 from cluster.local import LocalCluster, find_base_port
 
 EXAMPLES = 5  # an operation
-EXAMPLES_WITH_TOKENS = 3  # an administrator gets the same answers as all do without tokens, a stranger one
+EXAMPLES_WITH_TOKENS = 3  # admins get the same responses as without tokens, others always the same
 DEADLINE_S = 120.0  # against hangs alone
 SAID = {501, 503, 507}
 WRONG_TOKEN = "rkv_0123456789abcdef_" + "x" * 40

@@ -1,4 +1,4 @@
-"""What a person sees of real nodes, from one of them: health, top, doctor, a bundle for others to look at."""
+"""Tests health, top, doctor and the debug bundle on real nodes, given one node's address."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 
 def raftkv(nodes: LocalCluster, *arguments: str, through: str = "n1") -> subprocess.CompletedProcess[str]:
-    """With the address of one node only."""
+    """Runs the command with the address of only one node."""
     return subprocess.run(
         [sys.executable, "-m", "raftkv", *arguments, "--endpoints", nodes.api_url(through)],
         capture_output=True,
@@ -97,7 +97,7 @@ def test_top_refreshes_on_a_terminal_until_interrupted(nodes: LocalCluster) -> N
         while select.select([ours], [], [], 5.0)[0]:  # or it could not write its last words
             try:
                 drawn += os.read(ours, 1 << 16)
-            except OSError:  # EIO: nobody writes there any more
+            except OSError:  # EIO: the other end is closed
                 break
         assert process.wait(10) == 0
     finally:
@@ -157,8 +157,8 @@ def test_a_bundle_has_all_nodes_and_no_secret(nodes: LocalCluster, tmp_path: Pat
 def health(
     nodes: LocalCluster, code: int, *arguments: str, through: str = "n1"
 ) -> subprocess.CompletedProcess[str]:
-    """The first answer with that exit code, within a minute: nodes need a while to see what became of
-    others."""
+    """Returns the first result with that exit code within a minute, since nodes take a while to notice
+    changes in their peers."""
     deadline = time.monotonic() + 120
     while (shown := raftkv(nodes, "cluster", "health", *arguments, through=through)).returncode != code:
         assert time.monotonic() < deadline, (shown.returncode, shown.stdout, shown.stderr)

@@ -87,7 +87,7 @@ def request(line: str, token: str | None = None, *headers: str, body: bytes = b"
 def ask(
     cluster: LocalCluster, name: str, line: str, token: str | None = None, body: bytes = b""
 ) -> tuple[int, bytes]:
-    """As another client, which tries once."""
+    """Sends one request as another client, without retries."""
     connection = http.client.HTTPConnection(cluster.host(name), cluster.api_port(name), timeout=HANG_S)
     method, target = line.split()
     connection.request(method, target, body, {"Authorization": f"Bearer {token or cluster.token}"})
@@ -145,7 +145,7 @@ def test_lock_waiters_do_not_block_forwarded_writes(
 def test_invalid_tokens_do_not_lock_out_valid_ones(
     cluster: LocalCluster, admin: SyncClient, held: ExitStack
 ) -> None:
-    """As after a restart: the node has not seen these tokens yet. The first one's hash is slow."""
+    """The node has not seen these tokens yet, as after a restart. The first one is slow to hash."""
     assert cluster.token is not None
     first = cluster.token.split("_")[1]
     others = [admin.create_token(f"other-{number}", [("read", "")])["token"] for number in range(3)]

@@ -1,4 +1,4 @@
-"""A share of `scripts/siege.py`: what it finds within seconds, whatever the machine does beside it."""
+"""A short run of `scripts/siege.py`, with only the checks that hold on a busy machine."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A real node, and what happens to its files, its log, its clock, its proxy and its Python path."""
+"""Tests a real node against changes to its files, log, clock, proxy and Python path."""
 
 from __future__ import annotations
 

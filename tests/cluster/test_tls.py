@@ -1,4 +1,4 @@
-"""Real nodes over TLS: who is refused on which port, what still works, and renewal without a restart."""
+"""Tests real nodes over TLS: which callers each port rejects, and renewal without a restart."""
 
 from __future__ import annotations
 
@@ -49,13 +49,13 @@ def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 
 @pytest.fixture(scope="module")
 def certificates(nodes: LocalCluster, tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    """Of the cluster's own CA, whose key somebody has got hold of."""
+    """Certificates from the cluster's own CA, as if its key had leaked."""
     authority = Authority.read(nodes.tls_dir / "ca.pem", nodes.tls_dir / "ca.key")
     return Certificates(tmp_path_factory.mktemp("callers"), authority)
 
 
 def raftkv(nodes: LocalCluster, *arguments: str, **environment: str) -> subprocess.CompletedProcess[bytes]:
-    """With the endpoints and the three files in the environment, as one would have them."""
+    """Runs the command with the endpoints and the three TLS files set in the environment."""
     files = {
         "RAFTKV_CA_FILE": str(nodes.tls_dir / "ca.pem"),
         "RAFTKV_CERT_FILE": str(nodes.tls_dir / "client.pem"),
@@ -73,7 +73,7 @@ def raftkv(nodes: LocalCluster, *arguments: str, **environment: str) -> subproce
 
 
 def state(nodes: LocalCluster) -> list[tuple[object, ...]]:
-    """What no refused caller may change, on each node."""
+    """Returns the state of each node that a rejected caller must not change."""
     names = ("term", "role", "leader", "revision", "keys", "commit_index")
     return [tuple((nodes.status(each) or {}).get(name) for name in names) for each in nodes.names]
 
@@ -96,7 +96,7 @@ def ask_api(nodes: LocalCluster, node: str, context: ssl.SSLContext | None) -> i
 
 
 def call_raft(nodes: LocalCluster, context: ssl.SSLContext | None) -> str:
-    """Calls n1 as n2, with the secret. What n1 says: a refusal's code, or "established"; or OSError."""
+    """Calls n1 as n2, with the secret. Returns the rejection code or "established", or raises OSError."""
     known = nodes.status("n1")
     assert known is not None
     identity = Identity("n2", secrets.token_hex(16), known["cluster_id"])
@@ -127,7 +127,7 @@ def call_raft(nodes: LocalCluster, context: ssl.SSLContext | None) -> str:
 
 
 REFUSED = "refused"
-# Of a caller, what the API port answers a write, and what the raft port says to one that calls itself n2.
+# For each caller: the API port's response to a write, and the Raft port's response when it claims to be n2.
 MATRIX: dict[str, tuple[object, object]] = {
     "no certificate": (REFUSED, REFUSED),
     "expired": (REFUSED, REFUSED),
@@ -178,7 +178,7 @@ def test_both_ports_verify_the_client_certificate(
         assert not all(changes_something() for _ in range(5))
         if on_api != REFUSED:
             assert {ask_api(nodes, name, context) for name in nodes.names} == {on_api}
-        client.put("after", caller.encode())  # and all goes on
+        client.put("after", caller.encode())  # the cluster still works
         assert client.get("after").value == caller.encode()
 
 
@@ -186,7 +186,7 @@ def test_both_ports_verify_the_client_certificate(
 async def test_client_rejects_an_invalid_server_certificate(
     what: str, nodes: LocalCluster, certificates: Certificates, tmp_path: Path
 ) -> None:
-    """A listener in a node's place; nothing of the request reaches it."""
+    """A listener impersonates a node and must receive no part of the request."""
     pair = {
         "another CA": certificates.stranger.node("n1"),
         "another host": certificates.authority.node("n1", ("10.0.0.1",)),
@@ -296,7 +296,7 @@ def shows_another(nodes: LocalCluster, node: str, old: bytes) -> bool:
 
 
 def replace(nodes: LocalCluster, node: str, certificate: bytes, key: bytes) -> None:
-    """As a careful person does it: each file whole."""
+    """Replaces each file atomically."""
     for suffix, content in ((".key", key), (".pem", certificate)):
         fresh = nodes.tls_dir / f"{node}{suffix}.new"
         fresh.write_bytes(content)
@@ -327,7 +327,7 @@ def test_renewed_certificates_are_in_use_without_a_restart(
 
 
 def writes_until(nodes: LocalCluster, ended: threading.Event) -> list[int]:
-    """At least `ANSWERS_MIN`, however slow the machine is."""
+    """Makes at least `ANSWERS_MIN` writes, however slow the machine is."""
     answers: list[int] = []
     for name in itertools.cycle(nodes.names):
         if ended.is_set() and len(answers) >= ANSWERS_MIN:

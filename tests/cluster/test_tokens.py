@@ -1,4 +1,4 @@
-"""Three real nodes that ask for tokens: the first one, those that it makes, and where secrets end up."""
+"""Tests bootstrapping, token management and secret leaks on three real nodes that require tokens."""
 
 from __future__ import annotations
 
@@ -75,7 +75,7 @@ def run(cluster: LocalCluster, *words: str, token: str | None = None) -> Result:
 
 
 def test_read_only_token_cannot_depose_the_leader(cluster: LocalCluster) -> None:
-    """It asks for 128 values of 1 MiB at once, again and again, each time under an idempotency key."""
+    """The token repeatedly requests 128 values of 1 MiB at once, each time with an idempotency key."""
     with admin_of(cluster) as admin:
         admin.put("large", b"x" * (1 << 20))
         reader = admin.create_token("reader", [("read", "")])
@@ -234,7 +234,7 @@ def test_tokens_survive_kills_and_are_included_in_snapshots(cluster: LocalCluste
 
 
 def test_the_audit_file_can_be_rotated(cluster: LocalCluster) -> None:
-    """As logrotate does it: by another name, and then SIGHUP."""
+    """Renames the file and sends SIGHUP, as logrotate does."""
     path = cluster.data_dir / "audit.log"
     path.rename(path.with_name("audit.log.1"))
     for name in cluster.names:
@@ -253,8 +253,8 @@ def test_the_audit_file_can_be_rotated(cluster: LocalCluster) -> None:
 
 
 def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -> None:
-    """Tokens, planted in all that a client can send, the cluster's secret and private keys are looked for
-    in everything that the nodes write and say."""
+    """Searches all of the nodes' files and output for the cluster secret, private keys and tokens, which are
+    planted in every part of a request."""
     admin_token, bundle = cluster.token, tmp_path / "bundle.tar.gz"
     assert admin_token is not None
     with admin_of(cluster) as admin:
@@ -321,7 +321,7 @@ def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -
 
 
 def read(path: Path) -> bytes:
-    """As it is; of a snapshot's chunk what is packed in it."""
+    """Returns the file's bytes, decompressed if it is a snapshot chunk."""
     import zstandard
 
     data = path.read_bytes()

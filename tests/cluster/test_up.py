@@ -1,4 +1,4 @@
-"""`raftkv up`: a whole cluster in the foreground, as a person would run it, with curl."""
+"""Runs `raftkv up` in the foreground as a user would, and tests the cluster with curl."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ HANG_S = 120.0  # against hangs alone
 
 
 class Up:
-    """`raftkv up` as a child, with what it printed so far."""
+    """A `raftkv up` child process and its output so far."""
 
     def __init__(self, data_dir: Path, *arguments: str) -> None:
         self._printed = data_dir.parent / f"{data_dir.name}.out"
@@ -207,7 +207,7 @@ def test_a_cluster_is_not_called_ready_before_its_leader_is_known(
 
 
 def test_a_lost_administrators_token_is_asked_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As after a restore, which brings back the old cluster's tokens. A new one would open nothing."""
+    """This happens after a restore, which brings back the old cluster's tokens. A new one would not work."""
     base, data_dir = find_base_port(1), tmp_path / "data"
     token = data_dir / "admin-token"
     monkeypatch.setenv("RAFTKV_SNAPSHOTS", (tmp_path / "store of another cluster").as_uri())
@@ -225,7 +225,7 @@ def test_a_lost_administrators_token_is_asked_for(tmp_path: Path, monkeypatch: p
 
 
 def test_a_node_that_refuses_to_go_on_is_not_started_again(tmp_path: Path) -> None:
-    """Its last words are shown; here it does not know the flag that every node got."""
+    """The end of its log is printed. Here the node rejects a flag that was passed to every node."""
     base = find_base_port(1)
     with Up(tmp_path / "data", "--nodes", "1", "--base-port", str(base), "--", "--no-such-flag") as up:
         assert up.process.wait(HANG_S) == 1

@@ -64,7 +64,7 @@ def alarms(client: SyncClient) -> dict[str, Any]:
 
 
 def survives_a_crash_and_a_restore(directory: Path, store: str) -> None:
-    """For the tests of each kind of store."""
+    """Shared by the tests of each kind of store."""
     with running(directory / "old", store) as (cluster, client):
         fill(client)
         client.create_snapshot()

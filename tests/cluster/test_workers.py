@@ -1,4 +1,4 @@
-"""Real nodes with worker processes (`--workers`): what clients get, and what a process's death costs them."""
+"""Tests real nodes with worker processes (`--workers`), and the effect of crashes on clients."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ WATCHES = 6  # enough for each worker to have some
 
 @pytest.fixture(scope="module")
 def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    """With TLS and tokens, since the workers see to both. No process takes the modules in its directory."""
+    """Uses TLS and tokens, which the workers handle. No process may import from its working directory."""
     arguments = ("--workers", str(WORKERS))
     directory = tmp_path_factory.mktemp("cluster")
     with LocalCluster(
@@ -85,8 +85,8 @@ def test_every_node_serves_every_request(nodes: LocalCluster) -> None:
 
 
 def test_worker_crash_closes_only_its_own_connections(nodes: LocalCluster) -> None:
-    """The client repeats what the death leaves in doubt, and nothing happens twice. There is no election:
-    a busy machine may cause one, but not each time."""
+    """The client retries requests with unknown outcomes, and none is applied twice. The crash causes no
+    election: a busy machine may cause one, but not every time."""
     for attempt in range(3):
         nodes.wait_ready()
         name = nodes.wait_leader()

@@ -1,7 +1,7 @@
-"""A proxy between clients and one node that loses, delays and reorders what passes, one request at a time.
+"""A proxy between clients and one node that loses, delays and reorders traffic, one request at a time.
 
-TCP hides lost packets; what a client sees of a bad network is late answers and broken connections. So each
-request is held for a moment, and then it, or its answer, may be thrown away together with its connection:
+TCP hides lost packets; what a client sees of a bad network is late responses and broken connections. So each
+request is held for a moment, and then it, or its response, may be dropped together with its connection:
 in the second case the node has acted on it, and the client can't know.
 """
 
@@ -14,9 +14,9 @@ from random import Random
 
 from tests.campaigns.plain_http import Address
 
-LOSS = 0.1  # of requests, and of answers
+LOSS = 0.1  # share of requests, and of responses
 HELD_SECONDS_MAX = 0.03
-HELD_LONG = 0.03  # of answers
+HELD_LONG = 0.03  # share of responses
 HELD_LONG_SECONDS = (0.2, 2.0)  # long enough for a client to give up on it and send again
 MESSAGE_BYTES_MAX = 1 << 20
 
@@ -27,7 +27,7 @@ _Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 async def unreliable_endpoints(
     endpoints: Mapping[str, Address], host: str, random: Random
 ) -> AsyncIterator[dict[str, Address]]:
-    """For each node the address of a proxy before it, on `host`."""
+    """Starts a proxy on `host` for each node and provides their addresses."""
     async with AsyncExitStack() as stack:
         found: dict[str, Address] = {}
         for name, address in endpoints.items():
@@ -81,7 +81,7 @@ class _Proxy:
 
 
 async def _read_message(reader: asyncio.StreamReader) -> bytes:
-    """A request or an answer with a Content-Length, or without a body."""
+    """Reads a request or response that has a Content-Length or no body."""
     head = await reader.readuntil(b"\r\n\r\n")
     length = 0
     for line in head.lower().split(b"\r\n"):

@@ -1,7 +1,7 @@
 """HTTP as bytes: one connection of a real `ApiServer`, without a socket.
 
-The transport keeps what is written; the loop turns until nothing is left to do. Every answer must be one of
-HTTP/1.1, and none may be the node's own fault.
+The transport records the output, and the loop runs until it is idle. Every response must be valid
+HTTP/1.1, and none may be an internal error.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from raftkv.kv.operations import Put
 from raftkv.service.kv_service import KVService
 from tests.contract.local import LocalConsensus
 
-CONNECTIONS_A_SERVER = 500  # then a new one: what inputs wrote must not grow without end
-TURNS_MAX = 400  # of the loop, for one input: a read takes twenty
+CONNECTIONS_A_SERVER = 500  # then the server is replaced, to bound the data that inputs write
+TURNS_MAX = 400  # loop iterations per input; a read takes twenty
 TURNS_IDLE = 30  # in a row without a write: it waits for the client
 
 _STATUS = re.compile(rb"HTTP/1\.1 ([0-9]{3}) ")

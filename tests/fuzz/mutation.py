@@ -1,6 +1,6 @@
-"""Inputs from valid samples, changed at random: the fuzzer that runs everywhere and repeats by its seed.
+"""A portable, seeded fuzzer that mutates valid samples at random.
 
-`scripts/fuzz.py` prefers atheris, which sees what an input reached in the code and goes on from there; this
+`scripts/fuzz.py` prefers atheris, which is guided by coverage; this
 one is for `scripts/test`, which must try the same inputs every time, and for machines without atheris.
 """
 
@@ -34,7 +34,7 @@ FORMS = ("<B", "<H", "<I", "<Q", ">H", ">I", ">Q")
 
 
 def inputs(samples: Sequence[bytes], seed: int) -> Iterator[bytes]:
-    """Endless. Every sample itself comes first."""
+    """Yields the unchanged samples, then an endless stream of mutations."""
     yield from samples
     rng = Random(seed)
     while True:

@@ -1,9 +1,9 @@
-"""Everything that reads bytes which this process did not make, and what each may do with any bytes at all.
+"""Fuzz targets for every parser of external bytes.
 
 A target takes one input. It passes where its reader returns, or raises one of the errors that it documents;
-where a value came out, it must be one that is written as it was read. Formats that are guarded by a checksum
-or a MAC have two targets: the bytes as they come, and the inside of a guard that is right, since no random
-change ever gets past it. Whoever runs a target watches time and memory: `tests/fuzz/watch.py`.
+a parsed value must round-trip. Formats that are guarded by a checksum
+or a MAC have two targets: the raw bytes, and the payload under a valid checksum or MAC, since no random
+change ever gets past it. The caller bounds time and memory: `tests/fuzz/watch.py`.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ from tests.unit.test_handshake import acceptor, admission_state, dialer
 
 GOLDEN = Path(__file__).parents[1] / "golden"
 FRAME_BYTES_MAX = 1 << 20
-UNPACKED_BYTES_MAX = 1 << 22  # what the samples' heads say; a lie about it must not cost more
+UNPACKED_BYTES_MAX = 1 << 22  # declared by the samples' headers; a false size must not cost more
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,7 +110,7 @@ def run_dialer(data: bytes) -> None:
 
 
 def handshake_samples() -> list[bytes]:
-    """What either end hears of a handshake that works, and with a byte before it that cuts it."""
+    """Returns the bytes that each end receives in a valid handshake, prefixed by a byte that splits them."""
     one, other = dialer(admission_state("n1")), acceptor(admission_state("n2"))
     to_other = [one.greeting]
     to_one = [event.data for event in other.feed(one.greeting) if isinstance(event, Send)]
@@ -120,7 +120,7 @@ def handshake_samples() -> list[bytes]:
 
 
 class _Statements:
-    """Statements under the right MAC, whatever they say: a member whose build is another."""
+    """Arbitrary statements under a valid MAC, as from a member that runs a different build."""
 
     def __init__(self) -> None:
         self._one, self._other = dialer(admission_state("n1")), acceptor(admission_state("n2"))
@@ -164,7 +164,7 @@ def hello_samples() -> list[bytes]:
 
 
 def run_frames(data: bytes) -> None:
-    """Bytes behind a handshake: none is a frame, unless it was sealed for this place."""
+    """Feeds bytes after a handshake. Only frames sealed for this position may be accepted."""
     opener = Opener(b"k" * 32, frame_bytes_max=FRAME_BYTES_MAX)
     with suppress(FrameError):
         for piece in _pieces(data):
@@ -251,12 +251,12 @@ def _recover(files: dict[str, bytes]) -> None:
 
 
 def run_segment(data: bytes) -> None:
-    """The last segment of a journal as it comes; the one before is whole."""
+    """Uses the input as a journal's last segment. The previous segment is intact."""
     _recover({**_segments(), _NAMES[-1]: data})
 
 
 def run_records(data: bytes) -> None:
-    """Frames whose checksums are right around records that say anything. The first byte is their number."""
+    """Wraps arbitrary records in frames with valid checksums. The first byte is the record count."""
     header = record.SegmentHeader(b"j" * 16, 1, 1, 0, True, 0)
     body, frames = data[1:], bytearray(record.encode_header(header))
     bodies = [body[: len(body) // 2], body[len(body) // 2 :]] if data[:1] >= b"\x80" else [body]
@@ -334,7 +334,7 @@ def chunk_samples() -> list[bytes]:
 
 
 def run_pages(data: bytes) -> None:
-    """What was unpacked, and the machine that it makes: whatever loads can be read and dumped."""
+    """Loads decompressed pages into a machine. Any state that loads must be readable and dumpable."""
     with suppress(ValueError):
         pages = list(codec.decode_pages(data))
         assert b"".join(map(codec.encode_page, pages)) == data
@@ -392,7 +392,7 @@ def catalogue_samples() -> list[bytes]:
 
 
 def run_entry(data: bytes) -> None:
-    """An entry's payload. What can be read can be applied: `apply` never raises on a decoded command."""
+    """Decodes an entry's payload and applies it. `apply` must never raise on a decoded command."""
     try:
         log_time_ms, commands = decode_entry(data)
     except ValueError:
@@ -438,7 +438,7 @@ def run_identity(data: bytes) -> None:
 
 
 def run_identity_inside(data: bytes) -> None:
-    """With the checksum that belongs to it."""
+    """Wraps the input in a valid checksum."""
     with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         file = msgspec.json.decode(data, type=identity._File)
         data = msgspec.json.encode(msgspec.structs.replace(file, sha256=identity._digest(file)))

@@ -1,4 +1,4 @@
-"""What fuzzing has found: each input broke its reader once."""
+"""Regression tests for inputs that fuzzing found."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""A share of the fuzzing, the same inputs every time; `scripts/fuzz.py` looks for new ones."""
+"""A short fuzzing run with fixed inputs. `scripts/fuzz.py` searches for new ones."""
 
 from __future__ import annotations
 

@@ -9,9 +9,9 @@ from typing import Any
 
 from tests.fuzz.targets import Target
 
-SECONDS_MAX = 2.0  # of CPU, for a few KiB; the slowest takes milliseconds, on a busy machine a few times that
+SECONDS_MAX = 2.0  # CPU time for a few KiB; the slowest target takes milliseconds
 MEASURED_EVERY = 16  # tracing allocations costs a few times the run itself
-ADDRESS_SPACE_BYTES = 1 << 30  # beyond what the process has: any single input that wants more fails
+ADDRESS_SPACE_BYTES = 1 << 30  # above current usage; an input that needs more fails
 
 
 class Finding(AssertionError):
@@ -26,7 +26,7 @@ class Watch:
         self.inputs = 0
         self.slowest_s = 0.0
         self.hungriest_bytes = 0
-        target.run(b"")  # what is imported and cached on first use is nobody's allocation
+        target.run(b"")  # warm up, so that imports and caches are not charged to an input
 
     def run(self, data: bytes) -> None:
         measured = self.inputs % MEASURED_EVERY == 0

@@ -1,11 +1,11 @@
-"""Whole clusters in one process, from one seed.
+"""Deterministic simulation of a cluster in one process, from one seed.
 
     scheduler.py   virtual time, and the events of processes that can be paused and killed
     network.py     links that behave as TCP does
     disk.py        a disk that forgets what was not synced
     store.py       a snapshot store with the contract of the real ones
     invariants.py  what must hold after every event, kept incrementally
-    client.py      clients, and the history of what they were told
+    client.py      clients, and their recorded history
     faults.py      the schedule of faults, drawn from the seed alone
     world.py       one run: puts these together around a kind of process
     node.py        the process under test: the real engine, journal and state machine

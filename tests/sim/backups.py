@@ -1,11 +1,11 @@
 """Worlds with a store: real nodes send their backup there, everything goes wrong, then every disk is lost.
 
-What is left in the store is asked for the latest state, and for random revisions, log entries and times. An
-answer must be the state that the cluster had: all that was acknowledged by then, and nothing that came later.
-Else it must be a refusal that names states which can be had; and without a reason there must be none.
+The store is then used to restore the latest state, and random revisions, log entries and times. A
+restore must be the state that the cluster had: all that was acknowledged by then, and nothing that came
+later. Else it must be a justified refusal that names the restorable states.
 
 The engine, its journal and snapshots, and all of `raftkv.backup` are the real ones. The store is one in
-memory that hangs, fills up, is not mounted for a while, loses answers, applies writes late, and loses or
+memory that hangs, fills up, is not mounted for a while, loses responses, applies writes late, and loses or
 damages an object. Another cluster keeps its backup in the same store. Wall clocks jump.
 """
 
@@ -60,8 +60,8 @@ INTERVAL_S = 0.5
 LEASE_S = 1.0
 WINDOW_S = 8.0
 DURATION_S = 14.0
-RESTORES = 8  # of each world
-# What a clock may be off from log time without being noted, and what rounding takes.
+RESTORES = 8  # per run
+# The clock skew from log time that goes unrecorded, plus rounding error.
 TOLERANCE_MS = log_shipper.CLOCK_STEP_MS + 10
 
 T = TypeVar("T")
@@ -92,7 +92,7 @@ class Link:
         self._owner = owner
 
     def _call(self, do: Callable[[], T], nothing: T | None = None, *, writes: bool = False) -> T:
-        """`nothing`: what an empty directory answers."""
+        """`nothing` is the result for an empty directory."""
         if self.crash_in is not None:
             self.crash_in -= 1
             if self.crash_in < 0:
@@ -204,7 +204,7 @@ class BackupProcess(NodeProcess):
         self._world.scheduler.after(STEWARD_S, self.owner, self._steward)
 
     def _tick(self) -> None:
-        """As `node/raft_node.py` has it."""
+        """Mirrors `node/raft_node.py`."""
         super()._tick()
         engine = self.engine
         leading = engine.core.leading
@@ -278,7 +278,7 @@ class Neighbour:
 
 class BackupWorld(World):
     def __init__(self, seed: int, nodes: int, transcript: Callable[[str], None] | None = None) -> None:
-        self.claimed = 0  # up to this log entry a leader said that the store has everything
+        self.claimed = 0  # the highest index that a leader reported as archived
         self.made_ms: dict[tuple[int, int], int] = {}  # (index, term) -> wall clock of who led
         self.acknowledged_ms: dict[int, int] = {}
         self.had_gap = False  # entries were dropped before the store had them
@@ -400,7 +400,7 @@ class BackupWorld(World):
                 self._end(process, power_cut=True)
         rng = self.rng("after")
         if rng.random() < 0.5:
-            self.scheduler.run(self.scheduler.now + 10.0)  # what was on its way arrives
+            self.scheduler.run(self.scheduler.now + 10.0)  # deliver in-flight writes
         self._mend_store()
         self._check_chunks()
         if rng.random() < 0.5:
@@ -449,8 +449,7 @@ class BackupWorld(World):
                         self._check_time(found.machine.applied_index, time_ms)
 
     def _ask(self, target: Target) -> Recovered | None:
-        """What was given, if it is what the cluster had. None where it was refused, with states that can be
-        had."""
+        """Restores and checks the state. Returns None for a refusal that names restorable states."""
         backup = BackupStore(self.store, lambda: WALL_MS / 1000 + self.scheduler.now)
         try:
             found = recover(backup, target)

@@ -1,4 +1,4 @@
-"""A store in memory, as a `Bucket`. `objects` may be looked into and changed behind its back."""
+"""An in-memory `Bucket`. Tests may read and modify `objects` directly."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
-"""Clients of the simulated cluster, and the history of what they were told.
+"""Clients of the simulated cluster, and their recorded history.
 
-A client does one thing at a time. A refusal that says "not applied" is tried again, elsewhere; silence is
-an unknown outcome: under an idempotency key the same request is sent again until somebody answers,
+A client does one thing at a time. A refusal that says "not applied" is retried on another node; a timeout is
+an unknown outcome: under an idempotency key the same request is sent again until it gets a response,
 without one the operation stays unknown in the history and the client goes on under another name.
 """
 
@@ -39,7 +39,7 @@ class Request:
 
 
 class Refused(Exception):
-    """The request was not applied and never will be. `leader` is who to ask instead, where known."""
+    """The request was not applied and never will be. `leader` is the node to retry on, if known."""
 
     def __init__(self, leader: str | None = None) -> None:
         super().__init__(leader)
@@ -50,7 +50,7 @@ class Unknown(Exception):
     """The request may have been applied, or may yet be."""
 
 
-Response = Callable[[object], None]  # with the result, a Refused or an Unknown
+Response = Callable[[object], None]  # receives the result, a Refused or an Unknown
 
 
 class Client:
@@ -97,7 +97,7 @@ class Client:
             self.idle = True
 
     def give_up(self) -> None:
-        """The run is over: what has no answer stays unknown."""
+        """Ends the run. Operations without a response stay unknown."""
         if self._current is not None:
             self._record(None, None)
 
@@ -152,7 +152,7 @@ class Client:
         def answer(result: object) -> None:
             self._scheduler.after(self._rng.uniform(0.0, 0.002), None, self._on_answer, attempt, result)
 
-        # Twice as patient after each silence: many who ask again at once are a load that never ends.
+        # Double the timeout after each expiry, or simultaneous retries would sustain the overload.
         timeout_s = self._timeout_s * 2 ** min(self._silences, 5)
         delay_s = self._rng.uniform(0.0, 0.002)
         self._scheduler.after(delay_s, server.owner, server.submit, request, answer, timeout_s)
@@ -208,7 +208,7 @@ class Client:
 
 
 def check_history(history: dict[bytes, list[Operation]], steps_max: int = 200_000) -> int:
-    """Raises Violation where a key's history is not linearizable; answers how many keys were too hard."""
+    """Raises Violation if a key's history is not linearizable. Returns the number of undecided keys."""
     undecided = 0
     for key, operations in sorted(history.items()):
         if key == b"counter":

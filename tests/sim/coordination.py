@@ -3,8 +3,8 @@
 Nothing of raftkv is replaced: the watchers' cursors and the leader's deadlines are the real ones, on the
 engine of `node.py`, under the faults of `world.py`. What must hold:
 
-- a follower has every committed change of its range, in order, once, whatever nodes it read from; where the
-  history had lost its place, it read what there was and went on from there;
+- a follower has every committed change of its range, in order, once, whatever nodes it read from; if its
+  position was compacted, it reread the state and resumed from there;
 - no lease ends before the time that its holder was last promised, by the world's clock;
 - the tokens of the fenced writes that happen never go back.
 
@@ -113,7 +113,7 @@ class CoordinationWorld(World):
         self.truth: list[Told] = []
         self.jumps: list[float] = []
         self.ended: dict[int, float] = {}
-        self.promised: dict[int, tuple[float, float]] = {}  # lease -> (asked, until)
+        self.promised: dict[int, tuple[float, float]] = {}  # lease -> (requested, until)
         self._token = 0
         self._reference = Reference()
         super().__init__(seed, nodes, CoordinationHost, reference=self.apply_reference, **options)
@@ -359,7 +359,7 @@ class Holder:
             self._world.counts["lock lost"] += 1
 
     def _keep(self, process: CoordinationProcess, lease: int) -> None:
-        """As `coordination.keep_alive` does it."""
+        """Mirrors `coordination.keep_alive`."""
         engine, asked = process.engine, self._world.scheduler.now
         term = engine.core.term
         if not engine.core.leading or engine.deadlines.keep(lease) is None:

@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 SECTOR = 512
 PAGE = 4096
 
-# Calls the first, which syncs, and then the second with what came of it.
+# Calls the first function, which syncs, and passes its outcome to the second.
 SyncLater = Callable[[Callable[[], None], Callable[[OSError | None], None]], None]
 
 
@@ -143,7 +143,7 @@ class MemoryDisk:
         inode.dirty = []
 
     def survivors(self, sectors: list[int]) -> list[int]:
-        """Which of them reach the disk when something goes wrong."""
+        """Chooses which sectors reach the disk after a failure."""
         match self._rng.randrange(5):
             case 0:
                 return []
@@ -232,7 +232,7 @@ class MemoryDisk:
         return data[: self._rng.randint(0, len(data))]
 
     def operate(self, kind: str, name: str) -> bool:
-        """Whether the process ends in the middle of this operation. Raises what it fails with."""
+        """Returns whether the process crashes during this operation. Raises the injected error, if any."""
         self.operations += 1
         if self.trail is not None:
             self.trail.append(f"{kind} {name}")

@@ -38,7 +38,7 @@ class Fault:
     at: float
     kind: str
     lasts_s: float
-    seed: int  # for what is decided when it happens
+    seed: int  # for choices made at injection time
 
 
 def schedule(rng: random.Random, duration_s: float) -> list[Fault]:

@@ -1,4 +1,4 @@
-"""What must hold after every event, kept incrementally: an event that changed nothing costs a few
+"""Invariants that are checked incrementally after every event: an event that changed nothing costs a few
 comparisons.
 
 The checker knows more than any node: every entry that was ever in a log, every entry that was ever
@@ -8,18 +8,18 @@ acknowledged was so. From that the checker holds, with Raft's own names:
 
 - election safety: one leader a term, elected by a majority of the disks that its own log names;
 - log matching: (index, term) names one payload, and one entry before it;
-- leader completeness: who leads in a later term holds all that was committed in earlier ones;
+- leader completeness: the leader of a later term holds all that was committed in earlier ones;
 - state-machine safety: an index has one committed entry for ever, on every node and across restarts, and
   a node applies just that, in order, once: its state's fingerprint is that of a reference replica;
-- applied <= committed <= durable on a majority of the disks that the log of who commits names, its own
+- applied <= committed <= durable on a majority of the disks that the committing node's log names, its own
   among them if it leads, at that moment;
-- what a leader believes of a peer's disk is so;
+- what a leader believes of a peer's disk is true;
 - a node's log loses nothing that it knew as committed; its term and commit index never go back in one
-  life;
-- what leaves a node after a promise was kept: `spoke_of_term`, `spoke_of_log` look at the disk.
+  incarnation;
+- a promise is durable before it is sent: `spoke_of_term` and `spoke_of_log` check the disk.
 
 Recovery is checked too: what a node reads back at its start is what its last finished sync wrote, or what
-the sync that was on its way wrote, and nothing else.
+the sync in flight wrote, and nothing else.
 
 Sources: Raft (Ongaro, Ousterhout 2014), figure 3 and §5; docs of `raftkv.raft.engine` on the gate.
 """
@@ -52,7 +52,7 @@ class Violation(BaseException):
 
 
 class View(Protocol):
-    """What is looked at in one life of a process."""
+    """The observable state of one incarnation of a process."""
 
     name: str
     disk: str
@@ -67,12 +67,12 @@ class View(Protocol):
     def log(self) -> Sequence[Entry]: ...
     def fingerprint(self) -> object: ...
     def matches(self) -> Sequence[tuple[str, int]]:
-        """Of a leader: how far it believes each disk to agree with its log."""
+        """Returns a leader's match index for each disk."""
 
 
 @dataclass(frozen=True, slots=True)
 class Durable:
-    """What a disk would give back now."""
+    """The state that a disk would recover now."""
 
     term: int
     voted_for: str | None
@@ -87,7 +87,7 @@ class Durable:
 
     def holds(self, index: int, term: int) -> bool:
         if not self.entries:
-            return False  # of a node that is part of no cluster yet
+            return False  # the node has not joined a cluster yet
         first = self.entries[0][1]
         if index <= first:  # behind a snapshot, whose index was committed when it was taken
             return index < first or self.entries[0][2] == term
@@ -96,7 +96,7 @@ class Durable:
 
 @dataclass(slots=True)
 class _Seen:
-    """What was last seen of one life of a process."""
+    """The last observed state of one incarnation of a process."""
 
     term: int = 0
     is_leader: bool = False
@@ -188,7 +188,7 @@ class Invariants:
         if not log:
             raise Violation("log", f"{view.name} has an empty log")
         if before and before[0] == log[0] and len(log) >= len(before) and log[len(before) - 1] == before[-1]:
-            start = len(before)  # grown, or as it was: log matching says that the beginning is the same
+            start = len(before)  # appended or unchanged: log matching guarantees the same prefix
         else:
             start = 0
             self._check_nothing_committed_is_gone(view, seen, before, log)
@@ -293,7 +293,7 @@ class Invariants:
             raise Violation("election safety", f"{leader} and {view.disk} both lead in term {term}")
         voters = view.voters
         votes = {disk for (disk, of), to in self._votes.items() if of == term and to == view.name}
-        votes.add(leader)  # where it is the only voter, it tells nobody
+        votes.add(leader)  # a sole voter sends no vote message
         if self._votes and len(votes.intersection(voters)) < majority(len(voters)):
             raise Violation(
                 "election safety",
@@ -314,7 +314,7 @@ class Invariants:
         seen.matches[disk] = index
         durable = self.durable.get(disk)
         if durable is None or durable.term > view.term:
-            return  # it follows somebody else by now; what it acknowledged before was so when it was said
+            return  # it has a new leader by now; its acknowledgement was true when sent
         first, last = seen.log[0][1], seen.log[-1][1]
         if index > last or (index >= first and not durable.holds(index, seen.log[index - first][2])):
             raise Violation(
@@ -373,7 +373,7 @@ class Invariants:
     # --- what leaves a node -----------------------------------------------------------------------------
 
     def spoke_of_term(self, disk: str, term: int, voted_for: str | None) -> None:
-        """Who runs on `disk` said something that holds only if it never forgets `term` (and its vote)."""
+        """Checks a message from `disk` that is valid only if `term` and its vote are durable."""
         durable = self.durable[disk]
         if durable.term < term:
             raise Violation("gate", f"{disk} speaks in term {term}; its disk knows term {durable.term}")
@@ -388,12 +388,12 @@ class Invariants:
             raise Violation("two votes", f"{disk} votes for {voted_for} in term {term} after {earlier}")
 
     def spoke_of_log(self, disk: str, term: int, index: int) -> None:
-        """The leader of `term` is told that `disk` holds its log up to `index`."""
+        """Checks an acknowledgement to the leader of `term` that `disk` holds its log up to `index`."""
         durable = self.durable[disk]
         if durable.term > term:
-            # One sync wrote the entry and, after it, what a newer leader put in its place. Then this is as
-            # an acknowledgement that left before that and was long on its way: every vote since saw the
-            # entry, since votes go by the log in memory, and waited for the same disk.
+            # One sync wrote the entry and then a newer leader's replacement. This is equivalent to an earlier
+            # acknowledgement that was delayed: every later vote saw the entry, because votes use the
+            # in-memory log, and waited for the same disk.
             return
         if index > durable.entries[-1][1]:
             raise Violation("gate", f"{disk} acknowledges {index}; it ends at {durable.entries[-1][1]}")

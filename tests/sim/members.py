@@ -1,13 +1,13 @@
 """Worlds in which members come and go: spare nodes join, are promoted, are removed, lose their disks.
 
-The decisions are raftkv's own: `KnownMembers` and `handshake.check_admission` open and shut the doors of the
-network, `Forming` tells who was added, `Engine.maintain_members` binds and promotes. What `node/raft_node.py`
+The decisions are raftkv's own: `KnownMembers` and `handshake.check_admission` admit and reject connections,
+`Forming` detects added members, `Engine.maintain_members` binds and promotes. What `node/raft_node.py`
 does with threads and sockets around them, `MemberProcess` does here in virtual time.
 
-A disk is lost only where the promise holds all the same: of voters at most one disk is lost at a time, and
-those with theirs are a majority. Whoever was removed is given an empty disk, and may be added again. Members
-that are scaled away together keep their disks, and return on them. New disks may be behind a slow line, so
-that they fetch the state for long.
+A disk is lost only where the guarantees still hold: of voters at most one disk is lost at a time, and
+those with theirs are a majority. A removed member gets an empty disk, and may be added again. Members
+that are scaled away together keep their disks, and return on them. New disks may be behind a slow link, so
+that they take long to fetch the state.
 """
 
 from __future__ import annotations
@@ -57,11 +57,11 @@ from tests.sim.world import Process, Result, World
 STEWARD_S = 0.2
 ADMINISTER_S = 10.0  # of a run; a change takes a few round trips, an added node a fetch of the state
 CHANGE_TIMEOUT_S = 1.0
-REMOVED_S = 0.3  # until somebody gives a removed node an empty disk, or a supervisor starts it again
+REMOVED_S = 0.3  # until a removed node is wiped, or restarted by a supervisor
 
-# what an administrator does -> how often, among what a run has
+# administrative action -> relative weight among the actions that a run enables
 ACTS = {"add": 6, "promote": 4, "remove": 4, "wipe": 4, "burst": 2, "hasty": 4, "replace": 4, "divide": 2}
-REPLACE_S = 0.05  # between two looks at how far a replacement has come
+REPLACE_S = 0.05  # interval between checks of a replacement's progress
 
 
 class MemberHost(NodeHost):
@@ -97,7 +97,7 @@ class MemberHost(NodeHost):
 
 
 class MemberProcess(NodeProcess):
-    """As `node/raft_node.py` has it: the engine runs once this disk is part of a cluster."""
+    """Mirrors `node/raft_node.py`: the engine runs once this disk is part of a cluster."""
 
     _world: MemberWorld
     _host: MemberHost
@@ -107,7 +107,7 @@ class MemberProcess(NodeProcess):
         if host.founding is None and opened.membership is not None:
             host.founding = opened.membership  # identity.reconcile
         self.formed = False
-        self.hellos: dict[str, Hello] = {}  # of those to whom this node's own connection stands
+        self.hellos: dict[str, Hello] = {}  # from peers with an open outbound connection
         initial = tuple(_member(name) for name in self._world.founders)
         if self.name not in self._world.founders:
             initial = (*initial, _member(self.name))
@@ -191,7 +191,7 @@ class MemberProcess(NodeProcess):
         return tuple(member.name for member in self.known.dialed)
 
     def log(self) -> list[Entry]:
-        """And what is in effect is what this log says."""
+        """Also checks that the membership in effect matches this log."""
         log = super().log()
         covered = self.engine.core.configurations[0][0]
         newest = next((i for p, i, _ in reversed(log) if p[:1] == MEMBERSHIP_ENTRY and i > covered), covered)
@@ -297,7 +297,7 @@ class MemberProcess(NodeProcess):
             super().take_snapshot()
 
     def change(self, change: Change) -> None:
-        """As the API does it: a leader that is to go hands over first."""
+        """Mirrors the API: a leader hands over before it is removed."""
         if not self.formed:
             return
         if not self._world.is_prudent(self.engine.membership, change):
@@ -327,7 +327,7 @@ class MemberWorld(World):
         self._history = [(1, self.committed)]
         self.hasty: random.Random | None = None  # whoever is elected next changes something at once
         self._replacing = False
-        self._scaled: set[str] = set()  # who was scaled away keeps its disk
+        self._scaled: set[str] = set()  # members removed by scaling keep their disks
         reference = Reference()
         reference.measured_s_max = self.measured_s_max
 
@@ -388,7 +388,7 @@ class MemberWorld(World):
             self.invariants.process_started(process)
 
     def exclude(self, process: MemberProcess) -> None:
-        """It learned that the cluster goes on without its disk, and stops."""
+        """Stops a process that learned that its disk is no longer part of the cluster."""
         if self.processes[process.name] is not process:
             return
         self.log("excluded", process.name)
@@ -494,7 +494,7 @@ class MemberWorld(World):
             self._propose(act, rng)
 
     def change_hastily(self, process: MemberProcess, rng: random.Random) -> None:
-        """And its word gets to some only."""
+        """The change reaches only some of the members."""
         now = process.engine.membership
         learners = [name for name in now.learners if now.instance(name)]
         change = (
@@ -532,7 +532,7 @@ class MemberWorld(World):
         if len(others) < 2:
             return
         rng.shuffle(others)
-        # Who stays commits the removals: three voters or more, and one of them may be away.
+        # The remaining members commit the removals: at least three voters, of which one may be down.
         count = max(1, min((len(others) + 1) // 2, len(others) - 2))
         replaced, away = others[:count], others[count : count + 1] if len(others) > 2 else []
         self._replacing = True
@@ -634,7 +634,7 @@ class MemberWorld(World):
         self._lose_disk(name)
 
     def _memberships(self) -> list[Membership]:
-        """Those that may be in effect anywhere, now or once somebody starts."""
+        """Returns the memberships that may be in effect on any node, now or after a restart."""
         found = [self.committed]
         for process in self.processes.values():
             if isinstance(process, MemberProcess) and process.formed:
@@ -647,8 +647,8 @@ class MemberWorld(World):
         return [membership for membership in found if membership.version >= self.committed.version]
 
     def is_prudent(self, before: Membership, change: Change) -> bool:
-        """Nobody changes the voters while a disk is lost that the rest would need: the leader may not have
-        noticed yet, and then it is two failures at once."""
+        """Voters must not change while a disk that the rest would need is lost. The leader may not have
+        noticed yet, which would make two simultaneous failures."""
         if not isinstance(change, Remove | Promote):
             return True
         others = [name for name in before.voters if name != change.name]

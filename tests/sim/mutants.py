@@ -1,7 +1,7 @@
 """Bugs planted on purpose. Each must be found, or the simulation proves less than it says.
 
-A mutant is a few words of production code replaced while a run lasts: the function's source is taken as it
-stands, changed, compiled and put in its place. Where the words are no longer there, `planted` raises, so a
+A mutant is a small edit to production code for the duration of a run: the function's source is patched,
+compiled and swapped in. If the text no longer matches, `planted` raises, so a
 mutant can't quietly turn into a run of correct code. Nothing in `raftkv` knows of mutants.
 
 Some mutants edit PySyncObj's own source. That they are found shows that its rules are the ones that run.
@@ -42,8 +42,8 @@ from raftkv.raft import (
 
 @dataclass(frozen=True, slots=True)
 class Edit:
-    """In `owner.name`, a function, method or property, `old` becomes `new`. A class's text is replaced
-    whole."""
+    """Replaces `old` with `new` in `owner.name`, a function, method or property. A class's text is replaced
+    entirely."""
 
     owner: Any
     name: str
@@ -59,7 +59,7 @@ class Mutant:
     nodes: int = 3
     members: bool = False  # it shows where members come and go
     read_lease: bool = False  # it shows where leaders have leases for reads
-    seed: int = 0  # one that found it, where the first few don't: a hunt that must be quick starts there
+    seed: int = 0  # a seed that finds the bug, if the first few don't; short searches start there
 
 
 def _mutant(
@@ -608,7 +608,7 @@ def find(name: str, mutants: Sequence[Mutant] = MUTANTS) -> Mutant:
 
 @contextlib.contextmanager
 def planted(mutant: Mutant | None) -> Iterator[None]:
-    """The mutant's code in place of the real one, for as long as this lasts."""
+    """Swaps in the mutant's code for the duration of the context."""
     with contextlib.ExitStack() as stack:
         for edit in mutant.edits if mutant is not None else ():
             stack.enter_context(mock.patch.object(edit.owner, edit.name, _edited(edit)))
@@ -624,7 +624,7 @@ _SOURCES: dict[tuple[Any, str], str] = {}
 
 
 def read_sources(mutants: Sequence[Mutant]) -> None:
-    """At once: the files may change while a long hunt goes on."""
+    """Reads all sources up front, since the files may change during a long search."""
     for edit in (edit for mutant in mutants for edit in mutant.edits):
         found = _function(edit)
         _SOURCES[edit.owner, edit.name] = (

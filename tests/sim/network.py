@@ -6,10 +6,10 @@ however late; what a connection had not delivered when it broke is lost, all of 
 
 A cut stops packets, not connections: messages sent meanwhile wait in the sender's buffer and arrive late
 if the path heals before the connection gives up (`patience_s`). A connection needs both directions of its
-path to be made or to live on, and only its own direction to deliver: a one-way cut lets the other way
-speak for a while.
+path to be made or to live on, and only its own direction to deliver: a one-way cut lets the other
+direction deliver for a while.
 
-A line may be slow: then a message arrives once its bytes, and those of all before it, are through.
+On a slow link, a message arrives once its bytes, and those of all before it, are through.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from tests.sim.scheduler import Owner, Scheduler
 
 
 class Endpoint(Protocol):
-    """What the network needs of one life of a process."""
+    """The network's interface to one incarnation of a process."""
 
     owner: Owner
 
@@ -63,9 +63,9 @@ class Link:
     delay_factor: float = 1.0
     delay_s: float = 0.0
     bytes_a_second: float = math.inf
-    refusals: int = 0  # in a row: a dialer that is refused asks ever more seldom
+    refusals: int = 0  # consecutive; the dialer backs off after each
     connection: Connection | None = None
-    orphan: Connection | None = None  # of a dead sender: what its kernel had taken may still arrive
+    orphan: Connection | None = None  # from a dead sender, whose buffered bytes may still arrive
 
 
 class Network:
@@ -98,8 +98,8 @@ class Network:
                 self._try_later(link, first=True)
 
     def process_ended(self, endpoint: Endpoint, *, power_cut: bool) -> None:
-        """A killed process's kernel sends what it had taken, or a part of it, and resets the rest; a machine
-        without power just falls silent."""
+        """A killed process's kernel sends some or all buffered bytes and resets the connection. After a power
+        failure, nothing is sent."""
         name = endpoint.owner.name
         for link in self.links.values():
             connection = link.connection
@@ -133,7 +133,7 @@ class Network:
         self._scheduler.after(arrival - self._scheduler.now, None, self._arrive, link, connection)
 
     def judge_again(self, name: str, stays: Callable[[bool, str, Any], bool]) -> None:
-        """Closes what the member `name` no longer wants: `stays(dialed, peer, hello of the peer)`."""
+        """Closes the connections of member `name` that fail `stays(dialed, peer, peer's hello)`."""
         for link in self.links.values():
             if name not in (link.source, link.target):
                 continue
@@ -167,7 +167,7 @@ class Network:
                     connection.stalled = False
 
     def divide(self, side: Sequence[str]) -> None:
-        """One partition in place of all cuts that there are: these from all others."""
+        """Replaces all cuts with one partition between these members and the rest."""
         for (source, target), link in self.links.items():
             if (source in side) != (target in side):
                 self.block(source, target)
@@ -206,7 +206,7 @@ class Network:
             if connection.deliverable == 0:
                 connection.open = False
         if connection.receiver.owner.alive:
-            # The bytes are in the receiver's socket now: a paused process reads them when it goes on.
+            # The bytes are in the receiver's socket now. A paused process reads them when it resumes.
             self._scheduler.now_or_when_resumed(
                 connection.receiver.owner, connection.receiver.receive, connection.sender, message
             )

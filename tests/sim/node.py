@@ -1,11 +1,11 @@
 """The process under test: raftkv's own engine, journal, state machine and snapshots, on simulated disks.
 
 Nothing of raftkv is replaced here, only what it calls: `Ports` by the scheduler, the directories of the
-journal and of the snapshots by `MemoryDisk`. A job runs as a whole at the end of its time, on its lane;
+journal and of the snapshots by `MemoryDisk`. A job runs atomically at the end of its time, on its lane;
 when the process dies within that time, the job dies with it, after any number of its calls to the disk.
 
 `ObservedWal` tells the invariants what each sync carries, so that they know what the disk would give
-back. A `Caller` stands for each request to the engine, and holds it to its word: one answer, in time.
+back. A `Caller` represents each request to the engine, and checks that it gets one response, in time.
 """
 
 from __future__ import annotations
@@ -58,13 +58,13 @@ VALUE_BYTES_MAX = 1 << 20
 
 # lane -> (least, most) milliseconds of a job on a disk in good health
 JOB_MS = {"journal": (0.2, 3.0), "snapshot": (0.5, 30.0), "snapshot-read": (0.1, 5.0)}
-JOB_S_MAX = 3.0  # slower still, and what began before the end of the faults would outlast the settling
+JOB_S_MAX = 3.0  # slower jobs that began during the faults would outlast the settling period
 CALLS_BEFORE_CRASH_MAX = 12
-TIMEOUT_S_MAX = 6.0  # of a request: who still waits when all has healed keeps the run from its end
+TIMEOUT_S_MAX = 6.0  # per request; one that is pending after healing delays the end of the run
 
 
 class ObservedWal(Wal):
-    """The real journal, and word to the invariants of what each sync carries."""
+    """The real journal, which also reports the contents of each sync to the invariants."""
 
     observer: Invariants
     disk_id: str
@@ -115,7 +115,7 @@ class NodeHost:
         self.snapshot_disk = MemoryDisk(self.rng)
         self.sync_failure_armed = False
         self._world = world
-        shape = world.rng("shape")  # of the run, not of one node
+        shape = world.rng("shape")  # per run, not per node
         self.segment_bytes_max = shape.choice((1024, 4096, 1 << 16))
         thresholds = (4, 8, 20, 60, 100_000)
         entries = shape.choice(thresholds)
@@ -196,7 +196,7 @@ class NodeHost:
 
 
 class Caller:
-    """Who waits for an answer of the engine: it comes once, and by the deadline."""
+    """Waits for the engine's response, which must arrive exactly once and by the deadline."""
 
     def __init__(self, process: NodeProcess, answer: Callable[[Any], None], timeout_s: float) -> None:
         self.deadline = process.clock() + timeout_s
@@ -215,7 +215,7 @@ class Caller:
 
 
 class NodeProcess:
-    """One life. It is the engine's `Ports`, and what the world knows of it."""
+    """One incarnation of a node. It implements the engine's `Ports` and the world's `Process`."""
 
     formed = True
 
@@ -301,7 +301,7 @@ class NodeProcess:
 
     @property
     def owes_answers(self) -> bool:
-        """Who asked for a snapshot has no deadline, and waits while it is being made."""
+        """A snapshot request has no deadline, and stays pending while the snapshot is written."""
         due = any(caller.deadline < math.inf for caller in self.callers)
         return due or (len(self.callers) > 0 and not self.engine.compaction.running)
 
@@ -336,7 +336,7 @@ class NodeProcess:
             self._begin_job(lane)
 
     def _sync_later(self, sync: Callable[[], None], done: Callable[[OSError | None], None]) -> None:
-        """As long as on a thread, and the process may die at the same moments."""
+        """Takes as long as a sync in a thread would, with the same crash points."""
         self._world.counts["syncs without a thread"] += 1
         self.run("journal", sync, done)
 
@@ -377,7 +377,7 @@ class NodeProcess:
         self._world.scheduler.after(self._rng.uniform(0.0, 0.0005), self.owner, done, result)
 
     def crash_jobs(self, disks: Sequence[MemoryDisk]) -> None:
-        """What is on its way gets anywhere from nowhere to its end before the process is gone."""
+        """Runs each in-flight job to a random point before the process dies."""
         for queue in self._lanes.values():
             if queue:
                 job, _ = queue.popleft()
@@ -471,7 +471,7 @@ class NodeProcess:
                 caller(Unknown())
 
         self.engine.propose([command.encode(command_of(request))], done, timeout_s)
-        if self._rng.random() < 0.2:  # whoever asked goes before the deadline; the engine owes its answer
+        if self._rng.random() < 0.2:  # the caller leaves before the deadline; the engine must still respond
             self._world.scheduler.after(self._rng.uniform(0.0, 0.5), self.owner, lambda: tell(Unknown()))
 
 
@@ -508,8 +508,9 @@ def command_of(request: Request) -> operations.Command:
 
 
 def result_of(result: object) -> object:
-    """A command's result as `campaigns.linearizability` has it. A conditional put answers True or False, a
-    plain one whether it created: both are `created` here, since the condition that is used is absence."""
+    """Converts a command's result for `campaigns.linearizability`. A conditional put returns whether it
+    succeeded, and a plain put whether it created the key. Both are `created`, since the only condition used
+    is absence."""
     match result:
         case Written():
             return result.created

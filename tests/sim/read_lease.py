@@ -20,7 +20,7 @@ class SteadyClock(Clock):
 
 
 class LeaseWorld(World):
-    """Two kinds of faults would break what a lease relies on. In their place stands the one that tests it."""
+    """Replaces the two kinds of fault that break a lease's assumptions with one that tests the lease."""
 
     clock_of = SteadyClock
 

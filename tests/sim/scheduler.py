@@ -1,7 +1,8 @@
-"""Virtual time: events in order of (time, number), and who they belong to.
+"""Virtual time: events in order of (time, number), and their owners.
 
-An event belongs to an `Owner`, one life of one process, or to nobody. A dead owner's events vanish; a paused
-owner's wait, in their order, and all fire when it resumes, as a stopped process finds its sockets and timers.
+An event belongs to an `Owner`, one incarnation of a process, or has no owner. A dead owner's events vanish; a
+paused owner's wait, in their order, and all fire when it resumes, as a stopped process finds its sockets and
+timers.
 """
 
 from __future__ import annotations
@@ -38,7 +39,7 @@ class Scheduler:
         heapq.heappush(self._heap, (self.now + delay_s, self._number, owner, action, arguments))
 
     def now_or_when_resumed(self, owner: Owner, action: Action, *arguments: Any) -> None:
-        """As `after` without a delay, for what happens outside of any process: it costs no event."""
+        """Like `after` with no delay, for actions outside any process. It does not count as an event."""
         if owner.paused:
             owner.waiting.append((action, arguments))
         elif owner.alive:

@@ -29,7 +29,7 @@ from tests.sim.scheduler import Owner
 from tests.sim.world import Result, World
 
 TICK_S = 0.02
-READ_S = 0.002  # what passes from one look at the clock to the next within one call
+READ_S = 0.002  # time that passes between two clock reads within one call
 
 
 class _Store:
@@ -219,7 +219,7 @@ class StockProcess:
         return self._world.names
 
     def matches(self) -> tuple[()]:
-        """Not looked at: what stock believes is wrong so often that it would hide what comes of it."""
+        """Not checked: stock's match indexes are wrong so often that they would hide the consequences."""
         return ()
 
     def fingerprint(self) -> Hashable:

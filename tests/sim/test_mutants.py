@@ -1,4 +1,4 @@
-"""Every planted bug still fits the code: the campaigns, which find them, take far longer to say so."""
+"""Checks that every mutant still applies to the code, much sooner than the campaigns would."""
 
 from __future__ import annotations
 

@@ -88,7 +88,7 @@ def test_stock_pysyncobj_violates_state_machine_safety() -> None:
 
 @pytest.fixture(scope="module")
 def hunt() -> dict[str, str]:
-    """What became of each planted bug, in one process: to start one takes as long as to find most of them."""
+    """Returns each mutant's outcome. All share one process, since startup takes as long as most searches."""
     lines = simulate("--mutant", "all").stdout.splitlines()
     return {line.split()[0]: line for line in lines}
 

@@ -1,11 +1,11 @@
 """One run: a cluster, its clients and its faults, all from one seed, in virtual time.
 
-A run has two parts. First faults and clients for `duration_s`; then everything heals, who is down starts,
-and within `SETTLE_S` the cluster must lead, answer what is still open, and agree. The invariants look at
+A run has two parts. First faults and clients for `duration_s`; then everything heals, stopped nodes start,
+and within `SETTLE_S` the cluster must elect a leader, finish all requests and agree. The invariants check
 the process that acted after every event; the history is checked at the end.
 
-A `Host` is what survives its processes (a disk, a clock); a `Process` is one life on it. The same worlds
-run raftkv's nodes (`node.py`) and stock PySyncObj (`stock.py`).
+A `Host` is what survives its processes (a disk, a clock); a `Process` is one incarnation on it. The same
+worlds run raftkv's nodes (`node.py`) and stock PySyncObj (`stock.py`).
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from tests.sim.invariants import Entry, Invariants, Now, Violation
 from tests.sim.network import Doors, Network
 from tests.sim.scheduler import Owner, Scheduler
 
-# Messages at which a trap springs, and what they are of; the second names are stock PySyncObj's.
+# Message types that trigger a trap, by kind. The second names are stock PySyncObj's.
 APPENDS = ("AppendEntries", "append_entries")  # those with entries
 TRAPS = {
     "AppendEntries": "append",
@@ -43,12 +43,12 @@ TRAPS = {
     "timeout_now": "hand over",
 }
 
-RATE_MAX = 2.0  # of a node's clock
+RATE_MAX = 2.0  # fastest rate of a node's clock
 SETTLE_S = 40.0  # a bound, far above the few elections that it may take
 
 
 class Process(Protocol):
-    """One life of a node: what the network, the clients, the faults and the invariants need of it."""
+    """One incarnation of a node, as seen by the network, clients, faults and invariants."""
 
     owner: Owner
     name: str
@@ -57,8 +57,8 @@ class Process(Protocol):
     is_leader: bool
     commit_index: int
     last_applied: int
-    formed: bool  # it is part of a cluster: before that there is nothing to look at
-    owes_answers: bool  # somebody waits who should have heard before the run ends
+    formed: bool  # it has joined a cluster; until then there is nothing to check
+    owes_answers: bool  # a request is pending that must complete before the run ends
 
     @property
     def voters(self) -> tuple[str, ...]: ...
@@ -78,11 +78,11 @@ class Process(Protocol):
 
 
 class Host(Protocol):
-    """What survives: a node's disk."""
+    """The state that survives a process: a node's disk."""
 
     def start(self, owner: Owner) -> Any: ...
     def end(self, process: Process, *, power_cut: bool) -> None:
-        """The process is gone; with the power, all that was not synced goes too."""
+        """Ends the process. A power failure also discards all unsynced data."""
 
     def fail_next_sync(self) -> None: ...
     def state(self, process: Process) -> Hashable:
@@ -116,7 +116,7 @@ class Result:
     operations: int
     committed: int
     undecided: int
-    counts: dict[str, int]  # how often what happened, by name
+    counts: dict[str, int]  # event counts by name
 
 
 class World:
@@ -143,9 +143,7 @@ class World:
         self.settling = False
         self.counts: collections.Counter[str] = collections.Counter()
         self.disk_delay_factor = dict.fromkeys(self.names, 1.0)
-        self._traps: dict[
-            str, tuple[Callable[[str, str], None], float]
-        ] = {}  # kind -> (what to do, how soon)
+        self._traps: dict[str, tuple[Callable[[str, str], None], float]] = {}  # kind -> (action, delay)
         self._transcript = transcript
         self._hash = hashlib.blake2b(digest_size=16)
         self._duration_s = duration_s
@@ -177,7 +175,7 @@ class World:
         return None
 
     def measured_s_max(self) -> float:
-        """What spans measured by one node's clock after the other's can add up to, at most."""
+        """Returns the largest possible sum of consecutive spans measured on different nodes' clocks."""
         return RATE_MAX * self.scheduler.now + sum(clock.jumped_s for clock in self.clocks.values())
 
     def rng(self, purpose: str) -> random.Random:
@@ -191,7 +189,7 @@ class World:
             self._transcript(line)
 
     def log_message(self, source: str, target: str, message: Any, encoded: bytes) -> None:
-        """As `log`, but without the cost of its text where nobody reads it."""
+        """Like `log`, but formats the text only if it will be read."""
         self._hash.update(f"{self.scheduler.now:.6f} {source} {target}".encode())
         self._hash.update(encoded)
         if self._transcript is not None:
@@ -290,7 +288,7 @@ class World:
         return all(p.last_applied == p.commit_index == last == p.last_index() for p in processes)
 
     def expected(self) -> list[Process] | None:
-        """Who must lead, follow and agree in the end; None while one of them is down."""
+        """Returns the processes that must converge in the end, or None while one of them is down."""
         processes = [process for process in self.processes.values() if process is not None]
         return processes if len(processes) == len(self.names) else None
 
@@ -500,8 +498,8 @@ class World:
         process.crash_at_job(lane, rng.randint(0, 6), phase, stop)
 
     def _fault_depose(self, rng: random.Random, lasts_s: float) -> None:
-        """A leader and a follower are cut off from the rest, which elects another; then they come back and
-        the old leader stands again, while what the follower told it before is still on its way."""
+        """Partitions a leader and a follower from the rest, which elect a new leader. After healing, the old
+        leader campaigns again while the follower's earlier messages are still in flight."""
         leader = self._leader()
         if leader is None or len(self.names) < 3:
             return
@@ -518,8 +516,8 @@ class World:
             self.scheduler.after(apart_s + rng.uniform(0.05, 1.5), None, self._stand, leader)
 
     def _usurp(self, leader: str, rng: random.Random) -> None:
-        """Nobody hears a leader whose log goes on growing. A follower is elected and truncates it, and loses
-        the leadership to the old leader at once."""
+        """Isolates a leader whose log keeps growing. A follower is elected, truncates that log, and
+        immediately loses leadership to the old leader."""
         followers = [name for name in self.names if name != leader]
         unheard_s = rng.uniform(0.1, 0.8)
         self._cut([(leader, follower) for follower in followers], unheard_s)
@@ -537,7 +535,7 @@ class World:
         self._set_trap(rng, lasts_s, kind)
 
     def _set_trap(self, rng: random.Random, lasts_s: float, kind: str) -> None:
-        """Something happens to whoever sends or gets the next message of a kind, just then."""
+        """Injects a fault into the sender or receiver of the next message of a kind, at that moment."""
         down_s = rng.uniform(0.0, rng.choice((0.1, lasts_s)))
         whom = rng.choice(((0,), (1,), (0, 1)))
 

@@ -5,7 +5,7 @@ time, the node, and its new role, its message or what it applied. `replay.py` ru
 engine, journal and state machine (`cluster.py`) in simulated time, and compares.
 
     > elect n1                   n1 becomes the leader, which only the first story tells
-    > put a 1 at n1              a client writes; `put n from 1 to 9 at n1` does so often, without a word
+    > put a 1 at n1              a client writes; `put n from 1 to 9 at n1` does so often, silently
     > read a at n2               a client reads
     > wait 600ms                 time passes; every other command lasts 50 ms
     > cut n1 | n2 n3             no message passes between the two sides, until `heal`
@@ -18,7 +18,7 @@ engine, journal and state machine (`cluster.py`) in simulated time, and compares
     > add n4 · remove n3         the leader changes the members
     > logs                       the role, the log and the applied entries of every node
 
-Left out are heartbeats and what answers them, as long as they say nothing new.
+Heartbeats and their responses are omitted unless they carry new information.
 
 `.venv/bin/python -m tests.stories` runs all stories and writes down what happened. Read the difference before
 you commit it.

@@ -1,7 +1,7 @@
-"""A small cluster in simulated time that tells what it does: real engines, journals and state machines.
+"""A small cluster in simulated time that records its events: real engines, journals and state machines.
 
-Each message takes 1 ms and each write to a disk 2 ms, so a story always goes the same way. How long a node
-waits for a leader is fixed, too: n1 500 ms, n2 600 ms, and so on.
+Each message takes 1 ms and each write to a disk 2 ms, so a story always goes the same way. Election timeouts
+are fixed, too: n1 500 ms, n2 600 ms, and so on.
 """
 
 from __future__ import annotations
@@ -135,7 +135,7 @@ class Node:
         self._cluster.tell(self.name, f"applied entry {self.engine.core.last_applied}")
 
     def look_at_log(self) -> None:
-        """Tells which entries went from the log, other than behind a snapshot."""
+        """Records entries that left the log for any reason other than compaction."""
         if self.engine is None:
             return
         before, self._log = self._log, entries(self.engine.wal)
@@ -227,7 +227,7 @@ class Cluster:
             target.engine.receive(source, instance, message)
 
     def _connect(self) -> None:
-        """Brings the connections in line with who runs, who can reach whom, and who lets whom in."""
+        """Updates the connections to match which nodes are running, reachable and admitted."""
         for one in self.nodes.values():
             for other in self.nodes.values():
                 pair = (one.name, other.name)
@@ -287,7 +287,7 @@ class Cluster:
     # --- the commands -------------------------------------------------------------------------------------
 
     def elect(self, name: str) -> None:
-        """The beginning of every story but the first, which tells it."""
+        """Elects a leader. Every story starts this way, but only the first shows the details."""
         self.run(0.6)
         assert self._leader().name == name
         self.transcript.take()
@@ -302,7 +302,7 @@ class Cluster:
             done(error)
 
     def fill(self, count: str, name: str) -> None:
-        """So many writes, about which nothing is told."""
+        """Makes the given number of writes without recording them."""
         for number in range(int(count)):
             self.put("n", str(number + 1), name)
             self.run(0.05)
@@ -350,7 +350,7 @@ class Cluster:
         self.nodes[name].patience.seconds = seconds
 
     def campaign(self, name: str) -> None:
-        """As if its leader had handed over."""
+        """Starts an election as if the leader had handed over."""
         engine = self._engine(name)
         engine.handle(engine.core.campaign)
 

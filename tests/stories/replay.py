@@ -1,4 +1,4 @@
-"""Runs the commands of a story and puts what happened in place of what stands there."""
+"""Runs a story's commands and replaces the recorded output with the actual output."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ COMMAND_S = 0.05
 
 
 def replayed(story: str) -> str:
-    """The story as it goes today."""
+    """Returns the story with its current output."""
     cluster = Cluster()
 
     def run(block: re.Match[str]) -> str:
@@ -28,7 +28,7 @@ def replayed(story: str) -> str:
 
 
 def do(cluster: Cluster, line: str) -> list[str]:
-    """One command. Returns what happened meanwhile."""
+    """Runs one command and returns the resulting events."""
     for pattern, act in COMMANDS.items():
         words = re.fullmatch(pattern, line)
         if words is not None:

@@ -1,4 +1,4 @@
-"""Each story goes as it is told."""
+"""Checks that each story matches its recorded output."""
 
 from __future__ import annotations
 

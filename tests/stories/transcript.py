@@ -1,4 +1,4 @@
-"""What happens in a cluster, in words: one line an event, and one line for what several nodes do alike."""
+"""Formats cluster events as text, one per line, merging identical events of several nodes."""
 
 from __future__ import annotations
 
@@ -61,7 +61,7 @@ class Transcript:
         return [str(line) if line.sources else line.text for line in lines]
 
     def _add(self, new: Line) -> None:
-        """Joins it with a line of the same moment that says the same to, or by, somebody else."""
+        """Merges the line with a simultaneous one that differs only in sender or recipient."""
         for line in reversed(self._lines):
             if line.time_ms != new.time_ms:
                 break

@@ -1,4 +1,4 @@
-"""Has etcd's robustness tests judge raftkv: their traffic and their validator, while nodes are killed.
+"""Runs the traffic and validator of etcd's robustness tests against raftkv while nodes are killed.
 
     python -m tests.campaigns.etcd_robustness --traffic kubernetes --seconds 30
 

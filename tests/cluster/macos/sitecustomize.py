@@ -1,5 +1,5 @@
-"""Takes away from Python on Linux what it doesn't have on macOS. Each Python with this folder in PYTHONPATH
-runs this when it starts."""
+"""Removes the Linux-only features that Python lacks on macOS. Every interpreter with this directory in
+PYTHONPATH runs it at startup."""
 
 from __future__ import annotations
 
