@@ -52,12 +52,12 @@ def main() -> int:
     from tests.fuzz.targets import TARGETS
 
     chosen = [TARGETS[name] for name in options.target or TARGETS]
-    whole = sum(target.share for target in chosen)
+    total = sum(target.share for target in chosen)
     FINDINGS.mkdir(parents=True, exist_ok=True)
     print(f"fuzz: {options.inputs} inputs, engine {options.engine}, seed {options.seed}", flush=True)
     done = []
     for target in chosen:
-        done.append(_run(target.name, max(1, round(options.inputs * target.share / whole)), options))
+        done.append(_run(target.name, max(1, round(options.inputs * target.share / total)), options))
         print(_line(done[-1]), flush=True)
     findings = [each for each in done if each.finding]
     print(

@@ -120,15 +120,15 @@ def refusals(kv: Release) -> None:
     say("to 1 member while the one that would stay is away: no pod stops")
     with counted(kv):
         kubernetes.task("pause", kv.pod(0), "raftkv")
-        said = fails(lambda: kv.helm("upgrade", {"replicas": 1, "membership": {"timeoutSeconds": 90}}))
-        assert "Don't stop any node: it may still vote" in said, said
+        output = fails(lambda: kv.helm("upgrade", {"replicas": 1, "membership": {"timeoutSeconds": 90}}))
+        assert "Don't stop any node: it may still vote" in output, output
         kv.expect(3)  # the kubelet starts it anew
 
     say("settings that a node would refuse: no pod gets them")
     with counted(kv):
         fails(lambda: kv.helm("upgrade", {"config": {"election_timeout_ms_min": 5000}}))
-        said = kubernetes.kubectl("logs", f"job/{kv.name}-raftkv-membership", "-c", "settings")
-        assert "(1000) must be greater than" in said, said
+        output = kubernetes.kubectl("logs", f"job/{kv.name}-raftkv-membership", "-c", "settings")
+        assert "(1000) must be greater than" in output, output
         kv.expect(3)
 
 

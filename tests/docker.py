@@ -107,8 +107,8 @@ def own_daemon(daemon: str, command: str) -> Iterator[Docker]:
     try:
         while not docker.answers():
             if process.poll() is not None:
-                said = (directory / "log").read_text(errors="replace")[-2000:]
-                pytest.skip(f"dockerd does not run on this machine: {said}")
+                log_tail = (directory / "log").read_text(errors="replace")[-2000:]
+                pytest.skip(f"dockerd does not run on this machine: {log_tail}")
             time.sleep(0.05)
         yield docker
     finally:

@@ -107,8 +107,8 @@ class S3Server:
     def _has_volumes(self) -> bool:
         grow = f"http://127.0.0.1:{self._port + 1}/vol/grow?collection={BUCKET}&count=4"
         try:
-            with urlopen(grow, timeout=READY_S) as answer:
-                return bool(json.load(answer)["count"] == 4)
+            with urlopen(grow, timeout=READY_S) as response:
+                return bool(json.load(response)["count"] == 4)
         except HTTPError:
             return False
 

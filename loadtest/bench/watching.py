@@ -79,13 +79,13 @@ class Player:
         self._run(0)  # warm-up
         self._note(PUTS, CPU)
         for watchers in WATCHERS:
-            told = self._run(watchers)
-            self._add(DELIVERED[watchers], told["changes"] * 1e6 / told["changes_us"])
+            report = self._run(watchers)
+            self._add(DELIVERED[watchers], report["changes"] * 1e6 / report["changes_us"])
         for watchers in (1, 100):
-            told = self._run(watchers, "-rate", "1000")
+            report = self._run(watchers, "-rate", "1000")
             for (field, count), measure in LAGS.items():
                 if count == watchers:
-                    self._add(measure, told[field] / 1000)
+                    self._add(measure, report[field] / 1000)
         before = sum(memory_bytes(self._system.pids))
         with self._idle():
             self._add(IDLE_MEMORY, (sum(memory_bytes(self._system.pids)) - before) / IDLE / 1024)
@@ -94,20 +94,22 @@ class Player:
     def _note(self, puts: Measure, cpu: Measure) -> None:
         """Records the write-only rate and the cost of one write across all nodes."""
         before = cpu_seconds(self._system.pids)
-        told = self._run(0)
-        self._add(puts, told["writes"] * 1e6 / told["write_us"])
-        self._add(cpu, (cpu_seconds(self._system.pids) - before) * 1e6 / told["writes"])
+        report = self._run(0)
+        self._add(puts, report["writes"] * 1e6 / report["write_us"])
+        self._add(cpu, (cpu_seconds(self._system.pids) - before) * 1e6 / report["writes"])
 
     def _run(self, watchers: int, *words: str) -> dict[str, float]:
         command = [*self._command(watchers), "-seconds", str(self._seconds), *words]
-        told, _ = load.output(command, self._seconds)
-        if told["wrong"]:
-            raise load.LoadFailed(f"{told['wrong']:,} changes were missed, repeated or out of order: {told}")
-        return told
+        report, _ = load.output(command, self._seconds)
+        if report["wrong"]:
+            raise load.LoadFailed(
+                f"{report['wrong']:,} changes were missed, repeated or out of order: {report}"
+            )
+        return report
 
     def _command(self, watchers: int) -> list[str]:
-        place = ("-system", self._name, "-endpoint", self._system.address)
-        return [str(self._program), *place, "-watchers", str(watchers)]
+        flags = ("-system", self._name, "-endpoint", self._system.address)
+        return [str(self._program), *flags, "-watchers", str(watchers)]
 
     @contextmanager
     def _idle(self) -> Iterator[None]:
@@ -203,7 +205,7 @@ def table(seen: Sequence[Seen]) -> str:
     rows = []
     for measure in MEASURES:
         values = [middle(seen, system, measure) for system in SYSTEMS]
-        shown = ["not measured" if each is None else f"{each:,.{0 if each > 100 else 2}f}" for each in values]
+        cells = ["not measured" if each is None else f"{each:,.{0 if each > 100 else 2}f}" for each in values]
         better = {True: "yes", False: "NO", None: ""}[is_better(seen, measure)]
-        rows.append((measure.name, measure.unit, *shown, better))
+        rows.append((measure.name, measure.unit, *cells, better))
     return markdown(("", "", *SYSTEMS, "raftkv is better"), rows)

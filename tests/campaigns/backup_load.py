@@ -77,12 +77,12 @@ class Load:
             self.behind_s = time.monotonic() - due
             key = next(own)
             try:
-                answer = await connection.request(
+                response = await connection.request(
                     "PUT", f"/v1/kv/{key}", body=number.to_bytes(8) + rest, timeout_s=ANSWER_S
                 )
             except (NoAnswer, NotSent):
                 continue
-            if answer.status < 300:
+            if response.status < 300:
                 self._note(key, number)
         connection.close()
 

@@ -259,7 +259,7 @@ def _append_faults(appends: Sequence[Record], value: str) -> list[tuple[str, lis
     faults: list[tuple[str, list[Record]]] = []
     tokens = [token + TOKEN_END for token in value.split(TOKEN_END)[:-1]]
     times = Tally(tokens)
-    place = {token: at for at, token in enumerate(tokens)}
+    position = {token: at for at, token in enumerate(tokens)}
     sent = {record.value: record for record in appends}
     for token, record in sent.items():
         count = times[token or ""]
@@ -276,7 +276,7 @@ def _append_faults(appends: Sequence[Record], value: str) -> list[tuple[str, lis
             key=lambda record: record.invoked,
         )
         for before, after in pairwise(acknowledged):
-            if place.get(before.value or "", -1) > place.get(after.value or "", len(tokens)):
+            if position.get(before.value or "", -1) > position.get(after.value or "", len(tokens)):
                 faults.append((f"{after.value!r} stands before {before.value!r}", [before, after]))
     return faults
 

@@ -59,7 +59,7 @@ class Connection:
                 sent = True
                 writer.write(self._encode(method, target, headers or {}, body))
                 await writer.drain()
-                answer, keep = await _read_answer(reader)
+                response, keep = await _read_answer(reader)
         except (OSError, TimeoutError, EOFError, ValueError, asyncio.LimitOverrunError) as error:
             self.close()
             kind = NoAnswer if sent else NotSent
@@ -69,7 +69,7 @@ class Connection:
             raise
         if not keep:
             self.close()
-        return answer
+        return response
 
     async def stream(
         self, method: str, target: str, headers: Mapping[str, str], body: bytes = b""

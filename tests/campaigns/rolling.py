@@ -171,10 +171,10 @@ class Rolling:
     async def _watch_readiness(self, leave: Leave) -> None:
         """Uses a new connection for each check, as a probe does."""
         while True:
-            answer = await self._probe(leave.name)
-            if answer is not None and answer.status == 200:
+            response = await self._probe(leave.name)
+            if response is not None and response.status == 200:
                 leave.ready_after_signal += 1
-            elif answer is not None:
+            elif response is not None:
                 leave.unready += 1
             await asyncio.sleep(PROBE_SECONDS)
 

@@ -146,12 +146,12 @@ async def _client(address: tuple[str, int], token: str, key: str, until: float, 
         for data in requests:
             began = time.monotonic()
             writer.write(data)
-            answer = await reader.readuntil(b"\r\n\r\n")
-            length = int(answer.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0])
+            response = await reader.readuntil(b"\r\n\r\n")
+            length = int(response.lower().partition(b"content-length: ")[2].partition(b"\r\n")[0])
             body = await reader.readexactly(length)
             made.latencies_s.append(time.monotonic() - began)
-            if answer[9:10] != b"2":
-                made.failures.append((answer[:12] + b" " + body[:300]).decode())
+            if response[9:10] != b"2":
+                made.failures.append((response[:12] + b" " + body[:300]).decode())
             await asyncio.sleep(PAUSE_S)
     writer.close()
 

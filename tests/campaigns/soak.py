@@ -165,14 +165,14 @@ def campaigns() -> list[Campaign]:
 def main() -> int:
     options = _options()
     chosen = [each for each in campaigns() if not options.only or each.name in options.only]
-    whole = sum(each.share for each in chosen)
+    total = sum(each.share for each in chosen)
     logs = ROOT / "build" / "soak" / time.strftime("%Y%m%d-%H%M%S")
     logs.mkdir(parents=True)
     print(f"soak: {options.minutes:g} minutes, seed {options.seed}, output in {logs}", flush=True)
     for campaign in chosen:
         run(
             campaign,
-            options.minutes * campaign.share / whole,
+            options.minutes * campaign.share / total,
             random.Random(f"{options.seed}{campaign.name}"),
             logs,
         )

@@ -225,7 +225,7 @@ class Client:
 
     async def _attempt(self, node: str, request: Request) -> Reply:
         try:
-            answer = await self._connections[node].request(
+            response = await self._connections[node].request(
                 request.method,
                 request.target,
                 request.headers,
@@ -236,7 +236,7 @@ class Client:
             return Reply("not_applied", detail=str(error))
         except NoAnswer as error:
             return Reply("unknown", detail=str(error))
-        return self._reply(answer)
+        return self._reply(response)
 
     def _reply(self, answer: Response) -> Reply:
         if answer.status in (200, 201, 304, 404, 412) and _is_ours(answer):
@@ -265,16 +265,16 @@ def _document(answer: Response) -> dict[str, object]:
     return document if isinstance(document, dict) else {}
 
 
-def _result(kind: Kind, answer: Response) -> tuple[int | bool | None, int | None]:
+def _result(kind: Kind, response: Response) -> tuple[int | bool | None, int | None]:
     """Returns the operation's result in the model's terms, and the revision of its write, if any."""
-    if answer.status == 412:
+    if response.status == 412:
         return False, None
-    body = _document(answer)
+    body = _document(response)
     revision = body.get("revision")
-    assert isinstance(revision, int), f"a write's answer without a revision: {answer}"
+    assert isinstance(revision, int), f"a write's answer without a revision: {response}"
     match kind:
         case "put":
-            return answer.status == 201, revision
+            return response.status == 201, revision
         case "cas":
             return True, revision
         case "delete":
@@ -287,8 +287,8 @@ def _result(kind: Kind, answer: Response) -> tuple[int | bool | None, int | None
     raise ValueError(f"{kind} is not a write")
 
 
-def _pair(answer: Response) -> str | None:
-    items = _document(answer)["items"]
+def _pair(response: Response) -> str | None:
+    items = _document(response)["items"]
     assert isinstance(items, list)
     values = {item["value"] for item in items}
     if len(items) == 0:
@@ -413,10 +413,10 @@ def export(api_url: str, timeout_s: float = 60.0) -> tuple[int, int, str]:
     connection = http.client.HTTPConnection(parts.hostname, parts.port, timeout=timeout_s)
     try:
         connection.request("GET", "/v1/export")
-        answer = connection.getresponse()
+        response = connection.getresponse()
         digest = hashlib.sha256()
         line, count = b"", 0
-        for following in answer:
+        for following in response:
             if line:
                 digest.update(line)
                 count += 1
@@ -424,6 +424,6 @@ def export(api_url: str, timeout_s: float = 60.0) -> tuple[int, int, str]:
     finally:
         connection.close()
     last = msgspec.json.decode(line) if line else {}
-    if answer.status != 200 or not last.get("_end") or last.get("count") != count:
-        raise ValueError(f"{api_url}/v1/export: status {answer.status}, {count} items, then {line!r}")
+    if response.status != 200 or not last.get("_end") or last.get("count") != count:
+        raise ValueError(f"{api_url}/v1/export: status {response.status}, {count} items, then {line!r}")
     return count, last["revision"], digest.hexdigest()

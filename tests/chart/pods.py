@@ -197,8 +197,8 @@ class Namespace:
         with self.network.entered():
             try:
                 request = urllib.request.Request(url, data=body, method=method)
-                with urllib.request.urlopen(request, timeout=5) as answer:
-                    return answer.status, answer.read()
+                with urllib.request.urlopen(request, timeout=5) as response:
+                    return response.status, response.read()
             except urllib.error.HTTPError as error:
                 with error:
                     return error.code, error.read()

@@ -59,8 +59,8 @@ def test_value_round_trips_on_every_node(nodes: LocalCluster) -> None:
     value = bytes(range(256)) * 100
     assert raftkv(nodes, "kv", "put", "dir/a key", "-", stdin=value).returncode == 0
     for name in nodes.names:
-        shown = raftkv(nodes, "kv", "get", "dir/a key", only=name)
-        assert (shown.returncode, shown.stdout) == (0, value)
+        result = raftkv(nodes, "kv", "get", "dir/a key", only=name)
+        assert (result.returncode, result.stdout) == (0, value)
     assert raftkv(nodes, "kv", "get", "nothing here").returncode == 3
 
 
@@ -166,9 +166,9 @@ def test_repeated_idempotency_key_replays_the_response(client: SyncClient) -> No
 
 
 def test_status_and_snapshots_are_printed(nodes: LocalCluster) -> None:
-    shown = raftkv(nodes, "status", "-o", "json")
-    assert shown.returncode == 0
-    assert sorted(node["role"] for node in json.loads(shown.stdout)["nodes"]) == [
+    result = raftkv(nodes, "status", "-o", "json")
+    assert result.returncode == 0
+    assert sorted(node["role"] for node in json.loads(result.stdout)["nodes"]) == [
         "follower",
         "follower",
         "leader",
@@ -184,13 +184,13 @@ def test_every_snapshot_command_works_through_a_node(nodes: LocalCluster, tmp_pa
     for value in "ab":
         assert raftkv(nodes, "kv", "put", "kept", value).returncode == 0
         assert raftkv(nodes, "kv", "get", "kept", only="n2").stdout == value.encode()
-        shown = raftkv(nodes, "snapshot", "create", "-o", "json", only="n2")
-        assert shown.returncode == 0, shown.stderr
-        made.append(json.loads(shown.stdout)["id"])
+        result = raftkv(nodes, "snapshot", "create", "-o", "json", only="n2")
+        assert result.returncode == 0, result.stderr
+        made.append(json.loads(result.stdout)["id"])
     assert raftkv(nodes, "snapshot", "verify", made[0], only="n2").returncode == 0
     for name in (made[0], "latest"):
-        shown = raftkv(nodes, "snapshot", "download", name, str(tmp_path / "copy"), only="n2")
-        assert shown.returncode == 0, shown.stderr
+        result = raftkv(nodes, "snapshot", "download", name, str(tmp_path / "copy"), only="n2")
+        assert result.returncode == 0, result.stderr
     store = BackupStore(DirectoryBucket(tmp_path / "copy"))
     copy = PublishedSnapshots(store, *store.clusters())
     assert [each.manifest.id for each in copy.list()] == made
@@ -231,9 +231,9 @@ def test_interrupted_import_reports_lines_written(nodes: LocalCluster, client: S
     importing.stdin.flush()
     next(iter(client.watch("interrupted", initial=True)))
     importing.send_signal(signal.SIGINT)
-    _, said = importing.communicate(timeout=60)
+    _, output = importing.communicate(timeout=60)
     assert importing.returncode == 1
-    assert re.search(b"failed after [01] lines were written: interrupted", said), said
+    assert re.search(b"failed after [01] lines were written: interrupted", output), output
 
 
 def test_lock_is_released_when_its_process_is_terminated(nodes: LocalCluster, client: SyncClient) -> None:
@@ -276,16 +276,16 @@ def test_ctrl_c_reaches_a_command_under_a_lock_once(nodes: LocalCluster) -> None
         preexec_fn=lambda: fcntl.ioctl(0, termios.TIOCSCTTY, 0),
     )
     os.close(inside)
-    said, typed = b"", 0
+    output, typed = b"", 0
     with suppress(OSError):  # the terminal's end
         while piece := os.read(terminal, 1000):
-            said += piece
-            if said.count(b"ready") > typed:
+            output += piece
+            if output.count(b"ready") > typed:
                 os.write(terminal, b"\x03")
                 typed += 1
     os.close(terminal)
     assert holding.wait(timeout=60) == 0
-    assert b"interrupts: 5" in said
+    assert b"interrupts: 5" in output
 
 
 def source(path: Path) -> dict[str, bytes]:

@@ -36,17 +36,17 @@ def typed(shell: list[str], setup: str, keys: str) -> str:
         shell, stdin=screen, stdout=screen, stderr=screen, env=ENVIRONMENT, cwd=ROOT, start_new_session=True
     )
     os.close(screen)
-    shown = ""
+    output = ""
     try:
         # DO''NE is DONE when it is printed and not when it is echoed.
         os.write(keyboard, f"{setup}\n{keys}\necho DO''NE\n".encode())
-        while "DONE" not in shown:
-            shown += os.read(keyboard, 65536).decode(errors="replace")
+        while "DONE" not in output:
+            output += os.read(keyboard, 65536).decode(errors="replace")
     finally:
         process.kill()
         process.wait()
         os.close(keyboard)
-    return shown
+    return output
 
 
 # After Tab: to the beginning of the line, where echo makes it words to be printed.
@@ -57,16 +57,16 @@ SHOW = "\t\x01echo "
 @pytest.mark.parametrize(("line", "completed"), CASES)
 def test_bash_completes(line: str, completed: str) -> None:
     setup = "set +o history; source <(raftkv completion bash)"
-    shown = typed(["bash", "--norc", "--noprofile", "-i"], setup, line + SHOW)
-    assert completed in [each.strip() for each in shown.splitlines()], shown
+    output = typed(["bash", "--norc", "--noprofile", "-i"], setup, line + SHOW)
+    assert completed in [each.strip() for each in output.splitlines()], output
 
 
 @needs("zsh")
 @pytest.mark.parametrize(("line", "completed"), CASES)
 def test_zsh_completes(line: str, completed: str) -> None:
     setup = "bindkey -e; autoload -Uz compinit; compinit -D -u; source <(raftkv completion zsh)"
-    shown = typed(["zsh", "-f", "-i"], setup, line + SHOW)
-    assert completed in [each.strip() for each in shown.splitlines()], shown
+    output = typed(["zsh", "-f", "-i"], setup, line + SHOW)
+    assert completed in [each.strip() for each in output.splitlines()], output
 
 
 @needs("fish")

@@ -69,8 +69,8 @@ def figures(request: pytest.FixtureRequest) -> Iterator[None]:
 
 def status_of(url: str) -> int:
     try:
-        with urllib.request.urlopen(url, timeout=2) as answer:
-            return int(answer.status)
+        with urllib.request.urlopen(url, timeout=2) as response:
+            return int(response.status)
     except urllib.error.HTTPError as error:
         return error.code
     except OSError:
@@ -187,9 +187,9 @@ def test_node_runs_in_a_locked_down_container_and_keeps_its_data(
         client.put("hello", b"world")
     assert docker.run("exec", name, "id", "-u").strip() == "10001"
     touch = "touch /usr/x /usr/local/x 2>&1 || touch /tmp/x /var/lib/raftkv/x && echo writable"
-    said = docker.run("exec", name, "sh", "-c", touch)
-    assert said.count("Read-only file system") == 2
-    assert said.rstrip().endswith("writable")
+    output = docker.run("exec", name, "sh", "-c", touch)
+    assert output.count("Read-only file system") == 2
+    assert output.rstrip().endswith("writable")
     wait_for("healthy", lambda: inspected(docker, name)["State"]["Health"]["Status"] == "healthy")
 
     docker.run("stop", "--time=300", name)
@@ -451,8 +451,8 @@ def test_snapshot_is_published_to_the_ceph_profile(compose: Compose) -> None:
     say(f"ceph healthy after {time.monotonic() - began:.2f} s")
     compose.raftkv("kv", "put", "in/ceph", "yes")
     assert "in/ceph" not in compose.raftkv("snapshot", "create")  # it prints what it made, not what is in it
-    said = compose.raftkv("snapshot", "verify", "latest", "--from", "rados://raftkv/cluster")
-    assert "sound" in said
+    output = compose.raftkv("snapshot", "verify", "latest", "--from", "rados://raftkv/cluster")
+    assert "sound" in output
 
     compose.run("restart", "--timeout", "30", "ceph")
     compose.wait_healthy("ceph")
@@ -499,13 +499,13 @@ def test_prometheus_profile_scrapes_every_node(compose: Compose) -> None:
     url = f"http://127.0.0.1:{compose.ports['prometheus']}/api/v1"
 
     def up() -> bool:
-        with urllib.request.urlopen(f"{url}/query?query=up", timeout=5) as answer:
-            result = json.load(answer)["data"]["result"]
+        with urllib.request.urlopen(f"{url}/query?query=up", timeout=5) as response:
+            result = json.load(response)["data"]["result"]
         return [each["value"][1] for each in result] == ["1"] * len(NAMES)
 
     wait_for("three targets up", up)
-    with urllib.request.urlopen(f"{url}/rules", timeout=5) as answer:
-        groups = json.load(answer)["data"]["groups"]
+    with urllib.request.urlopen(f"{url}/rules", timeout=5) as response:
+        groups = json.load(response)["data"]["groups"]
     assert sum(len(group["rules"]) for group in groups) > 0
 
 

@@ -129,8 +129,8 @@ async def test_plain_http_waiter_resumes_on_the_next_leader(ready: LocalCluster)
             while ready.leader() in (None, leader):  # noqa: ASYNC110  # it tells nobody
                 await asyncio.sleep(0.05)
             assert len((await client.lock_holder("plain"))["waiting"]) == 1
-        answer = await waiting
-        token = json.loads(answer.body)["token"]
+        response = await waiting
+        token = json.loads(response.body)["token"]
         assert (await client.lock_holder("plain"))["token"] == token
         connection.close()
 

@@ -70,7 +70,7 @@ def changed(done: subprocess.CompletedProcess[str]) -> dict[str, Any]:
     return document
 
 
-def test_leadership_goes_to_whom_it_is_given(nodes: LocalCluster) -> None:
+def test_leadership_transfers_to_the_target(nodes: LocalCluster) -> None:
     for name in (*nodes.names, *reversed(nodes.names)):
         before = nodes.wait_leader()
         done = member(nodes, "transfer-leader", "--to", name, "-o", "json")
@@ -79,7 +79,7 @@ def test_leadership_goes_to_whom_it_is_given(nodes: LocalCluster) -> None:
         assert nodes.wait_leader() == name, f"{before} led"
 
 
-def test_leadership_goes_to_someone_else_where_nobody_is_named(nodes: LocalCluster) -> None:
+def test_transfer_without_a_target_picks_another_member(nodes: LocalCluster) -> None:
     before = nodes.wait_leader()
     with SyncClient(nodes.api_urls()) as client:
         after = client.transfer_leadership()["leader"]
@@ -87,7 +87,7 @@ def test_leadership_goes_to_someone_else_where_nobody_is_named(nodes: LocalClust
     assert nodes.wait_leader() == after
 
 
-def test_leadership_is_taken_only_from_whom_it_is_to_be_taken(nodes: LocalCluster) -> None:
+def test_transfer_applies_only_to_the_expected_leader(nodes: LocalCluster) -> None:
     leader = nodes.wait_leader()
     other = next(name for name in nodes.names if name != leader)
     nothing = member(nodes, "transfer-leader", "--from", other)
@@ -98,7 +98,7 @@ def test_leadership_is_taken_only_from_whom_it_is_to_be_taken(nodes: LocalCluste
     assert nodes.wait_leader() != leader
 
 
-def test_leadership_is_not_given_to_a_stranger_nor_to_who_is_away(nodes: LocalCluster) -> None:
+def test_transfer_to_an_unknown_or_unreachable_member_fails(nodes: LocalCluster) -> None:
     leader = nodes.wait_leader()
     assert member(nodes, "transfer-leader", "--to", "n9").returncode == 3
     away = next(name for name in nodes.names if name != leader)
@@ -126,7 +126,7 @@ def test_members_are_listed_as_the_leader_sees_them(nodes: LocalCluster) -> None
     assert "3 of 3 voters respond" in shown.stderr
 
 
-def test_a_member_comes_is_promoted_and_goes(tmp_path: Path) -> None:
+def test_member_is_added_promoted_and_removed(tmp_path: Path) -> None:
     with LocalCluster(tmp_path, nodes=4, founders=3, base_port=find_base_port(4)) as cluster:
         cluster.start_all()
         cluster.wait_ready()
@@ -177,7 +177,7 @@ def call_as_removed(nodes: LocalCluster, target: str, secret: bytes) -> None:
     asyncio.run(call())
 
 
-def test_a_removed_member_that_claims_a_newer_membership_ends_nobody(nodes: LocalCluster) -> None:
+def test_removed_member_claiming_a_newer_membership_stops_no_node(nodes: LocalCluster) -> None:
     """It still has the secret."""
     nodes.wait_ready()
     for name in nodes.names:
@@ -189,7 +189,7 @@ def test_a_removed_member_that_claims_a_newer_membership_ends_nobody(nodes: Loca
             assert [each["name"] for each in client.cluster()["members"]] == list(nodes.names)
 
 
-def test_the_secret_changes_under_load_and_shuts_a_removed_member_out(nodes: OwnSecrets) -> None:
+def test_secret_rotates_under_load_and_locks_out_a_removed_member(nodes: OwnSecrets) -> None:
     """Without an election. A busy machine may cause one, but not each time."""
     for _ in range(3):
         nodes.wait_ready()
@@ -264,7 +264,7 @@ def test_a_lost_disk_is_replaced_under_its_old_name(nodes: LocalCluster) -> None
         assert len(client.cluster()["members"]) == 3
 
 
-def test_a_member_that_moved_is_found_where_it_is_now(tmp_path: Path) -> None:
+def test_moved_member_is_reached_at_its_new_address(tmp_path: Path) -> None:
     """Its name is its identity: started with other addresses, it calls the others, and they take note."""
     with LocalCluster(tmp_path, base_port=find_base_port(4)) as cluster:
         cluster.start_all()
@@ -297,7 +297,7 @@ def test_a_member_that_moved_is_found_where_it_is_now(tmp_path: Path) -> None:
                 process.terminate()
 
 
-def test_no_leader_without_what_was_acknowledged_after_a_disk_is_lost(tmp_path: Path) -> None:
+def test_no_leader_lacks_acknowledged_writes_after_a_disk_loss(tmp_path: Path) -> None:
     """One follower is behind, the other comes back wiped under its name, the leader is gone: the two could
     elect one of them, and lose what the leader and the wiped one had acknowledged together."""
     with LocalCluster(tmp_path, base_port=find_base_port()) as cluster:
@@ -339,7 +339,7 @@ def test_no_leader_without_what_was_acknowledged_after_a_disk_is_lost(tmp_path: 
             assert client.get("late/0").value == b"two have it"
 
 
-def test_two_of_three_that_were_removed_together_come_back_on_their_disks(tmp_path: Path) -> None:
+def test_two_members_removed_together_rejoin_with_their_disks(tmp_path: Path) -> None:
     """Neither knows of its removal. Each still counts the other, so no majority reports the removal."""
     with LocalCluster(tmp_path, base_port=find_base_port()) as cluster:
         cluster.start_all()

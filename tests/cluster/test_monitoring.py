@@ -86,11 +86,11 @@ def test_the_reference_lists_exactly_what_nodes_expose(nodes: LocalCluster) -> N
     with SyncClient(nodes.api_urls(), tls=nodes.client_tls) as client:
         client.put("a", b"1")
         client.create_snapshot()
-    told = set[str]()
+    exported = set[str]()
     for name in nodes.names:
-        told |= exposed(families(nodes, name))
-    assert {"etcd_server_has_leader", "process_resident_memory_bytes"} <= told
-    assert {name for name in told if name.startswith("raftkv_")} | OF_WORKERS == documented()
+        exported |= exposed(families(nodes, name))
+    assert {"etcd_server_has_leader", "process_resident_memory_bytes"} <= exported
+    assert {name for name in exported if name.startswith("raftkv_")} | OF_WORKERS == documented()
     assert {"raftkv_peer_lag", "raftkv_archive_age_seconds"} <= exposed(families(nodes, leader))
 
 
@@ -160,8 +160,8 @@ def test_metrics_agree_with_the_status(nodes: LocalCluster) -> None:
 
 def expressions() -> list[tuple[str, str]]:
     """(where it stands, PromQL) of every panel and rule."""
-    of_panels = [(panel["title"], target["expr"]) for panel in PANELS for target in panel["targets"]]
-    return of_panels + [(rule["alert"], rule["expr"]) for rule in RULES]
+    panel_queries = [(panel["title"], target["expr"]) for panel in PANELS for target in panel["targets"]]
+    return panel_queries + [(rule["alert"], rule["expr"]) for rule in RULES]
 
 
 def test_every_metric_in_a_panel_or_rule_exists(nodes: LocalCluster) -> None:
@@ -238,8 +238,8 @@ def _get(port: int, target: str) -> tuple[int, bytes]:
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=10)
     try:
         connection.request("GET", target)
-        answer = connection.getresponse()
-        return answer.status, answer.read()
+        response = connection.getresponse()
+        return response.status, response.read()
     except ConnectionRefusedError:
         return 0, b""
     finally:
@@ -254,9 +254,9 @@ def put(nodes: LocalCluster, name: str, key: str, **headers: str) -> int:
         connection.request(
             "PUT", f"/v1/kv/{key}", b"x", {each.replace("_", "-"): headers[each] for each in headers}
         )
-        answer = connection.getresponse()
-        answer.read()
-        return answer.status
+        response = connection.getresponse()
+        response.read()
+        return response.status
     finally:
         connection.close()
 

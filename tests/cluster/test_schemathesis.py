@@ -93,10 +93,10 @@ def test_nothing_fails_and_every_status_is_described(node: LocalCluster, who: st
             return  # its 200 has no end
 
         def send(case: Case) -> None:
-            answer = case.call(headers=headers, timeout=20, allow_redirects=False)
-            status = answer.status_code
+            response = case.call(headers=headers, timeout=20, allow_redirects=False)
+            status = response.status_code
             seen.setdefault(operation.label, []).append(status)
-            said = (operation.label, status, case.path_parameters, case.query, answer.content[:300])
+            said = (operation.label, status, case.path_parameters, case.query, response.content[:300])
             assert status in described, said
             assert status < 500 or status in SAID, said
             assert let_in or status == 401, said

@@ -54,14 +54,14 @@ def test_top_shows_activity_of_all_nodes_between_two_samples(nodes: LocalCluster
         while process.poll() is None:
             client.put("seen", b"y")
     assert process.stdout is not None
-    shown = json.loads(process.stdout.read())
+    result = json.loads(process.stdout.read())
     process.stdout.close()
     assert process.returncode == 0
-    assert [node["name"] for node in shown["nodes"]] == list(nodes.names)
-    assert shown["leader"] == leader
-    leading = next(node for node in shown["nodes"] if node["name"] == shown["leader"])
-    following = next(node for node in shown["nodes"] if node["name"] == follower)
-    assert 0 < shown["puts"] < 1.5 * following["puts"], "a forwarded write counts twice"
+    assert [node["name"] for node in result["nodes"]] == list(nodes.names)
+    assert result["leader"] == leader
+    leading = next(node for node in result["nodes"] if node["name"] == result["leader"])
+    following = next(node for node in result["nodes"] if node["name"] == follower)
+    assert 0 < result["puts"] < 1.5 * following["puts"], "a forwarded write counts twice"
     assert leading["role"] == "leader"
     assert 0 < following["put_p50_s"] <= following["put_p99_s"]
     assert 0 < leading["sync_p50_s"] <= leading["sync_p99_s"]
@@ -111,9 +111,9 @@ def test_top_refreshes_on_a_terminal_until_interrupted(nodes: LocalCluster) -> N
 def test_doctor_reports_real_nodes_as_healthy(nodes: LocalCluster) -> None:
     with SyncClient(nodes.api_urls()) as client:
         client.put("seen", b"x")
-    shown = raftkv(nodes, "doctor", "-o", "json")
-    checks = [json.loads(line) for line in shown.stdout.splitlines()]
-    assert shown.returncode == 0, shown.stdout
+    result = raftkv(nodes, "doctor", "-o", "json")
+    checks = [json.loads(line) for line in result.stdout.splitlines()]
+    assert result.returncode == 0, result.stdout
     names = [each["name"] for each in checks]
     of_all = ["node"] * 3 + ["members", "versions", "clocks", "secret", "disk encryption", "backup"]
     assert names[: len(of_all)] == of_all
@@ -132,11 +132,11 @@ def test_a_bundle_has_all_nodes_and_no_secret(nodes: LocalCluster, tmp_path: Pat
     log.write_text(f"{nodes.log_path('n1').read_text()}\nWARNING token=canary-token {secret}\n")
     config = tmp_path / "n1.toml"
     config.write_text(f'name = "n1"\nsecret_file = "/etc/raftkv/secret"\nsecret = "{secret}"\n')
-    place = tmp_path / "bundle.tar.gz"
-    made = raftkv(nodes, "debug", "bundle", "-f", str(place), "--log", str(log), "--config", str(config))
+    path = tmp_path / "bundle.tar.gz"
+    made = raftkv(nodes, "debug", "bundle", "-f", str(path), "--log", str(log), "--config", str(config))
     assert made.returncode == 0, made.stderr
-    assert place.stat().st_mode & 0o777 == 0o600
-    with tarfile.open(place) as archive:
+    assert path.stat().st_mode & 0o777 == 0o600
+    with tarfile.open(path) as archive:
         files = {each.name.partition("/")[2]: archive.extractfile(each).read() for each in archive}  # type: ignore[union-attr]
     for at, name in enumerate(nodes.names):
         status = json.loads(files[f"nodes/{at}-{name}/status.json"])
@@ -151,7 +151,7 @@ def test_a_bundle_has_all_nodes_and_no_secret(nodes: LocalCluster, tmp_path: Pat
     everything = b"".join(files.values())
     for canary in (secret, "canary-token", "a-key-of-a-customer", "a-value-of", "another-key"):
         assert canary.encode() not in everything, canary
-    assert raftkv(nodes, "debug", "bundle", "-f", str(place)).returncode == 1  # never over what is there
+    assert raftkv(nodes, "debug", "bundle", "-f", str(path)).returncode == 1  # never over what is there
 
 
 def health(
@@ -160,9 +160,9 @@ def health(
     """Returns the first result with that exit code within a minute, since nodes take a while to notice
     changes in their peers."""
     deadline = time.monotonic() + 120
-    while (shown := raftkv(nodes, "cluster", "health", *arguments, through=through)).returncode != code:
-        assert time.monotonic() < deadline, (shown.returncode, shown.stdout, shown.stderr)
-    return shown
+    while (result := raftkv(nodes, "cluster", "health", *arguments, through=through)).returncode != code:
+        assert time.monotonic() < deadline, (result.returncode, result.stdout, result.stderr)
+    return result
 
 
 def test_health_is_reported_by_the_exit_code(nodes: LocalCluster) -> None:
@@ -188,9 +188,9 @@ def test_all_commands_report_quorum_loss_consistently(nodes: LocalCluster) -> No
     frozen = [name for name in nodes.names if name != leader]
     for name in frozen:
         nodes.pause(name)
-    said = rf"NO QUORUM: {', '.join(frozen)} silent for \d+ s; 2 of 3 needed"
+    pattern = rf"NO QUORUM: {', '.join(frozen)} silent for \d+ s; 2 of 3 needed"
     try:
-        while not re.search(said, health(nodes, 2, through=leader).stdout):
+        while not re.search(pattern, health(nodes, 2, through=leader).stdout):
             pass
         for command, code in (
             (("cluster", "health"), 2),
@@ -200,9 +200,9 @@ def test_all_commands_report_quorum_loss_consistently(nodes: LocalCluster) -> No
             (("kv", "get", "seen", "--timeout", "1"), 5),
             (("kv", "put", "seen", "z", "--timeout", "1"), 5),
         ):
-            shown = raftkv(nodes, *command, through=leader)
-            assert shown.returncode == code, (command, shown)
-            assert re.search(said, shown.stdout + shown.stderr), (command, shown)
+            result = raftkv(nodes, *command, through=leader)
+            assert result.returncode == code, (command, result)
+            assert re.search(pattern, result.stdout + result.stderr), (command, result)
         assert "quorum_lost" in nodes.log_path(leader).read_text()
         with SyncClient(nodes.api_url(leader)) as client:  # it has not heard of a leader since it was one
             assert client.get("nothing", None, stale=True, max_staleness_ms=600_000) is None

@@ -91,10 +91,10 @@ def ask(
     connection = http.client.HTTPConnection(cluster.host(name), cluster.api_port(name), timeout=HANG_S)
     method, target = line.split()
     connection.request(method, target, body, {"Authorization": f"Bearer {token or cluster.token}"})
-    answer = connection.getresponse()
-    data = answer.read()
+    response = connection.getresponse()
+    data = response.read()
     connection.close()
-    return answer.status, data
+    return response.status, data
 
 
 def test_idle_connections_are_evicted(cluster: LocalCluster, held: ExitStack) -> None:

@@ -248,20 +248,20 @@ def test_a_follower_redirects_and_forwards_to_https(nodes: LocalCluster) -> None
         nodes.host(follower), nodes.api_port(follower), timeout=HANG_S, context=nodes.client_tls
     )
     connection.request("PUT", "/v1/kv/redirected", b"v", {"Raftkv-Route": "redirect"})
-    answer = connection.getresponse()
-    answer.read()
-    assert answer.status == 307
-    assert answer.headers["Location"] == nodes.api_url(leader) + "/v1/kv/redirected"
+    response = connection.getresponse()
+    response.read()
+    assert response.status == 307
+    assert response.headers["Location"] == nodes.api_url(leader) + "/v1/kv/redirected"
     connection.request("PUT", "/v1/kv/forwarded", b"v")
-    answer = connection.getresponse()
-    answer.read()
-    assert answer.status == 201
+    response = connection.getresponse()
+    response.read()
+    assert response.status == 201
     lines = b"".join(
         json.dumps({"op": "put", "key": f"b{n}", "value": "v"}).encode() + b"\n" for n in range(50)
     )
     connection.request("POST", "/v1/batch", lines)
-    answer = connection.getresponse()
-    assert answer.read().count(b'"revision"') == 50
+    response = connection.getresponse()
+    assert response.read().count(b'"revision"') == 50
     connection.close()
 
 
@@ -328,11 +328,11 @@ def test_renewed_certificates_are_in_use_without_a_restart(
 
 def writes_until(nodes: LocalCluster, ended: threading.Event) -> list[int]:
     """Makes at least `ANSWERS_MIN` writes, however slow the machine is."""
-    answers: list[int] = []
+    statuses: list[int] = []
     for name in itertools.cycle(nodes.names):
-        if ended.is_set() and len(answers) >= ANSWERS_MIN:
-            return answers
-        answers.append(ask_api(nodes, name, nodes.client_tls))
+        if ended.is_set() and len(statuses) >= ANSWERS_MIN:
+            return statuses
+        statuses.append(ask_api(nodes, name, nodes.client_tls))
     raise AssertionError
 
 

@@ -265,16 +265,16 @@ def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -
             for path in ("other", "p/absent"):
                 with pytest.raises(ClientError):
                     client.get(path)
-        answers = [admin.status(url) for url in cluster.api_urls()]
-        answers += [admin.cluster(), list(admin.tokens()), admin.create_snapshot()]
+        responses = [admin.status(url) for url in cluster.api_urls()]
+        responses += [admin.cluster(), list(admin.tokens()), admin.create_snapshot()]
     for name in cluster.names:
         for text in texts:  # misused by hand: in a header that is no Authorization, and cut
             cluster_get(cluster, name, "/v1/kv/p/x", {"Authorization": f"Bearer {text}x", "X-Token": text})
             cluster_get(cluster, name, "/v1/kv/p/x", {"Authorization": f"Basic {text}"})
-    said = b"".join(
+    output = b"".join(
         cluster.get(name, path)[1] for name in cluster.names for path in ("/metrics", "/v1/limits")
     )
-    said += json.dumps(answers).encode()
+    output += json.dumps(responses).encode()
     logs = [word for name in cluster.names for word in ("--log", str(cluster.log_path(name)))]
     made_bundle = run(cluster, "debug", "bundle", "-f", str(bundle), *logs, token=admin_token)
     assert made_bundle.exit_code == 0, made_bundle.stderr
@@ -308,7 +308,7 @@ def test_no_secret_appears_in_plaintext(cluster: LocalCluster, tmp_path: Path) -
         parts = {each.name: packed.extractfile(each) for each in packed if each.isfile()}
         everything |= {f"bundle {name}": part.read() for name, part in parts.items() if part is not None}
     assert any(name.startswith("bundle ") for name in everything)
-    everything |= {"said": said, **{f"inspect {at}": text for at, text in enumerate(inspected)}}
+    everything |= {"said": output, **{f"inspect {at}": text for at, text in enumerate(inspected)}}
     for where, data in everything.items():
         for needle in needles:
             assert needle not in data, f"a secret is in {where}"

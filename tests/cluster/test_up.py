@@ -105,13 +105,13 @@ def taken_port(port: int = 0) -> Iterator[int]:
         yield server.getsockname()[1]
 
 
-def test_ports_that_were_found_are_not_found_again(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_free_ports_are_not_allocated_twice(monkeypatch: pytest.MonkeyPatch) -> None:
     """Nodes of one test may be down while another test looks for ports."""
     monkeypatch.setattr("cluster.local.ports.random.SystemRandom", lambda: Random(1))
     assert find_base_port() != find_base_port()
 
 
-def test_a_cluster_from_one_command_serves_survives_a_kill_and_keeps_its_data(tmp_path: Path) -> None:
+def test_cluster_serves_survives_a_kill_and_keeps_its_data(tmp_path: Path) -> None:
     base = find_base_port()
     urls = [f"http://127.0.0.1:{base + 10 * n}" for n in range(3)]
     data_dir = tmp_path / "my data"
@@ -176,7 +176,7 @@ def alive(pid: int) -> bool:
         return False
 
 
-def test_nothing_but_a_second_ctrl_c_kills_the_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_a_second_ctrl_c_kills_the_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """`timeout` sends its SIGTERM twice, and a terminal that closes SIGHUP."""
     killed: list[int] = []
     with LocalCluster(tmp_path, nodes=1) as cluster, monkeypatch.context() as patched:
@@ -190,7 +190,7 @@ def test_nothing_but_a_second_ctrl_c_kills_the_nodes(tmp_path: Path, monkeypatch
     assert killed == [57]
 
 
-def test_a_cluster_is_not_called_ready_before_its_leader_is_known(
+def test_cluster_is_not_ready_until_its_leader_is_known(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """All nodes may become ready between two questions. The printed command that kills the leader failed."""
@@ -206,7 +206,7 @@ def test_a_cluster_is_not_called_ready_before_its_leader_is_known(
     assert (tmp_path / "leader.pid").read_text() == "57\n"
 
 
-def test_a_lost_administrators_token_is_asked_for(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_admin_token_is_requested(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """This happens after a restore, which brings back the old cluster's tokens. A new one would not work."""
     base, data_dir = find_base_port(1), tmp_path / "data"
     token = data_dir / "admin-token"
@@ -224,7 +224,7 @@ def test_a_lost_administrators_token_is_asked_for(tmp_path: Path, monkeypatch: p
         up.wait_printed("ready: 1 of 1 nodes")
 
 
-def test_a_node_that_refuses_to_go_on_is_not_started_again(tmp_path: Path) -> None:
+def test_node_that_refuses_to_run_is_not_restarted(tmp_path: Path) -> None:
     """The end of its log is printed. Here the node rejects a flag that was passed to every node."""
     base = find_base_port(1)
     with Up(tmp_path / "data", "--nodes", "1", "--base-port", str(base), "--", "--no-such-flag") as up:
@@ -243,7 +243,7 @@ def refused(*arguments: str) -> str:
     return result.output
 
 
-def test_a_port_in_use_is_named_with_its_owner(tmp_path: Path) -> None:
+def test_port_in_use_is_reported_with_its_owner(tmp_path: Path) -> None:
     base = find_base_port()
     with taken_port(base + 10):
         said = refused("--data-dir", str(tmp_path), "--base-port", str(base))
@@ -262,7 +262,7 @@ def test_a_second_up_on_the_same_data_is_refused_with_the_pid_of_the_first(tmp_p
         assert "another `raftkv up` (pid 4711)" in refused("--data-dir", str(tmp_path))
 
 
-def test_another_shape_for_the_same_data_is_refused(tmp_path: Path) -> None:
+def test_different_topology_for_the_same_data_is_rejected(tmp_path: Path) -> None:
     (tmp_path / "up.json").write_text(json.dumps({"nodes": 3, "base_port": 9400}))
     (tmp_path / "n1").mkdir()
     (tmp_path / "n1" / "identity.json").touch()
@@ -272,7 +272,7 @@ def test_another_shape_for_the_same_data_is_refused(tmp_path: Path) -> None:
     assert "up.json is unreadable" in refused("--data-dir", str(tmp_path))
 
 
-def test_a_store_that_is_none_is_refused(tmp_path: Path) -> None:
+def test_invalid_store_is_rejected(tmp_path: Path) -> None:
     assert "file:///ABSOLUTE/PATH" in refused("--data-dir", str(tmp_path), "--snapshots", "ftp://host")
     assert not (tmp_path / "up.json").exists()
 
@@ -290,7 +290,7 @@ def test_the_owner_of_a_port_is_found() -> None:
     assert port_owner(port) is None
 
 
-def test_exit_codes_in_words() -> None:
+def test_exit_codes_are_described() -> None:
     assert cause_of(-9) == "killed by SIGKILL"
     assert cause_of(2) == "exit code 2"
     assert cause_of(-99) == "exit code -99"
@@ -318,7 +318,7 @@ def test_names_ports_and_command_of_the_nodes(tmp_path: Path) -> None:
         assert cluster.leader() is None
 
 
-def test_a_node_that_dies_at_once_is_told_with_its_log(tmp_path: Path) -> None:
+def test_node_that_crashes_on_startup_is_reported_with_its_log(tmp_path: Path) -> None:
     with LocalCluster(
         tmp_path, nodes=1, base_port=find_base_port(1), extra_args=["--no-such-flag"]
     ) as cluster:
@@ -329,12 +329,12 @@ def test_a_node_that_dies_at_once_is_told_with_its_log(tmp_path: Path) -> None:
         assert cluster.secret_path.stat().st_mode & 0o777 == 0o600
 
 
-def test_a_get_of_nothing_is_status_0() -> None:
+def test_get_without_a_response_returns_status_0() -> None:
     with taken_port() as port:
         assert get(f"http://127.0.0.1:{port}/x", timeout_s=0.1) == (0, b"")
 
 
-def test_a_cluster_over_tls_stays_one(tmp_path: Path) -> None:
+def test_tls_cluster_keeps_using_tls(tmp_path: Path) -> None:
     base = find_base_port()
     data_dir = tmp_path / "data"
     ca = str(data_dir / "tls" / "ca.pem")

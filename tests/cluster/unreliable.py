@@ -62,13 +62,13 @@ class _Proxy:
                         return
                     node = node or await asyncio.open_connection(*self._node, limit=MESSAGE_BYTES_MAX)
                     node[1].write(request)
-                    answer = await _read_message(node[0])
+                    response = await _read_message(node[0])
                     await self._hold()
                     if self._random.random() < HELD_LONG:
                         await asyncio.sleep(self._random.uniform(*HELD_LONG_SECONDS))
                     if self._random.random() < LOSS:
                         return
-                    writer.write(answer)
+                    writer.write(response)
                     await writer.drain()
         finally:
             writer.transport.abort()

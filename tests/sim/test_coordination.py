@@ -36,10 +36,10 @@ def simulate(*arguments: str) -> str:
 
 
 def test_nothing_is_missed_and_no_lease_ends_early() -> None:
-    said = simulate("--seeds", "35")
-    assert "35 seeds, 0 violations" in said
+    output = simulate("--seeds", "35")
+    assert "35 seeds, 0 violations" in output
     for what in ("fenced writes", "leases ended", "leases kept", "watches", "snapshots installed"):
-        assert f" {what}" in said
+        assert f" {what}" in output
 
 
 @pytest.mark.parametrize("mutant", FOUND_BY)
