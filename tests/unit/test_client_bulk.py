@@ -330,7 +330,7 @@ async def test_export_does_not_wait_for_a_dead_host(monkeypatch: pytest.MonkeyPa
     monkeypatch.setattr("raftkv.client.bulk.SILENCE_S", 0.05)
     begun = b"HTTP/1.1 200 OK\r\nContent-Length: 1000000\r\n\r\n" + exported(10)[:500]
     async with FakeNode(Raw(begun, silent=True)) as node, Client(node.url) as client:
-        with pytest.raises(StreamCut, match=r"after . items: the node says nothing more"):
+        with pytest.raises(StreamCut, match=r"after . items: the node stopped sending"):
             async for _ in client.export_lines():
                 pass
 

@@ -73,10 +73,14 @@ async def test_an_export_renders_lines_in_small_batches() -> None:
     """A thousand lines blocked the loop for 2.7 ms, and a write waits for several iterations."""
     machine = filled(1_000)
     exports = SimpleNamespace(image=lambda *_: contextlib.closing(machine.image()))
+
+    async def records(found, *_, **__):
+        return found
+
     request = SimpleNamespace(
-        service=SimpleNamespace(exports=exports),
+        service=SimpleNamespace(exports=exports, resolver=SimpleNamespace(records=records)),
         connection=SimpleNamespace(who=""),
-        admission=SimpleNamespace(still=lambda _: None),
+        admission=SimpleNamespace(recheck_token=lambda _: None),
         caller=None,
     )
     lines = [part.count(b"\n") async for part in export_lines(cast(Request, request), b"")]

@@ -72,4 +72,4 @@ def test_a_restore_reports_the_time_of_its_state(tmp_path: Path, with_log: bool)
     restore_from(
         (tmp_path / "store").as_uri(), Target(), {"n1": tmp_path / "n1"}, members, report=lines.append
     )
-    assert any(line.startswith("log: ") and line.endswith(f"of {text_of(state_time_ms)}") for line in lines)
+    assert any(line.startswith("log: ") and line.endswith(f"from {text_of(state_time_ms)}") for line in lines)

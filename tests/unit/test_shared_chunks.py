@@ -304,7 +304,7 @@ BUGS = (
     mutants.Mutant(
         "share-what-is-being-deleted",
         "an upload shares the chunks of a snapshot that was deleted since it looked",
-        (mutants.Edit(catalogue, "claim", "place not in there", "not place"),),
+        (mutants.Edit(catalogue, "claim", "location not in stored", "not location"),),
         seed=291,
     ),
     mutants.Mutant(
@@ -316,7 +316,7 @@ BUGS = (
     mutants.Mutant(
         "forget-who-is-about-to-share",
         "only complete snapshots keep the chunks of others",
-        (mutants.Edit(catalogue, "named_chunks", 'each.state != "gone"', 'each.state == "whole"'),),
+        (mutants.Edit(catalogue, "named_chunks", 'upload.state != "gone"', 'upload.state == "whole"'),),
         seed=67,
     ),
     mutants.Mutant(

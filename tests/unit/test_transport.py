@@ -270,7 +270,7 @@ def test_an_address_of_the_wrong_member_is_reported(loop: str) -> None:
             n1.transport.set_members(members[:2])
             await until(lambda: bool(n1.refusals))
             assert n1.refusals[0][1].code == "wrong_target"
-            assert "called n2 but reached n3" in n1.refusals[0][1].reason
+            assert "dialed n2 but reached n3" in n1.refusals[0][1].reason
 
     run(loop, main())
 
