@@ -64,7 +64,7 @@ function showHealth() {
     health.className = 'bad';
     health.textContent = `${who} does not answer`;
     warning.replaceChildren(
-      `${who} has not answered since ${moment(pulse.since)}. This page keeps trying.`,
+      `${who} has not responded since ${moment(pulse.since)}. This page keeps trying.`,
       links.length ? ' Other members:' : '',
       ...links,
     );

@@ -42,7 +42,7 @@ def test_the_page_recovers_when_its_node_restarts(
     value.fill("not saved yet")
     page.evaluate("window.sameePage = true")
     nodes.kill("n1")
-    alert = page.get_by_role("alert").filter(has_text="has not answered since")
+    alert = page.get_by_role("alert").filter(has_text="has not responded since")
     expect(alert).to_be_visible()
     expect(alert.get_by_role("link", name="n2")).to_have_attribute("href", re.compile(nodes.api_url("n2")))
     client.put("app/beside", "meanwhile")

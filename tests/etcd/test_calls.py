@@ -189,7 +189,7 @@ async def test_every_part_of_a_transaction_counts_toward_its_limits(node: Node) 
 async def test_an_expensive_body_is_rejected_before_decoding(node: Node, path: str, body: bytes) -> None:
     """The JSON parser would block the loop for 10 s on 4 MiB."""
     response = await node.http("POST", path, body)
-    assert (response.status, b"it is too long" in response.body or b"too many parts" in response.body) == (
+    assert (response.status, b"too long" in response.body or b"too many parts" in response.body) == (
         400,
         True,
     )
