@@ -16,21 +16,21 @@ export const token = {
   forget: () => sessionStorage.removeItem(TOKEN),
 };
 
-/** A request that failed. `status` is 0 if the node did not answer. `code` and `outcome` are the API's. */
+/** A request that failed. `status` is 0 if the node did not respond. `code` and `outcome` are the API's. */
 export class Problem extends Error {
-  constructor(status, told) {
-    super(told.detail ?? `the node answered with status ${status}`);
+  constructor(status, problem) {
+    super(problem.detail ?? `the node responded with status ${status}`);
     this.status = status;
-    this.code = told.code ?? '';
-    this.outcome = told.outcome ?? 'unknown';
-    this.retryable = told.retryable ?? false;
+    this.code = problem.code ?? '';
+    this.outcome = problem.outcome ?? 'unknown';
+    this.retryable = problem.retryable ?? false;
   }
 }
 
 /** Reads JSON. Parameters that are null are left out. */
 export async function read(path, query = {}, signal = null) {
-  const answer = await send('GET', path, query, { signal: within(READ_MS, signal) });
-  return parsed(await answer.text());
+  const response = await send('GET', path, query, { signal: within(READ_MS, signal) });
+  return parsed(await response.text());
 }
 
 /** A page of keys, without their values. */
@@ -40,8 +40,8 @@ export async function readKeys(query, signal = null) {
 }
 
 export async function readText(path, signal = null) {
-  const answer = await send('GET', path, {}, { signal: within(READ_MS, signal) });
-  return answer.text();
+  const response = await send('GET', path, {}, { signal: within(READ_MS, signal) });
+  return response.text();
 }
 
 /** Writes, and keeps trying while the cluster has no leader. The idempotency key makes that safe: it happens once. */
@@ -50,8 +50,8 @@ export async function write(method, path, query = {}, { body, type } = {}) {
   const until = Date.now() + WRITE_MS;
   for (;;) {
     try {
-      const answer = await send(method, path, query, { body, headers, signal: within(READ_MS) });
-      return await answer.json();
+      const response = await send(method, path, query, { body, headers, signal: within(READ_MS) });
+      return await response.json();
     } catch (problem) {
       const again = problem.status === 0 || problem.retryable || problem.code === 'in_flight';
       if (!again || Date.now() > until) throw problem;
@@ -139,8 +139,8 @@ export async function follow(range, signal, { begin, tell, fail }) {
 /** The lines of a watch. */
 async function* messages(query, connection) {
   const headers = { Accept: 'application/x-ndjson' };
-  const answer = await send('GET', '/v1/watch', query, { headers, signal: connection.signal });
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+  const response = await send('GET', '/v1/watch', query, { headers, signal: connection.signal });
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   let rest = '';
   for (;;) {
     const silent = setTimeout(() => connection.abort(), SILENT_MS);
@@ -157,8 +157,8 @@ async function* messages(query, connection) {
 }
 
 function urlOf(path, query) {
-  const asked = Object.entries(query).filter(([, value]) => value != null).map(([name, value]) => parameter(name, value));
-  return asked.length ? `${path}?${new URLSearchParams(asked)}` : path;
+  const parameters = Object.entries(query).filter(([, value]) => value != null).map(([name, value]) => parameter(name, value));
+  return parameters.length ? `${path}?${new URLSearchParams(parameters)}` : path;
 }
 
 function withToken(headers) {
@@ -167,9 +167,9 @@ function withToken(headers) {
 }
 
 async function send(method, path, query, { body, headers = {}, signal }) {
-  let answer;
+  let response;
   try {
-    answer = await fetch(urlOf(path, query), {
+    response = await fetch(urlOf(path, query), {
       method,
       body,
       signal,
@@ -182,8 +182,8 @@ async function send(method, path, query, { body, headers = {}, signal }) {
     if (error.name === 'AbortError') throw error; // nobody waits for it any more
     throw new Problem(0, { detail: 'the node does not answer', code: 'unreachable' });
   }
-  if (answer.ok) return answer;
-  throw new Problem(answer.status, await answer.json().catch(() => ({})));
+  if (response.ok) return response;
+  throw new Problem(response.status, await response.json().catch(() => ({})));
 }
 
 function within(ms, signal = null) {

@@ -22,11 +22,11 @@ class ChangeList extends Part {
 
   /** Shows the latest changes of a range, and returns the revision up to which that is. */
   async load(range) {
-    const told = await read('/v1/history', { ...range, previous: true, limit: FIRST });
+    const page = await read('/v1/history', { ...range, previous: true, limit: FIRST });
     this.named = range.key == null;
-    this.list.replaceChildren(...told.changes.map((change) => this.row(change, change.time)));
-    this.none.hidden = told.changes.length > 0;
-    return told.revision;
+    this.list.replaceChildren(...page.changes.map((change) => this.row(change, change.time)));
+    this.none.hidden = page.changes.length > 0;
+    return page.revision;
   }
 
   /** Adds a message of a watch. */

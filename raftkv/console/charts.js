@@ -9,7 +9,7 @@ export const POINTS = 60;
 /** `lines` are [name, values]: the newest value last, null where nothing was measured. `print` writes a value. */
 export function chart(title, lines, print) {
   const most = Math.max(...lines.flatMap(([, values]) => values), 0) || 1;
-  const shown = lines.map(([name, values]) => `${name} ${told(values.at(-1), print)}`);
+  const shown = lines.map(([name, values]) => `${name} ${formatted(values.at(-1), print)}`);
   return make(
     'figure',
     {},
@@ -18,7 +18,7 @@ export function chart(title, lines, print) {
       {},
       make('h3', {}, title),
       lines.map(([name, values], at) =>
-        make('span', { class: `line-${at}` }, `${name} `, make('b', {}, told(values.at(-1), print))),
+        make('span', { class: `line-${at}` }, `${name} `, make('b', {}, formatted(values.at(-1), print))),
       ),
     ),
     draw(
@@ -34,7 +34,7 @@ export function chart(title, lines, print) {
   );
 }
 
-const told = (value, print) => (value == null ? '–' : print(value));
+const formatted = (value, print) => (value == null ? '–' : print(value));
 
 /** A line with a gap wherever nothing was measured. */
 function path(values, most) {

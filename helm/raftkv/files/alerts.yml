@@ -23,7 +23,7 @@ groups:
         annotations:
           summary: "raftkv {{ $labels.job }} is down"
           description: >-
-            No node leads, or fewer than a majority of the members answer, or none is there at all. Writes and
+            No node leads, or fewer than a majority of the members respond, or none is there at all. Writes and
             linearizable reads fail.
           runbook: docs/operations.md#alert-raftkvunavailable
 
@@ -261,7 +261,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} takes no writes that grow"
-          description: The leader {{ $labels.instance }} answers them with 507, for want of {{ $labels.what }}.
+          description: The leader {{ $labels.instance }} rejects them with 507, for lack of {{ $labels.what }}.
           runbook: docs/operations.md#alert-raftkvnoroom
 
       - alert: RaftkvQuotaNear
@@ -314,7 +314,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.instance }} refuses requests"
-          description: "{{ $labels.instance }} answers 429 to {{ $value | humanize }} requests a second: a bound is reached."
+          description: "{{ $labels.instance }} responds with 429 to {{ $value | humanize }} requests a second: a bound is reached."
           runbook: docs/operations.md#alert-raftkvoverloaded
 
       - alert: RaftkvWritesSlow
