@@ -202,6 +202,7 @@ class NodeService(KVService):
         self.name = name
         self.retiring = False
         self.node = node
+        self.values = None  # connections with large values are lent to the node
         self.consensus = cast(Consensus, node)  # a worker needs only the machine and the leadership
         self.check_leads = self._check_leads
         self.write_soon = self._write_soon
