@@ -88,8 +88,15 @@ async def _upload(request: Request, put: Put, conditions: WriteConditions) -> tu
             command = PutReference.of_put(put, reference)
             if earlier.has_outcome():
                 return earlier.replay(command, conditions), reference
-            commit = partial(writes.write, request, command, conditions, command.size_bytes)
+            commit = partial(_commit, request, command, conditions)
             return await across_elections(commit, request.timeout_s), reference
+
+
+async def _commit(
+    request: Request, command: PutReference, conditions: WriteConditions, timeout_s: float
+) -> Result:
+    request.timeout_s = timeout_s
+    return await writes.write(request, command, conditions, command.size_bytes)
 
 
 def _store(request: Request) -> ValueStore:

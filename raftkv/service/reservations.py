@@ -43,11 +43,9 @@ class Reservation:
         self.object = await across_elections(partial(self._write, command), self._timeout_s)
         self.size, self._renew_at = size, now + RENEW_S
 
-    async def _write(self, command: Command) -> int:
+    async def _write(self, command: Command, timeout_s: float) -> int:
         try:
-            applied = await self._service.write(
-                command, timeout_s=self._timeout_s, owner=NODE_OWNER, forward=True
-            )
+            applied = await self._service.write(command, timeout_s=timeout_s, owner=NODE_OWNER, forward=True)
         except RaftkvError as error:
             if error.outcome == "unknown":  # That concerns the reservation, not the client's write.
                 raise NoLeader("the cluster has not confirmed the upload; nothing was written") from error
@@ -74,14 +72,14 @@ async def reserve(service: KVService, size: int, *, timeout_s: float) -> AsyncIt
                 )
 
 
-async def across_elections(attempt: Callable[[], Awaitable[T]], timeout_s: float) -> T:
+async def across_elections(attempt: Callable[[float], Awaitable[T]], timeout_s: float) -> T:
     """Retries a write that was not applied for lack of a leader or of capacity. Otherwise a short election
-    would cost a client its whole upload."""
+    would cost a client its whole upload. Each attempt gets the time that is left."""
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout_s
     while True:
         try:
-            return await attempt()
+            return await attempt(max(deadline - loop.time(), RETRY_S))
         except (NoLeader, NotLeader, Overloaded):
             if loop.time() + RETRY_S >= deadline:
                 raise
