@@ -49,7 +49,7 @@ def first_seed(wanted: Callable[[Shape], object]) -> int:
     return next(seed for seed in itertools.count() if wanted(Shape.of(seed)))
 
 
-@pytest.mark.parametrize(("nodes", "seeds"), [(3, 10), (5, 3)])
+@pytest.mark.parametrize(("nodes", "seeds"), [(3, 10), (5, 5)])
 def test_no_seed_breaks_a_guarantee(nodes: int, seeds: int) -> None:
     done = simulate("--program", "--nodes", str(nodes), "--seeds", str(seeds))
 
