@@ -31,6 +31,7 @@ import uvloop
 from raftkv.config.limits import Limits
 from raftkv.http.app import ApiServer
 from raftkv.kv import collector, record
+from raftkv.kv.objects import ObjectTable
 from raftkv.kv.operations import Command
 from raftkv.kv.operations.put import Written
 from raftkv.kv.tokens import TokenTable
@@ -39,6 +40,7 @@ from raftkv.raft.proposals import Done
 from raftkv.raft.status import Leadership
 from raftkv.service.kv_service import KVService
 from raftkv.service.reads import Freshness
+from raftkv.values.resolver import Resolver
 
 REVISION = 123456
 
@@ -109,7 +111,11 @@ class ConstantService:
 
     def __init__(self, value_bytes: int) -> None:
         found = record.pack(1, REVISION, 1, DEFAULT_CONTENT_TYPE, b"x" * value_bytes)
-        self.machine = SimpleNamespace(revision=REVISION, lookup=lambda key: found, tokens=TokenTable())
+        self.machine = SimpleNamespace(
+            revision=REVISION, lookup=lambda key: found, tokens=TokenTable(), objects=ObjectTable([])
+        )
+        self.values = None
+        self.resolver = Resolver(None)
         self.writes = SimpleNamespace()
         self.consensus = self
         self._applied = Applied(REVISION, Written(REVISION, False))
