@@ -401,7 +401,9 @@ def test_schema_covers_every_setting_not_managed_by_the_chart(setting: Setting) 
             render({"config": {setting.name: setting.example}})
     else:
         example = True if setting.switch else [setting.example] if setting.repeated else setting.example
-        render({"config": {setting.name: example}})
+        store = {"url": "rados://raftkv/backups", "ceph": {"existingSecret": "ceph"}}
+        needs_store = setting.name in ("values_in_store", "mirror")
+        render({"config": {setting.name: example}, **({"snapshots": store} if needs_store else {})})
         if setting.default is not None:
             render({"config": {setting.name: setting.default}})
 
