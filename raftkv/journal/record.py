@@ -69,8 +69,6 @@ import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
-import msgspec
-
 from raftkv.encryption import Cipher, decrypted_bytes, pieces_in
 
 VERSION = 1
@@ -378,7 +376,8 @@ class Reset:
     payload: bytes
 
 
-class Carry(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Carry:
     """The state between two segments. `base` is the log's first entry, or None if the log is empty."""
 
     term: int

@@ -39,8 +39,6 @@ from functools import partial
 from operator import itemgetter
 from typing import overload
 
-import msgspec
-
 from raftkv.encryption import NOT_ENCRYPTED, DiskKeys
 from raftkv.errors import JournalFailed
 from raftkv.journal.disk import Disk
@@ -80,7 +78,8 @@ class Recovery:
     removed: tuple[str, ...]
 
 
-class Batch(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Batch:
     """The staged records that `cut` took, for `write`. Callers use only `position`, which is durable once the
     batch is synced."""
 
