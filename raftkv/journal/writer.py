@@ -19,8 +19,6 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-import msgspec
-
 from raftkv.encryption import SALT_BYTES, DiskKeys, encrypted_bytes, key_id
 from raftkv.errors import DiskFull, JournalFailed
 from raftkv.journal.disk import Disk, File
@@ -43,7 +41,8 @@ GROUP_BYTES_MAX = 1 << 31  # half of a frame's limit, which leaves room for a ca
 WRITING_FRAME = "writing a frame"
 
 
-class Group(msgspec.Struct, frozen=True):
+@dataclass(frozen=True, slots=True)
+class Group:
     """Encoded records that become one frame."""
 
     parts: Sequence[bytes]
