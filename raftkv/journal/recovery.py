@@ -456,7 +456,9 @@ class Replay:
             self._held_bytes -= _size(self.entries[count])
             count += 1
         if count:
-            overflow.apply(self.entries[: count + 1])
+            # A segment may carry entry 1 as its base alone. No snapshot need cover it, so it is applied too.
+            first = [self._base] if self._base and self._base[1] == 1 and self._held_from == 2 else []
+            overflow.apply([*first, *self.entries[: count + 1]])
             del self.entries[:count]
             self._held_from += count
 

@@ -59,7 +59,7 @@ class Checkpoint:
         for payload, index, term in entries:
             if index <= machine.applied_index:
                 continue
-            if index > machine.applied_index + 1:
+            if index > machine.applied_index + 1 or (index == 1 and payload[:1] != MEMBERSHIP):
                 raise JournalDamaged(
                     f"the journal in {self._journal_directory} starts at index {index}, and the newest "
                     f"snapshot ends at {machine.applied_index}: the entries between are missing. Put back "

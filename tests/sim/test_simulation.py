@@ -97,3 +97,9 @@ def hunt() -> dict[str, str]:
 def test_a_planted_bug_is_found(mutant: str, hunt: dict[str, str]) -> None:
     """The hunt starts at a seed that found it once, and may take 1,000."""
     assert re.search(r" s  seed +\d+ \(", hunt[mutant]), hunt[mutant]
+
+
+def test_a_long_journal_without_a_snapshot_starts_from_its_carried_first_entry() -> None:
+    done = simulate("--large-state", "--seed", "70080")
+
+    assert done.returncode == 0, done.stdout + done.stderr
