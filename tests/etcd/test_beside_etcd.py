@@ -202,6 +202,8 @@ async def test_watches_see_the_same_events(both: tuple[Caller, Caller]) -> None:
         seen = [await begun(stream, asked) for stream in streams]
         for _ in range(REQUESTS):
             path, request, answer = requests.draw()
+            if isinstance(request, etcd.CompactionRequest):
+                continue  # etcd serves a watch from the past on a timer, and a compaction would race with it.
             for each in both:
                 response = await each.ask(path, request, answer)
             if isinstance(response, Message):
@@ -210,7 +212,7 @@ async def test_watches_see_the_same_events(both: tuple[Caller, Caller]) -> None:
             last_request = etcd.PutRequest(key=b"last")
             start = (await each.ask("/etcdserverpb.KV/Put", last_request, etcd.PutResponse)).header.revision
         for stream, events in zip(streams, seen, strict=True):
-            await caught_up(stream, events, start)
+            await caught_up(stream, events, start, expected=seen[0])
             stream.cancel()
         for request in asked:
             ours, theirs = (each[request.create_request.watch_id] for each in seen)
@@ -231,12 +233,21 @@ async def begun(stream: Any, message: list[Any]) -> dict[int, list[str]]:
     return seen
 
 
-async def caught_up(stream: Any, seen: dict[int, list[str]], revision: int) -> None:
+async def caught_up(
+    stream: Any, seen: dict[int, list[str]], revision: int, *, expected: dict[int, list[str]]
+) -> None:
     """Waits until all watches have reached the revision. etcd responds to a progress request only once they
-    have, so the request is repeated."""
+    have, so the request is repeated. etcd 3.4 may respond while a watch that began in the past is behind, so
+    this also waits, up to a deadline, for as many events as `expected` has."""
+    loop = asyncio.get_running_loop()
+    deadline = loop.time() + 60
+
+    def lacks_events() -> bool:
+        return loop.time() < deadline and any(len(seen[id]) < len(expected[id]) for id in seen)
+
     reading = asyncio.ensure_future(stream.read())
     response = etcd.WatchResponse()
-    while response.watch_id != ALL_WATCHES or response.header.revision < revision:
+    while response.watch_id != ALL_WATCHES or response.header.revision < revision or lacks_events():
         await stream.write(etcd.WatchRequest(progress_request=etcd.WatchProgressRequest()))
         while (await asyncio.wait({reading}, timeout=0.1))[0]:
             response = reading.result()
