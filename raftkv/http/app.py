@@ -323,5 +323,5 @@ async def _none() -> int:
 async def _until_none(remaining: Callable[[], int], timeout_s: float) -> None:
     """Polls, so that requests don't have to report their end."""
     deadline = time.monotonic() + timeout_s
-    while remaining() and time.monotonic() < deadline:  # noqa: ASYNC110
+    while remaining() and time.monotonic() < deadline:  # noqa: ASYNC110  # see the docstring
         await asyncio.sleep(DRAIN_POLL_S)

@@ -114,7 +114,7 @@ class Transaction(Operation, frozen=True, tag="t"):
         return succeeded, _planned(self.success if succeeded else self.failure, machine)
 
     def holds(self, machine: Machine) -> bool:
-        for compare in self.compare:  # noqa: SIM110
+        for compare in self.compare:  # noqa: SIM110  # a loop avoids a generator on the hot path
             if not _compares(compare, machine.lookup(compare.key), machine):
                 return False
         return True
@@ -155,7 +155,7 @@ class Transaction(Operation, frozen=True, tag="t"):
 
     @property
     def only_reads(self) -> bool:
-        for step in self.success + self.failure:  # noqa: SIM110
+        for step in self.success + self.failure:  # noqa: SIM110  # a loop avoids a generator on the hot path
             if not step.only_reads:
                 return False
         return True
