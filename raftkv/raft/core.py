@@ -107,6 +107,7 @@ class Core(MembershipTracker):
         self.connected: set[str] = set()
         self.last_contact: dict[str, float] = {}
         self.last_leader_contact = float("-inf")
+        self.matched_term = 0  # the leader's, while its AppendEntries on this connection match our log
         self._partial_message_at = float("-inf")
         self._awake_since = self._ticked_at = clock()
         self._silent_ms: tuple[tuple[str, int], ...] = ()  # as reported by the leader
@@ -209,6 +210,8 @@ class Core(MembershipTracker):
 
     def peer_disconnected(self, peer: str) -> None:
         self.connected.discard(peer)
+        if peer == self.leader:
+            self.matched_term = 0
 
     # --- terms and roles (§5.1) ---------------------------------------------------------------------------
 
@@ -355,6 +358,7 @@ class Core(MembershipTracker):
         if not self._leader_accepted(peer, term, sequence):
             return
         self._silent_ms = message.silent_ms
+        self.matched_term = term if success else 0
         if message.echo:
             self.send(peer, Echo(term, sequence, self.promise_ms), 0)
         if success:

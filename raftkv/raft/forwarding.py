@@ -131,7 +131,10 @@ class Forwarder:
     def _usable_session(self) -> _Session | None:
         core, session = self._core, self._session
         leader = core.leader
-        if leader is None or not (core.is_leader or leader in core.connected):
+        if leader is None:
+            return None
+        # A log that does not match the leader's may be replaced by a snapshot, which would hide the results.
+        if not (core.is_leader or (leader in core.connected and core.matched_term == core.term)):
             return None
         if session is not None and session.term == core.term:
             if not session.closed:

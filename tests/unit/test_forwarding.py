@@ -188,19 +188,36 @@ def test_at_the_deadline_a_sent_write_is_unknown_and_an_unsent_one_is_not_applie
     assert cluster.log == b""
 
 
-def test_a_write_whose_entry_a_snapshot_has_replaced_is_unknown() -> None:
-    cluster = Cluster(compaction=CompactionLimits(log_entries_max=10))
-    outcome = cluster.append(b"a")
-    cluster.deliver(cluster.follower, cluster.leader)
+def leave_follower_behind(cluster: Cluster) -> None:
+    """Disconnects the follower until it needs a snapshot, and reconnects it."""
     cluster.cut = {cluster.follower.name}
     cluster.leader.engine.peer_disconnected(cluster.follower.name)
+    cluster.follower.engine.peer_disconnected(cluster.leader.name)
     for number in range(40):
         cluster.leader.put(b"%d" % number)
         cluster.wait(0.02)
     cluster.wait(2)  # until the leader stops keeping entries for the follower
     cluster.reconnect()
+
+
+def test_a_write_whose_entry_a_snapshot_has_replaced_is_unknown() -> None:
+    cluster = Cluster(compaction=CompactionLimits(log_entries_max=10))
+    outcome = cluster.append(b"a")
+    cluster.deliver(cluster.follower, cluster.leader)
+    leave_follower_behind(cluster)
     cluster.wait(2)
     assert [type(each) for each in outcome] == [LeaderChanged]
+    assert cluster.log == b"a"
+
+
+def test_a_follower_that_needs_a_snapshot_holds_writes_until_it_has_caught_up() -> None:
+    cluster = Cluster(compaction=CompactionLimits(log_entries_max=10))
+    cluster.follower.engine.peer_disconnected(cluster.leader.name)
+    outcome = cluster.append(b"a")
+    leave_follower_behind(cluster)
+    cluster.wait(2)
+    assert cluster.follower.engine.catch_up.installed == 1
+    assert applied(outcome).index == cluster.leader.engine.core.last_index
     assert cluster.log == b"a"
 
 
