@@ -34,7 +34,7 @@ from cluster.local import LocalCluster, find_base_port
 from raftkv.client import Client
 from tests.campaigns.network import Network
 from tests.chart.rendering import CHART, objects, one
-from tests.docker import some_docker
+from tests.docker import running_docker
 from tests.kubernetes import control_plane, machines, missing, program
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.machines import PAUSE_IMAGE, Failed, Machines, run, wait_until
@@ -414,7 +414,7 @@ def leaders_killed(store: LocalCluster) -> Iterator[None]:
 def save_images(file: Path) -> None:
     """That of raftkv, and the one that holds a pod's network."""
     version = re.findall(r'^version = "(.*)"$', (ROOT / "pyproject.toml").read_text(), re.MULTILINE)[0]
-    with some_docker() as docker:
+    with running_docker() as docker:
         image = docker.build_image()
         pause = f'FROM {image}\nENTRYPOINT ["sleep", "infinity"]\n'
         docker.shell("sh", "-c", f"echo '{pause}' | $RAFTKV_DOCKER build --tag {PAUSE_IMAGE} -")

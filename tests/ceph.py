@@ -1,6 +1,6 @@
-"""A real Ceph for the tests that need one: one monitor and one OSD, by `scripts/ceph-dev.sh`, on loopback.
+"""A real Ceph cluster on loopback, with one monitor and one OSD, run by `scripts/ceph-dev.sh`.
 
-It starts on first use and stops at the end of the run; all of its state is in one directory.
+It starts on first use, stops at the end of the test run, and keeps all its state in one directory.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ class Ceph:
         self.keyring = directory / "client.keyring"
 
     def run(self, *arguments: str) -> str:
-        """`scripts/ceph-dev.sh` with these arguments."""
+        """Runs `scripts/ceph-dev.sh` and returns its stdout."""
         environment = {**os.environ, "CEPH_DIR": str(self.directory), "CEPH_OSD_SIZE": str(4 << 30)}
-        done = subprocess.run([str(SCRIPT), *arguments], env=environment, capture_output=True, text=True)
-        assert done.returncode == 0, f"ceph-dev.sh {arguments}: {done.stdout}{done.stderr}"
-        return done.stdout
+        result = subprocess.run([str(SCRIPT), *arguments], env=environment, capture_output=True, text=True)
+        assert result.returncode == 0, f"ceph-dev.sh {arguments}: {result.stdout}{result.stderr}"
+        return result.stdout
 
     def start(self) -> None:
         """Starts Ceph and writes a typical client configuration, without the script's client settings."""
@@ -48,7 +48,7 @@ class Ceph:
         self.conf.write_text("".join(line for line in lines if not line.startswith("objecter")))
 
     def resume_osd(self) -> None:
-        """After a pause, one of its placement groups can wait for ever. Then the OSD is started anew."""
+        """Resumes the paused OSD, and restarts it if a placement group stays stuck."""
         self.run("resume-osd")
         bucket = RadosBucket(self.new_location())
         try:
@@ -63,14 +63,14 @@ class Ceph:
         return self.run("ceph", *arguments)
 
     def new_location(self) -> Location:
-        """A namespace that nothing is in."""
+        """Returns an empty namespace."""
         return Location("raftkv", f"test{next(_numbers)}", str(self.conf), str(self.keyring))
 
     def url(self, location: Location) -> str:
         return f"{location.url}?conf={location.conf}&keyring={location.keyring}&user={location.user}"
 
     def user(self, name: str, osd_caps: str) -> Path:
-        """A keyring with a new user's key."""
+        """Creates a user and returns the path of its keyring."""
         keyring = self.directory / f"{name}.keyring"
         keyring.write_text(
             self.admin("auth", "get-or-create", f"client.{name}", "mon", "allow r", "osd", osd_caps)
@@ -78,7 +78,7 @@ class Ceph:
         return keyring
 
     def create_erasure_coded_pool(self, name: str) -> None:
-        """One OSD can serve it: it has one data chunk, and one coding chunk that may be missing."""
+        """Creates a pool that works on one OSD: one data chunk, and one coding chunk that may be missing."""
         self.admin("osd", "erasure-code-profile", "set", name, "plugin=shec", "k=1", "m=1", "c=1")
         self.admin("osd", "crush", "rule", "create-erasure", name, name)
         binary, text = str(self.directory / "crush.bin"), self.directory / "crush.txt"
@@ -111,13 +111,13 @@ class Ceph:
         files = [f"--log-file={self.directory}/log/gateway.log", f"--rgw-data={self.directory}/run"]
         with subprocess.Popen([*serve, *files, *options]) as gateway:
 
-            def listens() -> bool:
-                assert gateway.poll() is None, "radosgw has ended"
+            def is_listening() -> bool:
+                assert gateway.poll() is None, "radosgw has exited"
                 with socket.socket() as probe:
                     return probe.connect_ex(("127.0.0.1", port)) == 0
 
             try:
-                wait_until(listens)
+                wait_until(is_listening)
                 yield {
                     "AWS_ENDPOINT_URL": f"https://127.0.0.1:{port}",
                     "AWS_CA_BUNDLE": str(ca),
@@ -136,7 +136,7 @@ class Ceph:
         bucket = RadosBucket(location)
         try:
             with bucket._io() as io:
-                return {each.key for each in io.list_objects()}
+                return {entry.key for entry in io.list_objects()}
         finally:
             bucket.close()
 
@@ -146,7 +146,7 @@ def ceph() -> Iterator[Ceph]:
     if shutil.which("ceph-mon", path="/usr/bin:/usr/sbin") is None or not importlib.util.find_spec("rados"):
         pytest.skip("needs Debian's ceph-mon, ceph-osd and python3-rados: see scripts/requirements/apt")
     load_binding()
-    # Short: admin sockets live in it, whose paths have 107 bytes at most.
+    # The path must be short, because it holds admin sockets, whose paths are limited to 107 bytes.
     directory = Path(tempfile.mkdtemp(prefix="raftkv-ceph-", dir="/tmp")) / "c"
     cluster = Ceph(directory)
     try:

@@ -18,7 +18,7 @@ class Certificates:
     def __init__(self, directory: Path, authority: Authority | None = None) -> None:
         self._directory = directory
         self.authority = authority or Authority.generate()
-        self.stranger = Authority.generate("another CA")
+        self.other_authority = Authority.generate("another CA")
         self.ca = directory / "test-ca.pem"
         write_private(self.ca, self.authority.pair.certificate)
 
@@ -42,14 +42,14 @@ class Certificates:
         """Returns the pairs that a caller claiming to be n2 may present, keyed by their defect."""
         return {
             "expired": self.authority.node("n2", days=-1),
-            "wrong CA": self.stranger.node("n2"),
+            "wrong CA": self.other_authority.node("n2"),
             "a client's": self.authority.client(),
             "a non-member's": self.authority.node("n9"),
             "another member's": self.authority.node("n3"),
-            "for servers alone": self.servers_alone("n2"),
+            "server-only": self.server_only("n2"),
         }
 
-    def servers_alone(self, name: str) -> Pair:
+    def server_only(self, name: str) -> Pair:
         hosts = (f"{name}{PEER_SUFFIX}", *LOCAL_HOSTS)
         return self.authority.sign(name, hosts, [ExtendedKeyUsageOID.SERVER_AUTH], days=1)
 
@@ -64,7 +64,7 @@ class Certificates:
 
 
 def old_tls() -> ssl.SSLContext:
-    """Speaks TLS 1.1 and nothing newer."""
+    """Returns a client context that offers only TLS 1.1."""
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_NONE

@@ -16,23 +16,23 @@ from collections.abc import Generator, Iterator
 import pytest
 from hypothesis import HealthCheck, settings
 
-from tests.authorities import one_authority
+from tests.authorities import single_ca_bundle
 from tests.ceph import ceph
 from tests.s3 import s3
 
 __all__ = ["ceph", "s3"]
 
-# A script that runs the tests in its background has them ignore SIGINT, and all that they start as well.
+# A shell makes background jobs ignore SIGINT, and child processes would inherit that.
 signal.signal(signal.SIGINT, signal.default_int_handler)
 
-# Images of containers often set this. Then every node and command that a test starts compiles all its modules
-# again, which takes as long as the rest of its start.
+# Container images often set this variable. Every process that a test starts would then recompile its modules,
+# which doubles its startup time.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
 
-HANG_SECONDS = 900  # against hangs alone: the slowest test takes a minute or two on a quiet machine
+HANG_SECONDS = 900  # The slowest test takes a minute or two on an idle machine.
 
-# No deadline for one example: on a machine shared with other processes it would measure them.
+# Examples have no deadline, because on a shared machine it would measure the load.
 settings.register_profile("default", deadline=None, derandomize=True)
 settings.register_profile(
     "soak",
@@ -45,7 +45,7 @@ settings.register_profile(
 settings.load_profile("default")
 
 
-# Each takes a second of CPU or more. `scripts/check` leaves them out, as everything that is marked slow.
+# These tests take at least a second of CPU each. They are marked slow, so `scripts/check` skips them.
 SLOW = {
     "test_diff_and_rollback_agree_with_the_model",
     "test_a_kill_at_any_disk_operation_leaves_all_members_or_none",
@@ -66,8 +66,8 @@ SLOW = {
 }
 
 
-# Files that take about a minute or more. They come first, so that none of them runs alone at the end.
-LONG = [
+# These files take a minute or more. They run first, so that none of them is left running alone at the end.
+LONG_FILES = [
     "releases/test_mixed_cluster.py",
     "chart/test_pods.py",
     "cluster/test_restore.py",
@@ -96,26 +96,26 @@ LONG = [
 
 
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    def place(item: pytest.Item) -> int:
+    def rank(item: pytest.Item) -> int:
         file = f"{item.path.parent.name}/{item.path.name}"
-        return LONG.index(file) if file in LONG else len(LONG)
+        return LONG_FILES.index(file) if file in LONG_FILES else len(LONG_FILES)
 
-    items.sort(key=place)
+    items.sort(key=rank)
     for item in items:
         if getattr(item, "originalname", None) in SLOW:
             item.add_marker(pytest.mark.slow)
 
 
 @pytest.hookimpl(wrapper=True)
-def end_what_hangs() -> Generator[None, object, object]:
-    """Fails a test that hangs, with the stacks of all threads. Then the others run."""
+def fail_on_hang() -> Generator[None, object, object]:
+    """Fails a test that hangs and dumps the stacks of all threads. The remaining tests still run."""
 
-    def end(*_: object) -> None:
+    def on_alarm(*_: object) -> None:
         faulthandler.dump_traceback(2)
-        # uvloop lets no other exception out of a signal's handler.
-        raise SystemExit(f"it hangs: ended after {HANG_SECONDS} s")
+        # SystemExit is the only exception that uvloop propagates from a signal handler.
+        raise SystemExit(f"the test timed out after {HANG_SECONDS} s")
 
-    signal.signal(signal.SIGALRM, end)
+    signal.signal(signal.SIGALRM, on_alarm)
     signal.alarm(HANG_SECONDS)
     try:
         return (yield)
@@ -123,17 +123,16 @@ def end_what_hangs() -> Generator[None, object, object]:
         signal.alarm(0)
 
 
-pytest_runtest_setup = pytest_runtest_call = pytest_runtest_teardown = end_what_hangs
+pytest_runtest_setup = pytest_runtest_call = pytest_runtest_teardown = fail_on_hang
 
 
 @pytest.fixture(scope="session", autouse=True)
-def no_settings_from_outside(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
-    """Every `RAFTKV_*` variable is a setting of a node: none may leak into the nodes that tests start. The
-    person's own contexts must not either."""
+def isolated_environment(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    """Hides the user's `RAFTKV_*` variables and CLI contexts from the processes that tests start."""
     config = tmp_path_factory.mktemp("config")
     with pytest.MonkeyPatch.context() as patch:
         for name in [name for name in os.environ if name.startswith("RAFTKV_")]:
             patch.delenv(name)
         patch.setenv("XDG_CONFIG_HOME", str(config))
-        patch.setenv(*one_authority(config))
+        patch.setenv(*single_ca_bundle(config))
         yield

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.authorities import environment_to_download
+from tests.authorities import download_environment
 
 ROOT = Path(__file__).parents[1]
 
@@ -28,35 +28,37 @@ ROOT = Path(__file__).parents[1]
 class Docker:
     """The Docker CLI, bound to one daemon. `environment` lets a shell reach the same daemon.
 
-    No command has a timeout: how long a build takes is up to the machine. A test that hangs is ended anyway.
+    Commands have no timeout, because build times depend on the machine. conftest.py catches hangs.
     """
 
     def __init__(self, command: str, host: str | None) -> None:
         self.command = command
-        self.environment = {**environment_to_download(), "RAFTKV_DOCKER": command}
+        self.environment = {**download_environment(), "RAFTKV_DOCKER": command}
         # Put Docker's directory first, so that child processes use the same `docker`.
         self.environment["PATH"] = f"{Path(command).parent}:{os.environ['PATH']}"
         if host is not None:
             self.environment["DOCKER_HOST"] = host
 
-    def run(self, *words: str) -> str:
-        return self.shell(self.command, *words)
+    def run(self, *args: str) -> str:
+        return self.shell(self.command, *args)
 
-    def shell(self, *words: str, more: Mapping[str, str] | None = None) -> str:
+    def shell(self, *args: str, extra_env: Mapping[str, str] | None = None) -> str:
         """Runs a command against this daemon and returns its stdout. A failure includes all output."""
-        done = subprocess.run(
-            words,
+        result = subprocess.run(
+            args,
             cwd=ROOT,
-            env={**self.environment, **(more or {})},
+            env={**self.environment, **(extra_env or {})},
             stdin=subprocess.DEVNULL,
             capture_output=True,
             text=True,
             check=False,
         )
-        assert done.returncode == 0, f"{' '.join(words)}: {done.returncode}\n{done.stdout}{done.stderr}"
-        return done.stdout
+        assert result.returncode == 0, (
+            f"{' '.join(args)}: {result.returncode}\n{result.stdout}{result.stderr}"
+        )
+        return result.stdout
 
-    def answers(self) -> bool:
+    def is_responding(self) -> bool:
         command = [self.command, "info"]
         return subprocess.run(command, env=self.environment, capture_output=True, check=False).returncode == 0
 
@@ -64,48 +66,48 @@ class Docker:
         return bool(self.run("images", "--quiet", name).strip())
 
     def build_image(self) -> str:
-        """raftkv's, with Debian's packages of today, since those of a certain day can't be had everywhere."""
+        """Builds raftkv's image from current Debian packages, since dated snapshots are often unreachable."""
         self.shell("scripts/image", "--newest")
         return "raftkv:dev"
 
 
 @contextmanager
-def some_docker() -> Iterator[Docker]:
-    """Skips the test where there is none and none can be started."""
-    # Debian's before another in PATH, which may be a newer client without its build plugin.
+def running_docker() -> Iterator[Docker]:
+    """Yields a running Docker, starting a daemon if necessary. Skips the test if that is impossible."""
+    # Prefer Debian's client. Another one in PATH may lack the build plugin.
     command = shutil.which("docker", path="/usr/bin") or shutil.which("docker")
     if command is None:
         pytest.skip("needs docker: see scripts/requirements/apt")
-    there = Docker(command, os.environ.get("DOCKER_HOST"))
-    if there.answers():
-        yield there
+    existing = Docker(command, os.environ.get("DOCKER_HOST"))
+    if existing.is_responding():
+        yield existing
         return
     if os.geteuid() != 0:
-        pytest.skip("no Docker answers, and only root can start one")
+        pytest.skip("no Docker daemon responds, and only root can start one")
     daemon = shutil.which("dockerd", path=f"{os.environ['PATH']}:/usr/sbin:/sbin")
     missing = [name for name in ("mmdebstrap", "iptables") if shutil.which(name) is None]
     if daemon is None or missing:
         pytest.skip(f"not installed: {', '.join(['dockerd', *missing])}: see scripts/requirements/apt")
-    with own_daemon(daemon, command) as docker:
+    with private_daemon(daemon, command) as docker:
         yield docker
 
 
 @contextmanager
-def own_daemon(daemon: str, command: str) -> Iterator[Docker]:
+def private_daemon(daemon: str, command: str) -> Iterator[Docker]:
     directory = Path(tempfile.mkdtemp(prefix="raftkv-docker-", dir="/tmp"))
     docker = Docker(command, f"unix://{directory}/docker.sock")
-    words = [f"--data-root={directory}/data", f"--exec-root={directory}/exec", f"--pidfile={directory}/pid"]
-    words += [
+    args = [f"--data-root={directory}/data", f"--exec-root={directory}/exec", f"--pidfile={directory}/pid"]
+    args += [
         f"--host=unix://{directory}/docker.sock",
         "--iptables=false",
         "--bridge=none",
     ]
     with (directory / "log").open("wb") as log:
         process = subprocess.Popen(
-            [daemon, *words], stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT
+            [daemon, *args], stdin=subprocess.DEVNULL, stdout=log, stderr=subprocess.STDOUT
         )
     try:
-        while not docker.answers():
+        while not docker.is_responding():
             if process.poll() is not None:
                 log_tail = (directory / "log").read_text(errors="replace")[-2000:]
                 pytest.skip(f"dockerd does not run on this machine: {log_tail}")
@@ -118,12 +120,12 @@ def own_daemon(daemon: str, command: str) -> Iterator[Docker]:
         except subprocess.TimeoutExpired:
             process.kill()
             process.wait()
-        _unmount_below(directory)
+        _unmount_under(directory)
         shutil.rmtree(directory, ignore_errors=True)
 
 
-def _unmount_below(directory: Path) -> None:
-    """A daemon that was stopped in order leaves none; one that was killed may."""
+def _unmount_under(directory: Path) -> None:
+    """Removes the mounts that a killed daemon may have left behind."""
     mounts = [line.split()[1] for line in Path("/proc/self/mounts").read_text().splitlines()]
     for mount in sorted(mounts, reverse=True):
         if mount.startswith(f"{directory}/"):

@@ -24,12 +24,12 @@ PrivateKey = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey
 
 
 class Issuer:
-    """`ca` is a file with the CA of its certificate. `asked` are the paths that were read."""
+    """A fake OIDC issuer. `ca` is the CA file for its certificate; `requests` lists the paths fetched."""
 
     def __init__(self, url: str, ca: Path) -> None:
         self.url = url
         self.ca = ca
-        self.asked: list[str] = []
+        self.requests: list[str] = []
         self.authorization: str | None = None  # from the latest request
         self.keys: dict[str, PrivateKey] = {}
         self.add("first", rsa.generate_private_key(public_exponent=65537, key_size=2048))
@@ -44,11 +44,18 @@ class Issuer:
         header: dict[str, Any] | None = None,
         **claims: Any,
     ) -> str:
-        """`claims` replace the usual ones; those that are None are left out."""
+        """Returns a signed token. `claims` override the defaults, and None omits a claim."""
         now = int(time.time())
-        usual = {"iss": self.url, "sub": SUBJECT, "aud": [AUDIENCE], "iat": now, "nbf": now, "exp": now + 600}
-        said = {name: value for name, value in (usual | claims).items() if value is not None}
-        return jwt.encode(said, self.keys[key], algorithm, headers={"kid": key, **(header or {})})
+        defaults = {
+            "iss": self.url,
+            "sub": SUBJECT,
+            "aud": [AUDIENCE],
+            "iat": now,
+            "nbf": now,
+            "exp": now + 600,
+        }
+        payload = {name: value for name, value in (defaults | claims).items() if value is not None}
+        return jwt.encode(payload, self.keys[key], algorithm, headers={"kid": key, **(header or {})})
 
     def document(self, path: str) -> Any:
         if path == "/.well-known/openid-configuration":
@@ -58,10 +65,10 @@ class Issuer:
 
 def _public(name: str, key: PrivateKey) -> dict[str, Any]:
     if isinstance(key, rsa.RSAPrivateKey):
-        found = RSAAlgorithm.to_jwk(key.public_key(), as_dict=True)
+        jwk = RSAAlgorithm.to_jwk(key.public_key(), as_dict=True)
     else:
-        found = ECAlgorithm.to_jwk(key.public_key(), as_dict=True)
-    return {**found, "kid": name, "use": "sig"}
+        jwk = ECAlgorithm.to_jwk(key.public_key(), as_dict=True)
+    return {**jwk, "kid": name, "use": "sig"}
 
 
 @contextmanager
@@ -72,12 +79,12 @@ def running(directory: Path) -> Iterator[Issuer]:
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
-            issuer.asked.append(self.path)
+            issuer.requests.append(self.path)
             issuer.authorization = self.headers.get("Authorization")
             accepted = "jwk-set+json" in self.headers["Accept"] or self.path != "/keys"
-            found = issuer.document(self.path) if accepted else None
-            body = json.dumps(found).encode()
-            self.send_response(404 if found is None else 200)
+            document = issuer.document(self.path) if accepted else None
+            body = json.dumps(document).encode()
+            self.send_response(404 if document is None else 200)
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
             self.wfile.write(body)

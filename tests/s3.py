@@ -1,7 +1,7 @@
-"""A real server that speaks S3, on loopback: SeaweedFS, from PATH or from where `scripts/test` puts it.
+"""A real S3 server on loopback: SeaweedFS, found in PATH or where `scripts/test` installs it.
 
-It starts on first use and stops at the end of the run. The environment then has what every
-AWS tool needs to find it, and nodes inherit that.
+It starts on first use and stops at the end of the test run. Meanwhile the AWS environment variables point to
+it, and nodes inherit them.
 """
 
 from __future__ import annotations
@@ -24,9 +24,9 @@ from cluster.certificate_authority import Authority
 from cluster.local import find_base_port
 
 ROOT = Path(__file__).parents[1]
-PLACES = os.pathsep.join([os.environ.get("PATH", ""), str(ROOT / ".cache" / "seaweedfs" / "bin")])
+SEARCH_PATH = os.pathsep.join([os.environ.get("PATH", ""), str(ROOT / ".cache" / "seaweedfs" / "bin")])
 MISSING = "needs SeaweedFS 4.18 or newer: scripts/test installs it where there is micromamba"
-READY_S = 60.0
+START_TIMEOUT_S = 60.0
 BUCKET = "raftkv"
 KEY, SECRET = "test", "a-secret-of-this-test"
 PORTS = (
@@ -47,7 +47,7 @@ class S3Server:
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
-        """Returns once it has the bucket and takes writes without a pause."""
+        """Starts the server and waits until the bucket exists and writes no longer stall."""
         credentials = [{"accessKey": KEY, "secretKey": SECRET}]
         config = self._directory / "s3.json"
         config.write_text(
@@ -74,25 +74,25 @@ class S3Server:
 
     def stop(self) -> None:
         if self._process is not None:
-            self._process.kill()  # it would take 30 s to end by itself
+            self._process.kill()  # A graceful shutdown takes 30 s.
             self._process.wait()
         for socket in Path("/tmp").glob(f"seaweedfs-*-{self._port // 10}[0-9].sock"):
             socket.unlink()
 
     def new_url(self) -> str:
-        """A prefix that nothing is in."""
+        """Returns the URL of an empty prefix."""
         return f"s3://{BUCKET}/test{next(_numbers)}"
 
     def _wait(self, condition: Callable[[], bool]) -> None:
         assert self._process is not None
-        deadline = time.monotonic() + READY_S
+        deadline = time.monotonic() + START_TIMEOUT_S
         while not condition():
             assert self._process.poll() is None, self._log()
             assert time.monotonic() < deadline, self._log()
             time.sleep(0.1)
 
     def _has_bucket(self) -> bool:
-        import boto3  # every run of the tests loads this file, and few need a second of CPU for boto3
+        import boto3  # Importing boto3 takes a second, and few tests need it.
         from botocore.exceptions import BotoCoreError, ClientError
 
         s3 = boto3.client("s3")
@@ -107,7 +107,7 @@ class S3Server:
     def _has_volumes(self) -> bool:
         grow = f"http://127.0.0.1:{self._port + 1}/vol/grow?collection={BUCKET}&count=4"
         try:
-            with urlopen(grow, timeout=READY_S) as response:
+            with urlopen(grow, timeout=START_TIMEOUT_S) as response:
                 return bool(json.load(response)["count"] == 4)
         except HTTPError:
             return False
@@ -116,14 +116,14 @@ class S3Server:
         return (self._directory / "log").read_text()[-4000:]
 
 
-def s3_is_here() -> bool:
-    return shutil.which("weed", path=PLACES) is not None
+def s3_is_installed() -> bool:
+    return shutil.which("weed", path=SEARCH_PATH) is not None
 
 
 @contextmanager
 def running_s3(directory: Path) -> Iterator[S3Server]:
     """Runs the server and sets the environment variables that AWS tools need to find it."""
-    program = shutil.which("weed", path=PLACES)
+    program = shutil.which("weed", path=SEARCH_PATH)
     assert program is not None, MISSING
     server = S3Server(directory, program)
     with pytest.MonkeyPatch.context() as patch:
@@ -143,7 +143,7 @@ def running_s3(directory: Path) -> Iterator[S3Server]:
 
 @pytest.fixture(scope="session")
 def s3(tmp_path_factory: pytest.TempPathFactory) -> Iterator[S3Server]:
-    if not s3_is_here():
+    if not s3_is_installed():
         pytest.skip(MISSING)
     with running_s3(tmp_path_factory.mktemp("s3")) as server:
         yield server

@@ -1,4 +1,4 @@
-"""Which seeds a sweep runs: the same ones every time, or, for `scripts/soak`, ones that were never tried."""
+"""The seeds of a sweep: fixed by default, and fresh when `scripts/soak` sets TEST_FIRST_SEED."""
 
 from __future__ import annotations
 

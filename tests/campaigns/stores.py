@@ -13,7 +13,7 @@ from pathlib import Path
 
 import click
 
-from tests.s3 import running_s3, s3_is_here
+from tests.s3 import running_s3, s3_is_installed
 
 CEPH_SCRIPT = Path(__file__).resolve().parents[2] / "scripts" / "ceph-dev.sh"
 CEPH_BYTES = 32 << 30  # of a sparse file
@@ -46,7 +46,7 @@ def new_store(kind: str, directory: Path) -> Iterator[str]:
 
 def kinds_here() -> list[str]:
     """Those whose servers are installed."""
-    missing = {"ceph": not ceph_is_here(), "s3": not s3_is_here()}
+    missing = {"ceph": not ceph_is_here(), "s3": not s3_is_installed()}
     return [kind for kind in KINDS if not missing.get(kind)]
 
 

@@ -32,7 +32,7 @@ from raftkv.client import SyncClient
 from tests.campaigns import history
 from tests.campaigns.history import Recorder
 from tests.campaigns.workload import Client, Load, export
-from tests.docker import ROOT, Docker, some_docker
+from tests.docker import ROOT, Docker, running_docker
 
 SIZE_BYTES_MAX = 190_000_000
 NAMES = ("n1", "n2", "n3")
@@ -82,7 +82,7 @@ def status_of(url: str) -> int:
 
 @pytest.fixture(scope="module")
 def docker() -> Iterator[Docker]:
-    with some_docker() as docker:
+    with running_docker() as docker:
         yield docker
 
 
@@ -237,7 +237,7 @@ class Compose:
         ]
 
     def run(self, *words: str) -> str:
-        return self.docker.shell(*self.words, *words, more=self.environment)
+        return self.docker.shell(*self.words, *words, extra_env=self.environment)
 
     def build(self, image: str, *words: str) -> None:
         if not self.docker.has_image("debian:bookworm-slim"):

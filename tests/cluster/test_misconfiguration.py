@@ -44,7 +44,7 @@ class Site:
     def __init__(self, directory: Path, base_port: int) -> None:
         self.directory = directory
         self.certificates = Certificates(directory)
-        self.authority, self.stranger = self.certificates.authority, self.certificates.stranger
+        self.authority, self.other_authority = self.certificates.authority, self.certificates.other_authority
         self.token = new_token()[1]
         self._base_port = base_port
         self._files = 0
@@ -108,7 +108,7 @@ class Site:
 
     def client(self, *names: str) -> Client:
         """An administrator who uses the right addresses and trusts both CAs, whatever the nodes think."""
-        ca = self.file(self.authority.pair.certificate + self.stranger.pair.certificate)
+        ca = self.file(self.authority.pair.certificate + self.other_authority.pair.certificate)
         pair = self.authority.client()
         tls = tls_context(ca, self.file(pair.certificate), self.file(pair.key))
         tls.check_hostname = False
@@ -136,7 +136,7 @@ def with_client_certificates(site: Site) -> None:
 
 def without_client_auth(site: Site) -> None:
     with_client_certificates(site)
-    site.certificate("tls", site.certificates.servers_alone)
+    site.certificate("tls", site.certificates.server_only)
 
 
 def swapped_urls(site: Site) -> None:
@@ -160,7 +160,7 @@ MISTAKES = [
     Mistake("no CA for the API", lambda s: s.both(tls_ca=None, **PEER_TLS), "Set --tls-ca", **EVERYWHERE),
     Mistake(
         "the wrong CA for the API",
-        lambda s: s.both(tls_ca=s.file(s.stranger.pair.certificate)),
+        lambda s: s.both(tls_ca=s.file(s.other_authority.pair.certificate)),
         "refused by a node with --tls-ca",
         **EARLY,
     ),
@@ -174,7 +174,7 @@ MISTAKES = [
     Mistake("an API certificate without clientAuth", without_client_auth, "clientAuth", **EVERYWHERE),
     Mistake(
         "a peer certificate without clientAuth",
-        lambda s: s.certificate("peer_tls", s.certificates.servers_alone),
+        lambda s: s.certificate("peer_tls", s.certificates.server_only),
         "must include clientAuth",
         **EARLY,
     ),

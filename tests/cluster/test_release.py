@@ -22,7 +22,7 @@ import pytest
 
 from cluster.local import find_base_port
 from raftkv.client import SyncClient
-from tests.authorities import environment_to_download
+from tests.authorities import download_environment
 from tests.documentation.walk import NODES, Walk
 
 ROOT = Path(__file__).parents[2]
@@ -68,7 +68,7 @@ def install(wheel: Path, interpreter: str, venv: Path) -> None:
     uv = str(Path(sys.executable).with_name("uv"))
     subprocess.run([uv, "venv", "--quiet", "--python", interpreter, str(venv)], check=True)
     command = [uv, "pip", "install", "--quiet", "--python", str(venv), str(wheel)]
-    subprocess.run(command, env=environment_to_download(), check=True)
+    subprocess.run(command, env=download_environment(), check=True)
 
 
 def test_the_wheel_has_every_file_that_the_code_needs(release: Path) -> None:

@@ -132,7 +132,7 @@ MATRIX: dict[str, tuple[object, object]] = {
     "no certificate": (REFUSED, REFUSED),
     "expired": (REFUSED, REFUSED),
     "wrong CA": (REFUSED, REFUSED),
-    "for servers alone": (REFUSED, REFUSED),
+    "server-only": (REFUSED, REFUSED),
     "TLS 1.1": (REFUSED, REFUSED),
     "plain text": (REFUSED, REFUSED),
     "a client's": (200, "wrong_certificate"),
@@ -188,7 +188,7 @@ async def test_client_rejects_an_invalid_server_certificate(
 ) -> None:
     """A listener impersonates a node and must receive no part of the request."""
     pair = {
-        "another CA": certificates.stranger.node("n1"),
+        "another CA": certificates.other_authority.node("n1"),
         "another host": certificates.authority.node("n1", ("10.0.0.1",)),
         "expired": certificates.authority.node("n1", days=-1),
     }[what]
@@ -355,7 +355,7 @@ def test_invalid_certificate_file_only_raises_an_alarm(
 ) -> None:
     shown = serial(nodes, "n2")
     right = [(nodes.tls_dir / f"n2{suffix}").read_bytes() for suffix in (".pem", ".key")]
-    stranger = certificates.stranger.node("n2")
+    stranger = certificates.other_authority.node("n2")
     replace(nodes, "n2", stranger.certificate, stranger.key)
     wait_until(
         lambda: len((nodes.status("n2") or {})["security"]["reload_problems"]) == 2, "no problem is told"

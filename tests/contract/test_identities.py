@@ -234,14 +234,14 @@ async def test_new_keys_are_fetched_and_unknown_key_ids_do_not_flood_the_issuer(
     await world.create()
     issuer = world.issuer
     assert (await world.ask(issuer.sign())).status == 200
-    requests_before = len(issuer.asked)
+    requests_before = len(issuer.requests)
     for number in range(20):
         assert (await world.ask(issuer.sign(header={"kid": f"made-up-{number}"}))).status == 401
-    assert len(issuer.asked) == requests_before
+    assert len(issuer.requests) == requests_before
     issuer.add("second", rsa.generate_private_key(public_exponent=65537, key_size=2048))
     world.now += PAUSE_S + 1
     assert (await world.ask(issuer.sign("second"))).status == 200
-    assert len(issuer.asked) == requests_before + 2
+    assert len(issuer.requests) == requests_before + 2
 
 
 async def test_an_unavailable_issuer_blocks_no_request(

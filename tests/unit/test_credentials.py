@@ -67,9 +67,9 @@ def broken(what: str, files: PeerFiles, certificates: Certificates) -> None:
         case "a client's certificate":
             put(files, certificates.authority.client())
         case "a certificate of another CA":
-            put(files, certificates.stranger.node(NAME))
+            put(files, certificates.other_authority.node(NAME))
         case "a certificate for servers alone":
-            put(files, certificates.servers_alone(NAME))
+            put(files, certificates.server_only(NAME))
         case "an encrypted key":
             openssl = shutil.which("openssl")
             if openssl is None:
@@ -249,7 +249,7 @@ def test_expired_ca_next_to_a_valid_one_does_not_block_renewal(
     assert "expired" in str(poll_twice(credentials))
 
 
-@pytest.mark.parametrize("what", ["for servers alone", "for another host"])
+@pytest.mark.parametrize("what", ["server-only", "for another host"])
 def test_certificate_that_peers_reject_does_not_replace_an_accepted_one(
     what: str, files: PeerFiles, certificates: Certificates, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -259,8 +259,8 @@ def test_certificate_that_peers_reject_does_not_replace_an_accepted_one(
     api = ApiFiles(files.cert, files.key, certificates.ca, certificates.ca, "127.0.0.1")
     credentials = Credentials("api", api)
     assert not caplog.records
-    alone, other = certificates.servers_alone(NAME), certificates.authority.node(NAME, ["10.0.0.1"])
-    put(files, alone if what == "for servers alone" else other)
+    alone, other = certificates.server_only(NAME), certificates.authority.node(NAME, ["10.0.0.1"])
+    put(files, alone if what == "server-only" else other)
     assert "would be refused by a node with" in str(poll_twice(credentials))
     Credentials("api", api)
     assert "certificate_refused use=api" in caplog.text

@@ -110,7 +110,7 @@ CALLERS = {
     "a client's": "it names nobody",
     "a non-member's": "it names n9.raftkv",
     "another member's": "it names n3.raftkv",
-    "for servers alone": "certificate purpose",
+    "server-only": "certificate purpose",
     "TLS 1.1": "a version of TLS below 1.2",
     "plain text": "plain text on a port that speaks TLS",
 }
