@@ -129,7 +129,7 @@ class Namespace:
 
     def _change(self, after: list[Object], hook: str, wait_s: float) -> None:
         before = self._objects
-        for job in (each for each in after if each["kind"] == "Job"):
+        for job in (element for element in after if element["kind"] == "Job"):
             assert hook in job["metadata"]["annotations"]["helm.sh/hook"]
             self.run_job(before, job["spec"]["template"])
         self._take(after)
@@ -189,7 +189,7 @@ class Namespace:
         """Returns the status of the pod's startup, readiness or liveness probe, or 0 for no response."""
         main = container(pod_of(self._objects))
         get = main[f"{which}Probe"]["httpGet"]
-        (port,) = (each["containerPort"] for each in main["ports"] if each["name"] == get["port"])
+        (port,) = (port["containerPort"] for port in main["ports"] if port["name"] == get["port"])
         assert get["scheme"] == "HTTP"
         return self.get(self.url(ordinal, port) + get["path"])[0]
 
@@ -210,7 +210,7 @@ class Namespace:
         for ordinal in self._pods:
             status, body = self.get(self.url(ordinal) + "/v1/cluster")
             members = json.loads(body)["members"] if status == 200 else ()
-            roles = {each["name"]: each["role"] for each in members}
+            roles = {member["name"]: member["role"] for member in members}
             if roles.get(f"{NAME}-{ordinal}") == "leader":
                 return roles
         return {}
@@ -227,12 +227,12 @@ class Namespace:
         while not condition():
             self._restart_ended()
             if time.monotonic() > deadline:
-                logs = "\n".join(f"{each}: {self.log(each)[-1500:]}" for each in self._pods)
+                logs = "\n".join(f"{pod}: {self.log(pod)[-1500:]}" for pod in self._pods)
                 raise AssertionError(f"not within {timeout_s} s; members {self.members()}\n{logs}")
             time.sleep(0.05)
 
     def wait_ready(self, timeout_s: float = 120) -> None:
-        self.wait(lambda: all(self.probe(each, "readiness") == 200 for each in self._pods), timeout_s)
+        self.wait(lambda: all(self.probe(pod, "readiness") == 200 for pod in self._pods), timeout_s)
 
     # --- what Kubernetes does -----------------------------------------------------------------------
 
@@ -248,10 +248,10 @@ class Namespace:
         return [*self._objects, *self._secrets.values()]
 
     def _keep_secrets(self, among: list[Object]) -> None:
-        for each in among:
-            if each["kind"] == "Secret":
-                known = self._secrets.setdefault(each["metadata"]["name"], each)
-                assert known["data"] == each["data"], "what exists was made anew"
+        for manifest in among:
+            if manifest["kind"] == "Secret":
+                known = self._secrets.setdefault(manifest["metadata"]["name"], manifest)
+                assert known["data"] == manifest["data"], "what exists was made anew"
 
     @property
     def replicas(self) -> int:
@@ -259,7 +259,7 @@ class Namespace:
         return count
 
     def _scale(self) -> None:
-        self._delete([each for each in self._pods if each >= self.replicas])
+        self._delete([pod for pod in self._pods if pod >= self.replicas])
         for ordinal in range(self.replicas):
             if ordinal not in self._pods:
                 self._create(ordinal)
@@ -292,7 +292,7 @@ class Namespace:
     def _delete(self, ordinals: list[int]) -> None:
         """All at once, as `Parallel` has it."""
         with ThreadPoolExecutor(PODS_MAX) as pool:
-            for _ in pool.map(lambda each: self._pods[each].end(), ordinals):
+            for _ in pool.map(lambda pod: self._pods[pod].end(), ordinals):
                 pass
         for ordinal in ordinals:
             del self._pods[ordinal]
@@ -310,7 +310,7 @@ class Namespace:
             f"{address} {NAME}-{ordinal}.{NAME}-peers.{NAMESPACE}.svc"
             for ordinal, address in enumerate(addresses)
         ]
-        lines += [f"{addresses[each]} {NAME}.{NAMESPACE}.svc" for each in range(self.replicas)]
+        lines += [f"{addresses[ordinal]} {NAME}.{NAMESPACE}.svc" for ordinal in range(self.replicas)]
         return "\n".join(lines) + "\n"
 
     def run_job(self, among: list[Object], template: Object) -> str:
@@ -339,7 +339,11 @@ class Pod:
 
     def write_files(self, among: list[Object], secrets: Mapping[str, Object]) -> None:
         """Writes the projected volume and hosts file under /etc, and the files that variables refer to."""
-        self._maps = {each["metadata"]["name"]: each["data"] for each in among if each["kind"] == "ConfigMap"}
+        self._maps = {
+            manifest["metadata"]["name"]: manifest["data"]
+            for manifest in among
+            if manifest["kind"] == "ConfigMap"
+        }
         shutil.rmtree(self._files, ignore_errors=True)
         etc = self._files
         etc.mkdir(parents=True)
@@ -353,8 +357,8 @@ class Pod:
                     file.chmod(0o440)
 
     def start(self) -> None:
-        for each in self._template["spec"].get("initContainers", ()):
-            assert self._run(each).wait(60) == 0, self._log.read_text()
+        for init in self._template["spec"].get("initContainers", ()):
+            assert self._run(init).wait(60) == 0, self._log.read_text()
         self.process = self._run(self._main)
 
     def restart_if_ended(self) -> bool:
@@ -401,11 +405,11 @@ class Pod:
         main: Object = self._template["spec"]["containers"][0]
         return main
 
-    def _run(self, each: Object) -> Process:
-        command = [*(each.get("command") or ["raftkv"]), *each.get("args", ())]
-        return Process(self._prefix, command, self._environment(each), self._log)
+    def _run(self, container: Object) -> Process:
+        command = [*(container.get("command") or ["raftkv"]), *container.get("args", ())]
+        return Process(self._prefix, command, self._environment(container), self._log)
 
-    def _environment(self, each: Object) -> dict[str, str]:
+    def _environment(self, container: Object) -> dict[str, str]:
         """Returns the image's environment and the container's, expanding $(NAME) as Kubernetes does."""
         values = {
             "PATH": f"{Path(sys.executable).parent}:{os.environ['PATH']}",
@@ -417,7 +421,7 @@ class Pod:
             "RAFTKV_RAFT": "0.0.0.0:8401",
             "RAFTKV_OPS_LISTEN": "0.0.0.0:8402",
         }
-        for variable in each.get("env", ()):
+        for variable in container.get("env", ()):
             match variable:
                 case {"value": str(text)}:
                     pass

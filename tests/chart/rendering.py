@@ -56,7 +56,7 @@ def render(
     values = dict(values or {})
     if there is None:
         return _chart().render(values, **options)
-    known = {f"{each['kind']}/{each['metadata']['name']}": each for each in there}
+    known = {f"{manifest['kind']}/{manifest['metadata']['name']}": manifest for manifest in there}
     return _chart_that_looks().render({**values, "global": {"there": known}}, **options)
 
 
@@ -68,11 +68,17 @@ def objects(values: Mapping[str, Any] | None = None, **options: Any) -> list[Obj
 def _objects(values: str, options: str) -> list[Object]:
     rendered = render(json.loads(values), **json.loads(options))
     texts = (text for path, text in rendered.items() if path.endswith(".yaml"))
-    return [each for text in texts for each in yaml.load_all(text, Loader=yaml.CSafeLoader) if each]
+    return [
+        manifest for text in texts for manifest in yaml.load_all(text, Loader=yaml.CSafeLoader) if manifest
+    ]
 
 
 def one(among: Iterable[Object], kind: str, name: str | None = None) -> Object:
-    (found,) = (each for each in among if each["kind"] == kind and name in (None, each["metadata"]["name"]))
+    (found,) = (
+        manifest
+        for manifest in among
+        if manifest["kind"] == kind and name in (None, manifest["metadata"]["name"])
+    )
     return found
 
 
@@ -85,7 +91,9 @@ def pod_of(among: Iterable[Object]) -> Object:
 def container(template: Object, name: str = "raftkv") -> Object:
     spec = template["spec"]
     (found,) = (
-        each for each in (*spec.get("initContainers", ()), *spec["containers"]) if each["name"] == name
+        candidate
+        for candidate in (*spec.get("initContainers", ()), *spec["containers"])
+        if candidate["name"] == name
     )
     return dict(found)
 

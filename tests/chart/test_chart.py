@@ -30,7 +30,7 @@ from raftkv.config.settings import SETTING_BY_NAME, SETTINGS
 from tests.chart.rendering import CHART, NAME, container, objects, one, pod_of, render, secret_bytes
 
 ROOT = CHART.parents[1]
-VERSIONS = sorted({kubernetes_schemas.major_minor(each) for each in kubernetes_schemas.all_versions()})
+VERSIONS = sorted({kubernetes_schemas.major_minor(version) for version in kubernetes_schemas.all_versions()})
 # These kinds belong to optional operators, so Kubernetes has no schema for them.
 OPERATORS_KINDS = {"ServiceMonitor", "PrometheusRule", "HTTPRoute"}
 
@@ -168,10 +168,10 @@ def schemas_are_read_once() -> None:
 def test_manifests_match_the_kubernetes_schemas(version: str) -> None:
     seen = set[str]()
     for values in MATRIX.values():
-        for each in objects(values):
-            text = json.dumps(each, sort_keys=True)
-            if text not in seen and each["kind"] not in OPERATORS_KINDS:
-                kubernetes_validate.validate(each, version, strict=True)
+        for manifest in objects(values):
+            text = json.dumps(manifest, sort_keys=True)
+            if text not in seen and manifest["kind"] not in OPERATORS_KINDS:
+                kubernetes_validate.validate(manifest, version, strict=True)
             seen.add(text)
     assert len(seen) > 50
 
@@ -274,13 +274,21 @@ def test_selectors_match_only_member_pods(values: Mapping[str, Any]) -> None:
     labels = pod_of(among)["metadata"]["labels"]
     others = [
         one(among, "Pod")["metadata"]["labels"],
-        *(each["spec"]["template"]["metadata"]["labels"] for each in among if each["kind"] == "Job"),
+        *(
+            manifest["spec"]["template"]["metadata"]["labels"]
+            for manifest in among
+            if manifest["kind"] == "Job"
+        ),
     ]
-    selectors = [each["spec"]["selector"] for each in among if each["kind"] == "Service"]
+    selectors = [manifest["spec"]["selector"] for manifest in among if manifest["kind"] == "Service"]
     for kind in ("PodDisruptionBudget", "StatefulSet"):
-        selectors += [each["spec"]["selector"]["matchLabels"] for each in among if each["kind"] == kind]
+        selectors += [
+            manifest["spec"]["selector"]["matchLabels"] for manifest in among if manifest["kind"] == kind
+        ]
     selectors += [
-        each["spec"]["podSelector"]["matchLabels"] for each in among if each["kind"] == "NetworkPolicy"
+        manifest["spec"]["podSelector"]["matchLabels"]
+        for manifest in among
+        if manifest["kind"] == "NetworkPolicy"
     ]
     assert len(selectors) >= 3
     for selector in selectors:
@@ -295,12 +303,12 @@ def test_every_port_declares_its_protocol(values: Mapping[str, Any]) -> None:
             case {"ports": list(found), **rest}:
                 return [*found, *ports(rest)]
             case dict():
-                return [port for each in value.values() for port in ports(each)]
+                return [port for child in value.values() for port in ports(child)]
             case list():
-                return [port for each in value for port in ports(each)]
+                return [port for child in value for port in ports(child)]
         return []
 
-    found = [port for each in objects(values) for port in ports(each)]
+    found = [port for manifest in objects(values) for port in ports(manifest)]
     assert len(found) >= 7
     assert [port for port in found if "protocol" not in port] == []
 
@@ -309,7 +317,7 @@ def test_every_port_declares_its_protocol(values: Mapping[str, Any]) -> None:
 def test_containers_run_with_least_privilege(values: Mapping[str, Any]) -> None:
     among = objects(values)
     templates = [pod_of(among)["spec"], one(among, "Pod")["spec"]]
-    templates += [each["spec"]["template"]["spec"] for each in among if each["kind"] == "Job"]
+    templates += [manifest["spec"]["template"]["spec"] for manifest in among if manifest["kind"] == "Job"]
     for spec in templates:
         assert spec["automountServiceAccountToken"] is False
         assert spec["enableServiceLinks"] is False
@@ -317,23 +325,23 @@ def test_containers_run_with_least_privilege(values: Mapping[str, Any]) -> None:
         assert (security["runAsNonRoot"], security["runAsUser"], security["fsGroup"]) == (True, 10001, 10001)
         assert security["seccompProfile"] == {"type": "RuntimeDefault"}
         of_the_chart = [
-            each
-            for each in (*spec.get("initContainers", ()), *spec["containers"])
-            if "raftkv" in each["image"]
+            entry
+            for entry in (*spec.get("initContainers", ()), *spec["containers"])
+            if "raftkv" in entry["image"]
         ]
         assert of_the_chart
-        for each in of_the_chart:
-            assert each["securityContext"] == {
+        for entry in of_the_chart:
+            assert entry["securityContext"] == {
                 "allowPrivilegeEscalation": False,
                 "readOnlyRootFilesystem": True,
                 "capabilities": {"drop": ["ALL"]},
             }
-            names = [variable["name"] for variable in each.get("env", ())]
+            names = [variable["name"] for variable in entry.get("env", ())]
             assert len(names) == len(set(names)), "server-side apply refuses a list with two of a name"
-            assert {"requests", "limits"} <= set(each["resources"])
-            assert "cpu" not in each["resources"]["limits"], "a node that is throttled loses its leadership"
-    accounts = [each for each in among if each["kind"] == "ServiceAccount"]
-    assert all(each["automountServiceAccountToken"] is False for each in accounts)
+            assert {"requests", "limits"} <= set(entry["resources"])
+            assert "cpu" not in entry["resources"]["limits"], "a node that is throttled loses its leadership"
+    accounts = [manifest for manifest in among if manifest["kind"] == "ServiceAccount"]
+    assert all(account["automountServiceAccountToken"] is False for account in accounts)
 
 
 def test_members_resolve_each_other_before_they_are_ready() -> None:
@@ -355,7 +363,7 @@ def settings_of(values: Mapping[str, Any]) -> dict[str, str]:
 
 
 def environment_of(values: Mapping[str, Any]) -> dict[str, Any]:
-    return {each["name"]: each for each in container(pod_of(objects(values)))["env"]}
+    return {variable["name"]: variable for variable in container(pod_of(objects(values)))["env"]}
 
 
 def members_of(values: Mapping[str, Any]) -> list[str]:
@@ -453,7 +461,7 @@ def test_node_memory_fits_the_container_limit(
 def test_dependent_settings_do_not_block_an_upgrade(values: Mapping[str, Any]) -> None:
     """The job checks them before, without the nodes' volumes."""
     check = container(one(objects(values), "Job")["spec"]["template"], "settings")
-    environment = {each["name"]: each["value"] for each in check["env"]}
+    environment = {variable["name"]: variable["value"] for variable in check["env"]}
     done = CliRunner(env=environment).invoke(cli, check["args"])
     assert (done.exit_code, done.output) == (0, "the settings are valid\n")
 
@@ -485,27 +493,27 @@ def test_member_is_named_after_its_pod() -> None:
 
 @pytest.mark.parametrize("release", ["kv", "raftkv", "my-raftkv-store", "x" * 53])
 def test_names_leave_room_for_kubernetes_suffixes(release: str) -> None:
-    for each in objects(MONITORING, name=release):
-        name = each["metadata"]["name"]
+    for manifest in objects(MONITORING, name=release):
+        name = manifest["metadata"]["name"]
         assert re.fullmatch(r"[a-z0-9]([a-z0-9-]*[a-z0-9])?", name)
-        assert len(name) <= (52 if each["kind"] == "StatefulSet" else 63)
+        assert len(name) <= (52 if manifest["kind"] == "StatefulSet" else 63)
 
 
 def test_names_that_look_like_other_yaml_types_stay_strings() -> None:
     """Without quotes, the namespace `no` is false, and the release 42 a number."""
     names = {"clusterSecret": {"existingSecret": "123", "key": "on"}, "priorityClassName": "1e3"}
-    for each in objects({**MATRIX["all"], **names}, name="42", namespace="no"):
-        assert each["metadata"].get("namespace", "no") == "no"
-        if each["kind"] not in OPERATORS_KINDS:
-            kubernetes_validate.validate(each, VERSIONS[-1], strict=True)
+    for manifest in objects({**MATRIX["all"], **names}, name="42", namespace="no"):
+        assert manifest["metadata"].get("namespace", "no") == "no"
+        if manifest["kind"] not in OPERATORS_KINDS:
+            kubernetes_validate.validate(manifest, VERSIONS[-1], strict=True)
 
 
 def test_generated_secrets_outlive_the_release() -> None:
-    secrets = [each for each in objects({**TLS, **TOKENS}) if each["kind"] == "Secret"]
+    secrets = [manifest for manifest in objects({**TLS, **TOKENS}) if manifest["kind"] == "Secret"]
     assert len(secrets) == 4
-    for each in secrets:
-        assert each["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
-        assert each["immutable"] is True, "or Argo CD, which can't see them, would replace them"
+    for secret in secrets:
+        assert secret["metadata"]["annotations"]["helm.sh/resource-policy"] == "keep"
+        assert secret["immutable"] is True, "or Argo CD, which can't see them, would replace them"
     cluster = one(secrets, "Secret", NAME)
     assert len(secret_bytes(cluster, "secret")) == 48
     again = one(objects(), "Secret", NAME)
@@ -516,9 +524,11 @@ def test_existing_secrets_survive_upgrade_and_reinstall() -> None:
     values = {**TLS, **TOKENS}
     first = objects(values, there=[])
     for options in ({"is_upgrade": True}, {"is_install": True}):
-        again = [each for each in objects(values, there=first, **options) if each["kind"] == "Secret"]
+        again = [
+            manifest for manifest in objects(values, there=first, **options) if manifest["kind"] == "Secret"
+        ]
         assert len(again) == 4
-        assert again == [each for each in first if each["kind"] == "Secret"]
+        assert again == [manifest for manifest in first if manifest["kind"] == "Secret"]
     elsewhere = one(objects(values, there=first, namespace="other"), "Secret", NAME)
     assert elsewhere["metadata"]["namespace"] == "other"
 
@@ -547,7 +557,7 @@ def test_job_renders_independently_of_cluster_state() -> None:
         ]
         assert jobs[0] == jobs[1] == jobs[2]
         arguments = jobs[0]["spec"]["template"]["spec"]["containers"][0]["args"]
-        assert sum(each.startswith("--member=") for each in arguments) == replicas
+        assert sum(argument.startswith("--member=") for argument in arguments) == replicas
 
 
 def test_job_does_not_depend_on_chart_resources() -> None:
@@ -556,11 +566,13 @@ def test_job_does_not_depend_on_chart_resources() -> None:
     spec = one(among, "Job")["spec"]["template"]["spec"]
     assert spec["serviceAccountName"] == "default", "which every namespace has"
     sources = [source for volume in spec["volumes"] for source in volume["projected"]["sources"]]
-    references = [each["secret"] for each in sources]
+    references = [source["secret"] for source in sources]
     (container,) = spec["containers"]
-    references += [each["valueFrom"]["configMapKeyRef"] for each in container["env"] if "valueFrom" in each]
+    references += [
+        variable["valueFrom"]["configMapKeyRef"] for variable in container["env"] if "valueFrom" in variable
+    ]
     assert len(references) == 3
-    assert all(each["optional"] for each in references)
+    assert all(reference["optional"] for reference in references)
     assert one(objects(OFF), "StatefulSet")["spec"]["template"]["spec"]["serviceAccountName"] == "default"
 
 
@@ -587,9 +599,9 @@ def test_existing_secret_is_used_instead_of_a_generated_one() -> None:
             "peerTls": {"enabled": True, "existingSecret": "d"},
         }
     )
-    assert [each for each in among if each["kind"] == "Secret"] == []
-    (files,) = (each for each in pod_of(among)["spec"]["volumes"] if each["name"] == "files")
-    used = [each["secret"]["name"] for each in files["projected"]["sources"] if "secret" in each]
+    assert [manifest for manifest in among if manifest["kind"] == "Secret"] == []
+    (files,) = (volume for volume in pod_of(among)["spec"]["volumes"] if volume["name"] == "files")
+    used = [source["secret"]["name"] for source in files["projected"]["sources"] if "secret" in source]
     assert used == ["a", "b", "c", "d"]
 
 
@@ -625,7 +637,7 @@ def test_member_egress_can_be_restricted() -> None:
     store = {"to": [{"ipBlock": {"cidr": "10.0.0.7/32"}}], "ports": [{"port": 443, "protocol": "TCP"}]}
     members, names, *others = policy(egress=[store])["egress"]
     assert members["to"] == policy()["ingress"][0]["from"]
-    assert {each["port"] for each in names["ports"]} == {53}
+    assert {port["port"] for port in names["ports"]} == {53}
     assert others == [store]
     assert policy(egress=[])["policyTypes"] == ["Ingress", "Egress"]
 
@@ -634,7 +646,7 @@ def test_job_mounts_a_private_key_only_for_client_authentication() -> None:
     def keys(**tls: bool) -> set[str]:
         spec = one(objects({"tls": {"enabled": True, **tls}}), "Job")["spec"]["template"]["spec"]
         (source,) = spec["volumes"][0]["projected"]["sources"]
-        return {each["key"] for each in source["secret"]["items"]}
+        return {item["key"] for item in source["secret"]["items"]}
 
     assert keys() == {"ca.crt"}
     assert "tls.key" in keys(clientCertificates=True)
@@ -666,7 +678,7 @@ def test_kubectl_defaults_to_the_node_container() -> None:
     pod = pod_of(objects(RESTORE))
     assert len(pod["spec"]["initContainers"]) == 1
     default = pod["metadata"]["annotations"]["kubectl.kubernetes.io/default-container"]
-    assert [each["name"] for each in pod["spec"]["containers"]] == [default]
+    assert [entry["name"] for entry in pod["spec"]["containers"]] == [default]
 
 
 # --- monitoring ----------------------------------------------------------------------------------------
@@ -674,7 +686,7 @@ def test_kubectl_defaults_to_the_node_container() -> None:
 
 def rules_of(values: Mapping[str, Any]) -> list[dict[str, Any]]:
     rule = one(objects(values), "PrometheusRule")
-    return [each for group in rule["spec"]["groups"] for each in group["rules"]]
+    return [entry for group in rule["spec"]["groups"] for entry in group["rules"]]
 
 
 def test_alert_rules_are_scoped_to_the_release() -> None:
@@ -693,7 +705,7 @@ def test_unavailable_release_fires_only_its_own_alert(tmp_path: Path) -> None:
 
     def unavailable(series: dict[str, str], *, fires: bool) -> dict[str, Any]:
         labels = {"severity": "critical", "namespace": "prod", "job": "kv"}
-        (rule,) = (each for each in rules_of(MONITORING) if each["alert"] == "RaftkvUnavailable")
+        (rule,) = (rule for rule in rules_of(MONITORING) if rule["alert"] == "RaftkvUnavailable")
         said = {name: text.replace("{{ $labels.job }}", "kv") for name, text in rule["annotations"].items()}
         return {
             "interval": "30s",
@@ -710,7 +722,8 @@ def test_unavailable_release_fires_only_its_own_alert(tmp_path: Path) -> None:
     def pods(value: int, job: str = "kv") -> dict[str, str]:
         instances = [f"{job}-{at}" for at in range(3)]
         return {
-            f'up{{namespace="prod", job="{job}", instance="{each}"}}': f"{value}x30" for each in instances
+            f'up{{namespace="prod", job="{job}", instance="{instance}"}}': f"{value}x30"
+            for instance in instances
         }
 
     (tmp_path / "rules.yml").write_text(yaml.safe_dump(one(objects(MONITORING), "PrometheusRule")["spec"]))
@@ -783,9 +796,9 @@ def test_every_pod_is_scraped_once() -> None:
     among = objects(MONITORING)
     monitor = one(among, "ServiceMonitor")
     selector = monitor["spec"]["selector"]["matchLabels"]
-    services = [each for each in among if each["kind"] == "Service"]
-    chosen = [each for each in services if selector.items() <= each["metadata"]["labels"].items()]
-    assert [each["metadata"]["name"] for each in chosen] == [f"{NAME}-peers"]
+    services = [manifest for manifest in among if manifest["kind"] == "Service"]
+    chosen = [service for service in services if selector.items() <= service["metadata"]["labels"].items()]
+    assert [service["metadata"]["name"] for service in chosen] == [f"{NAME}-peers"]
     (endpoint,) = monitor["spec"]["endpoints"]
     assert endpoint["port"] in {port["name"] for port in chosen[0]["spec"]["ports"]}
     assert monitor["metadata"]["labels"]["release"] == "prometheus"
@@ -826,7 +839,7 @@ def test_schema_covers_every_value() -> None:
             return
         assert schema["additionalProperties"] is False, path
         deprecated = {
-            name for name, each in properties.items() if "Deprecated" in each.get("description", "")
+            name for name, child in properties.items() if "Deprecated" in child.get("description", "")
         }
         assert set(properties) - {"global"} - deprecated == set(values), path
         for name, value in values.items():

@@ -36,14 +36,14 @@ by_example = pytest.mark.parametrize("name", VALUES)
 
 def pods(among: list[Object]) -> Iterator[Object]:
     """The spec of every pod that these objects are or make."""
-    for each in among:
-        match each["kind"]:
+    for manifest in among:
+        match manifest["kind"]:
             case "Pod":
-                yield each["spec"]
+                yield manifest["spec"]
             case "StatefulSet" | "Job":
-                yield each["spec"]["template"]["spec"]
+                yield manifest["spec"]["template"]["spec"]
             case "CronJob":
-                yield each["spec"]["jobTemplate"]["spec"]["template"]["spec"]
+                yield manifest["spec"]["jobTemplate"]["spec"]["template"]["spec"]
 
 
 def test_every_common_case_has_an_example() -> None:
@@ -55,10 +55,10 @@ def test_every_common_case_has_an_example() -> None:
 def test_examples_match_the_newest_schemas(version: str) -> None:
     seen = set[str]()
     for name, values in VALUES.items():
-        for each in objects(values):
-            text = json.dumps(each, sort_keys=True)
-            if text not in seen and each["apiVersion"] in BUILT_IN:
-                kubernetes_validate.validate(each, version, strict=True)
+        for manifest in objects(values):
+            text = json.dumps(manifest, sort_keys=True)
+            if text not in seen and manifest["apiVersion"] in BUILT_IN:
+                kubernetes_validate.validate(manifest, version, strict=True)
             seen.add(text)
         assert one(objects(values), "StatefulSet"), name
 
@@ -72,9 +72,9 @@ def test_examples_are_admitted_to_a_restricted_namespace(name: str) -> None:
         assert not {"hostNetwork", "hostPID", "hostIPC"} & set(spec)
         allowed = {"name", "projected", "emptyDir", "secret", "configMap", "persistentVolumeClaim"}
         assert all(set(volume) <= allowed for volume in spec.get("volumes", ()))
-        for each in (*spec.get("initContainers", ()), *spec["containers"]):
-            assert each["securityContext"]["allowPrivilegeEscalation"] is False
-            assert each["securityContext"]["capabilities"] == {"drop": ["ALL"]}
+        for entry in (*spec.get("initContainers", ()), *spec["containers"]):
+            assert entry["securityContext"]["allowPrivilegeEscalation"] is False
+            assert entry["securityContext"]["capabilities"] == {"drop": ["ALL"]}
 
 
 def test_openshift_assigns_user_and_group_ids() -> None:
@@ -91,21 +91,23 @@ def test_argo_cd_presync_hooks_have_their_dependencies() -> None:
     """It runs Helm's hooks for installing and for upgrading before every sync, the first one too. Nothing of
     the chart is there by then. It leaves out those for a rollback and for `helm test`."""
     before = [
-        each
-        for each in objects(VALUES["argo-cd"])
-        if {"pre-install", "pre-upgrade"} & set(hooks_of(each).split(","))
+        manifest
+        for manifest in objects(VALUES["argo-cd"])
+        if {"pre-install", "pre-upgrade"} & set(hooks_of(manifest).split(","))
     ]
-    assert [each["kind"] for each in before] == ["Job"]
+    assert [manifest["kind"] for manifest in before] == ["Job"]
     (spec,) = pods(before)
     assert spec["serviceAccountName"] == "default"
     (job,) = spec["containers"]
-    references = [each["valueFrom"]["configMapKeyRef"] for each in job["env"] if "valueFrom" in each]
-    assert [each["optional"] for each in references] == [True]
+    references = [
+        variable["valueFrom"]["configMapKeyRef"] for variable in job["env"] if "valueFrom" in variable
+    ]
+    assert [reference["optional"] for reference in references] == [True]
     assert "volumes" not in spec
 
 
-def hooks_of(each: Object) -> str:
-    return str(each["metadata"].get("annotations", {}).get("helm.sh/hook", ""))
+def hooks_of(manifest: Object) -> str:
+    return str(manifest["metadata"].get("annotations", {}).get("helm.sh/hook", ""))
 
 
 def test_flux_reconciliation_is_idempotent() -> None:
@@ -124,7 +126,9 @@ def test_a_dual_stack_cluster_listens_on_both_families() -> None:
         ({"ipFamilyPolicy": "PreferDualStack"}, "[::]:8401"),
         ({}, "0.0.0.0:8401"),
     ):
-        environment = {each["name"]: each.get("value") for each in container(pod_of(objects(values)))["env"]}
+        environment = {
+            variable["name"]: variable.get("value") for variable in container(pod_of(objects(values)))["env"]
+        }
         assert environment["RAFTKV_RAFT"] == address
 
 

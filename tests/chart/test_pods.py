@@ -40,8 +40,8 @@ def test_install_kill_scale_upgrade_and_reinstall(space: Namespace) -> None:
     space.wait_ready()
     space.wait(lambda: set(space.members()) == names(3))
     put(space, 2, "first", b"1")
-    space.wait(lambda: all(space.probe(each, "startup") == 200 for each in range(3)))
-    assert [space.probe(each, "liveness") for each in range(3)] == [200] * 3
+    space.wait(lambda: all(space.probe(ordinal, "startup") == 200 for ordinal in range(3)))
+    assert [space.probe(ordinal, "liveness") for ordinal in range(3)] == [200] * 3
     assert "deleted" in space.run_test()
 
     space.kill(0)

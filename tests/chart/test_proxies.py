@@ -22,7 +22,7 @@ needs_nginx = pytest.mark.skipif(
 
 
 def ingresses() -> list[Object]:
-    return [each for each in objects(VALUES["tokens"]) if each["kind"] == "Ingress"]
+    return [manifest for manifest in objects(VALUES["tokens"]) if manifest["kind"] == "Ingress"]
 
 
 def locations(ingress: Object, node: str) -> Iterator[str]:
@@ -52,7 +52,7 @@ def proxied(tmp_path: Path) -> Iterator[tuple[LocalCluster, int, int]]:
     with LocalCluster(tmp_path, nodes=1, base_port=base) as nodes:
         nodes.start_all()
         node = nodes.api_url(nodes.names[0]).removeprefix("http://")
-        places = "\n".join(each for ingress in ingresses() for each in locations(ingress, node))
+        places = "\n".join(location for ingress in ingresses() for location in locations(ingress, node))
         (tmp_path / "nginx.conf").write_text(
             f"daemon off; pid {tmp_path}/pid; error_log stderr; events {{}}\n"
             "http { access_log off; server {\n"
@@ -89,11 +89,11 @@ def test_ingress_does_not_buffer_watches_on_either_protocol(
 def test_every_grpc_service_has_a_route() -> None:
     """The health service is exempt, since probes reach the pod directly. A Gateway rule allows eight
     paths."""
-    served = {path.rpartition("/")[0] for path in (*(each.path for each in methods()), WATCH)}
+    served = {path.rpartition("/")[0] for path in (*(method.path for method in methods()), WATCH)}
     served.remove("/grpc.health.v1.Health")
-    (grpc,) = (each for each in ingresses() if each["metadata"]["name"].endswith("-grpc"))
-    paths = {each["path"] for each in grpc["spec"]["rules"][0]["http"]["paths"]}
-    (route,) = (each for each in objects(VALUES["dual-stack"]) if each["kind"] == "HTTPRoute")
+    (grpc,) = (ingress for ingress in ingresses() if ingress["metadata"]["name"].endswith("-grpc"))
+    paths = {path["path"] for path in grpc["spec"]["rules"][0]["http"]["paths"]}
+    (route,) = (manifest for manifest in objects(VALUES["dual-stack"]) if manifest["kind"] == "HTTPRoute")
     by_port = {
         rule["backendRefs"][0]["port"]: {match["path"]["value"] for match in rule["matches"]}
         for rule in route["spec"]["rules"]

@@ -151,7 +151,7 @@ def faults(page: Page, *rules: str) -> list[str]:
     """Returns axe's violations of the given rules, or of all rules."""
     only = {"runOnly": {"type": "rule", "values": rules}} if rules else {}
     violations = Axe().run(page, options=only).response["violations"]
-    return [f"{each['id']}: {node['html']}" for each in violations for node in each["nodes"]]
+    return [f"{violation['id']}: {node['html']}" for violation in violations for node in violation["nodes"]]
 
 
 @pytest.mark.parametrize(
@@ -167,4 +167,4 @@ def test_axe_finds_a_planted_violation(
     page = open_page(nodes.api_url("n1"))
     expect(page.get_by_role("treeitem", name="app/")).to_be_visible()
     page.evaluate(fault)
-    assert [each.partition(":")[0] for each in faults(page, rule)] == [rule]
+    assert [violation.partition(":")[0] for violation in faults(page, rule)] == [rule]

@@ -17,8 +17,8 @@ def leaves_nothing_of(value: bytes) -> Iterator[None]:
     try:
         yield
         gc.collect()
-        held = [(type(found), each) for found in gc.garbage for each in gc.get_referents(found)]
-        assert not [kind for kind, each in held if isinstance(each, bytes) and value in each]
+        held = [(type(found), referent) for found in gc.garbage for referent in gc.get_referents(found)]
+        assert not [kind for kind, referent in held if isinstance(referent, bytes) and value in referent]
     finally:
         gc.set_debug(0)
         gc.garbage.clear()

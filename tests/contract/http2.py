@@ -207,7 +207,7 @@ def translated(data: bytes) -> tuple[Headers, bytes] | None:
         return None
     headers = [(":method", words[0]), (":scheme", "http"), (":path", words[1])]
     headers += [(":authority" if name == "host" else name, value) for name, value in pairs if name == "host"]
-    return [*headers, *(each for each in pairs if each[0] not in ("host", "transfer-encoding"))], body
+    return [*headers, *(pair for pair in pairs if pair[0] not in ("host", "transfer-encoding"))], body
 
 
 def unchunked(data: bytes) -> bytes:

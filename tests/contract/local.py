@@ -66,8 +66,10 @@ class LocalConsensus:
         self.inherited_index = 0
         self.given_up = 0  # abandoned commands that may yet be applied
         self.proposed: list[Command] = []
-        members = tuple(Member(each, f"10.0.0.{each[1:]}:1", f"http://10.0.0.{each[1:]}") for each in NAMES)
-        self.membership = Membership("c" * 32, members, tuple((each, each * 16) for each in NAMES))
+        members = tuple(
+            Member(member, f"10.0.0.{member[1:]}:1", f"http://10.0.0.{member[1:]}") for member in NAMES
+        )
+        self.membership = Membership("c" * 32, members, tuple((member, member * 16) for member in NAMES))
         self._go_on = asyncio.Event()
         self._go_on.set()
         self._applied = asyncio.Condition()
@@ -131,7 +133,7 @@ class LocalConsensus:
             raise error
         _, decoded = decode_entry(encode_entry(self.log_time_ms, list(map(encode, commands))))
         index = self.machine.applied_index + 1
-        applied = [self.machine.apply(index, self.log_time_ms, each) for each in decoded]
+        applied = [self.machine.apply(index, self.log_time_ms, command) for command in decoded]
         self.deadlines.entries_applied()
         for told in self._apply_callbacks:
             told()
@@ -285,14 +287,14 @@ class LocalSnapshots:
         return manifest
 
     async def listed(self) -> Sequence[Listed]:
-        return [Listed(each) for each in self._made]
+        return [Listed(record) for record in self._made]
 
     async def manifest(self, name: str) -> Manifest:
         if self.reader is not None:
             return self.reader.manifest(name)
-        for each in self._made:
-            if each.id == name:
-                return each
+        for record in self._made:
+            if record.id == name:
+                return record
         raise SnapshotMissing(f"there is no snapshot {name!r}")
 
     async def chunk(self, name: str, number: int) -> tuple[Chunk, bytes]:

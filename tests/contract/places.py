@@ -38,7 +38,7 @@ class Directory(Place):
 
     def names(self) -> set[str]:
         objects = self.path / "objects"
-        return {each.name for each in objects.iterdir()} if objects.is_dir() else set()
+        return {path.name for path in objects.iterdir()} if objects.is_dir() else set()
 
 
 class Rados(Place):

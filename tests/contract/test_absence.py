@@ -174,8 +174,8 @@ async def test_a_connection_that_was_idle_for_too_long_is_not_served(node: Node)
     async with node.http.connect() as connection:
         connection.send(ALIVE)
         assert (await connection.reply()).status == 404
-        for each in node.api.connections:
-            each._active_at -= too_long_s
+        for served in node.api.connections:
+            served._active_at -= too_long_s
         connection.send(WRITE)
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await connection.reply()

@@ -312,12 +312,12 @@ def code_of(reply: Reply) -> str:
 
 
 def test_few_routes_accept_any_valid_token() -> None:
-    assert {each.name for each in ROUTES if each.access == "open"} == FOR_EVERYBODY
-    assert {each.name for each in ROUTES if each.access == "token"} == FOR_EVERY_TOKEN
+    assert {route.name for route in ROUTES if route.access == "open"} == FOR_EVERYBODY
+    assert {route.name for route in ROUTES if route.access == "token"} == FOR_EVERY_TOKEN
 
 
 def test_few_routes_are_for_operators() -> None:
-    assert {each.name for each in ROUTES if each.access == "operator"} == FOR_OPERATORS
+    assert {route.name for route in ROUTES if route.access == "operator"} == FOR_OPERATORS
 
 
 def test_operation_routes_reject_a_token_without_grants() -> None:
@@ -328,7 +328,7 @@ def test_operation_routes_reject_a_token_without_grants() -> None:
         if not all(permits(CALLERS["nothing"], need) for need in case.needs)
     }
     checked_later = {"batch", "keep_lease", "release_lock", "resign"}  # see the tests below
-    assert {each.name for each in ROUTES if each.access == "operations"} <= refused | checked_later
+    assert {route.name for route in ROUTES if route.access == "operations"} <= refused | checked_later
 
 
 async def test_a_route_without_an_access_rule_is_denied() -> None:
@@ -651,7 +651,7 @@ async def test_a_token_is_created_used_listed_and_revoked(guarded: Node) -> None
     assert (await guarded.http("PUT", "/v1/kv/app/x", b"v", headers)).status == 201
     assert (await guarded.http("GET", "/v1/kv/app/x", headers=headers)).status == 403
     listed = (await guarded.http("GET", "/v1/tokens", headers=admin.headers)).json["tokens"]
-    (mine,) = [each for each in listed if each["id"] == created["id"]]
+    (mine,) = [token for token in listed if token["id"] == created["id"]]
     assert mine == {key: value for key, value in created.items() if key not in ("token", "revision")}
     assert mine["created_by"] == admin.record.id
     secret = created["token"].rpartition("_")[2]
@@ -682,7 +682,7 @@ async def test_a_prefix_administrator_is_confined_to_its_prefix(guarded: Node) -
         assert (await create(guarded, part, grants)).status == 403
     created = (await create(guarded, part, [{"role": "admin", "prefix": "app/x/"}])).json
     listed = (await guarded.http("GET", "/v1/tokens", headers=part.headers)).json["tokens"]
-    assert [each["id"] for each in listed] == [created["id"]]
+    assert [token["id"] for token in listed] == [created["id"]]
     for token in (other, everything, part):
         reply = await guarded.http("DELETE", f"/v1/tokens/{token.record.id}", headers=part.headers)
         assert reply.status == 403
@@ -709,7 +709,7 @@ async def test_a_token_can_revoke_its_parent(guarded: Node) -> None:
     headers = {"Authorization": "Bearer " + created["token"]}
     reply = await guarded.http("DELETE", f"/v1/tokens/{maker.record.id}", headers=headers)
     assert reply.status == 200
-    assert {maker.record.id, created["id"]}.isdisjoint(each.id for each in guarded.consensus.machine.tokens)
+    assert {maker.record.id, created["id"]}.isdisjoint(token.id for token in guarded.consensus.machine.tokens)
 
 
 async def test_a_dependent_token_does_not_count_as_the_last_administrator(
@@ -843,7 +843,7 @@ async def test_denials_and_administrators_are_audited_by_route_alone(
     created = (await create(guarded, admin, [{"role": "read", "prefix": "planted-prefix"}])).json
     await guarded.http("GET", "/v1/kv/planted-key", headers=admin.headers)  # not an admin request
     messages = [record.getMessage() for record in caplog.records if record.name == "raftkv.audit"]
-    denials = [each.split(" request_id=")[0] for each in messages if each.startswith("denied")]
+    denials = [message.split(" request_id=")[0] for message in messages if message.startswith("denied")]
     assert denials == [
         f'denied who={who} what="GET /v1/kv/{{key}}" code=forbidden',
         f'denied who={who} what="PUT /v1/kv/{{key}}" code=forbidden',
@@ -851,7 +851,7 @@ async def test_denials_and_administrators_are_audited_by_route_alone(
         f'denied who={who} what="POST /v1/batch" code=forbidden',
         f'denied who={who} what="DELETE /v1/cluster/members/{{id}}" code=forbidden',
     ]
-    actions = [each for each in messages if each.startswith("admin_action")]
+    actions = [message for message in messages if message.startswith("admin_action")]
     assert len(actions) == 2
     assert actions[0].startswith(f'admin_action who={boss} what="DELETE /v1/cluster/members/{{id}}" status=')
     assert actions[0].endswith(" target=n9")
@@ -918,12 +918,12 @@ async def test_lease_pages_omit_leases_that_the_caller_cannot_read(guarded: Node
     target: str | None = "/v1/leases?limit=1"
     while target is not None:
         page = (await http("GET", target, headers=one)).json
-        named += [each["id"] for each in page["leases"]]
+        named += [lease["id"] for lease in page["leases"]]
         cursor = page["next_cursor"]
         assert cursor in (None, *named)
         target = cursor and f"/v1/leases?limit=1&cursor={cursor}"
     own = [(await http("GET", f"/v1/kv/{key}?format=json", headers=one)).json for key in ("app/a", "app/c")]
-    assert sorted(named) == sorted(each["lease"] for each in own)
+    assert sorted(named) == sorted(item["lease"] for item in own)
 
 
 @pytest.mark.parametrize("key", [{}, {"Idempotency-Key": "k"}], ids=["once", "repeats"])

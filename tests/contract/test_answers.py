@@ -34,7 +34,7 @@ async def test_a_read_only_transaction_is_not_logged(node: Node) -> None:
     compare = [{"key": "a", "target": "value", "op": "==", "value": "1"}]
     read = await transact(node, {"get": {"key": "a"}}, {"get": {"prefix": ""}}, compare=compare)
     assert (read.status, read.json["succeeded"], read.json["revision"]) == (200, True, 2)
-    assert [each.get("value") for each in read.json["responses"]] == ["1", None]
+    assert [response.get("value") for response in read.json["responses"]] == ["1", None]
     assert (await transact(node, compare=compare)).json["succeeded"] is True
     assert len(node.consensus.proposed) == logged
 

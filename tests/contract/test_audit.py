@@ -52,7 +52,7 @@ async def lines_of(node: Node) -> list[Line]:
     assert text.isascii()  # so it has no terminal control characters
     lines = text.splitlines()
     matches = [FORM.fullmatch(line) for line in lines if "data_access" in line]
-    assert all(each is not None and each[1].endswith(":t") for each in matches)
+    assert all(match is not None and match[1].endswith(":t") for match in matches)
     return [(m[2], json.loads(m[3]), json.loads(m[4]), int(m[5])) for m in matches if m is not None]
 
 
@@ -146,7 +146,7 @@ async def test_etcds_api_is_recorded_too(node: Node) -> None:
     assert lines[-1] == (f"POST {OBSERVE}", [], ["l/"], 200)
     steps = [writes[0] for _, writes, _, _ in lines[5:-1] if writes]  # a lock is made of other requests
     assert steps
-    assert all(each.startswith("l/") for each in steps)
+    assert all(step.startswith("l/") for step in steps)
 
 
 async def test_the_leader_records_forwarded_requests(tmp_path: Path) -> None:

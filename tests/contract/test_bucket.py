@@ -78,7 +78,7 @@ def test_files_written_by_root_belong_to_the_node_user(tmp_path: Path) -> None:
     bucket.swap("r", b"register", None)
     paths = list(tmp_path.rglob("*"))
     assert len(paths) == 7
-    assert {(each.stat().st_uid, each.stat().st_gid) for each in paths} == {(nodes, nodes)}
+    assert {(path.stat().st_uid, path.stat().st_gid) for path in paths} == {(nodes, nodes)}
 
 
 def test_everything_can_be_encrypted_again_with_another_key(place: Place) -> None:
@@ -122,10 +122,10 @@ def test_concurrent_changes_all_take_effect(place: Place) -> None:
 
     letters = [bytes((65 + number,)) for number in range(8)]
     threads = [threading.Thread(target=work, args=(letter,)) for letter in letters]
-    for each in threads:
-        each.start()
-    for each in threads:
-        each.join()
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join()
     found = place.bucket().load("r")
     assert found is not None
     assert sorted(found.data) == sorted(b"." + b"".join(letters))

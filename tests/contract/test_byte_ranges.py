@@ -41,7 +41,7 @@ async def test_a_range_outside_of_the_value_gets_416(http, name, header):
 )
 async def test_other_ranges_are_ignored(http, name, ranges):
     await http("PUT", f"/v1/kv/{name}", VALUE)
-    reply = await http("GET", f"/v1/kv/{name}", headers=[("Range", each) for each in ranges])
+    reply = await http("GET", f"/v1/kv/{name}", headers=[("Range", value) for value in ranges])
     assert (reply.status, reply.body) == (200, VALUE)
 
 

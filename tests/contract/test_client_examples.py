@@ -17,9 +17,9 @@ CALLS = [name for name, call in vars(SyncClient).items() if inspect.isfunction(c
 
 @pytest.mark.parametrize("name", [name for name in CALLS if name != "close"])
 def test_docstring_examples_pass(name: str, client: SyncClient) -> None:
-    names = {**{each: getattr(library, each) for each in library.__all__}, "client": client}
+    names = {**{name: getattr(library, name) for name in library.__all__}, "client": client}
     (example,) = doctest.DocTestFinder().find(getattr(SyncClient, name), name, module=library, globs=names)
-    assert f"client.{name}(" in "".join(each.source for each in example.examples)
+    assert f"client.{name}(" in "".join(statement.source for statement in example.examples)
     if name in vars(Administration):
         return
     assert doctest.DocTestRunner().run(example).failed == 0

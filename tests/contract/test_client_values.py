@@ -25,8 +25,8 @@ def batch(client: SyncClient, *operations: dict[str, Any]) -> list[Any]:
     """Returns the results."""
     results: list[LineResult] = []
     client.batch(operations, results.append)
-    assert [each.error for each in results] == [None] * len(operations)
-    return [each.answer for each in results]
+    assert [result.error for result in results] == [None] * len(operations)
+    return [result.answer for result in results]
 
 
 WAYS_IN: dict[str, Callable[[SyncClient, bytes], object]] = {
@@ -104,9 +104,9 @@ def test_every_key_form_accepts_and_returns_bytes(client: SyncClient) -> None:
             {"delete": {"prefix": "\udcff", "prev": True}},
         ]
     ).responses
-    assert [each["value"] for each in read["items"]] == [b"1"]
-    assert [each and each["value"] for each in within["responses"]] == [b"1", None]
-    assert [(each["key"], each["value"]) for each in deleted["prevs"]] == [("\udcff", b"\xfe")]
+    assert [item["value"] for item in read["items"]] == [b"1"]
+    assert [response and response["value"] for response in within["responses"]] == [b"1", None]
+    assert [(prev["key"], prev["value"]) for prev in deleted["prevs"]] == [("\udcff", b"\xfe")]
     with pytest.raises(TypeError, match="only a value can be bytes"):
         client.txn(success=[{"put": {"key": "a", "base64": b"MQ=="}}])
 

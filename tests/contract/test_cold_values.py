@@ -134,7 +134,7 @@ def txn(*operations, compare=()):
 
 
 def lines(*operations):
-    return b"".join(json.dumps(each).encode() + b"\n" for each in operations)
+    return b"".join(json.dumps(operation).encode() + b"\n" for operation in operations)
 
 
 REST = [
@@ -283,7 +283,7 @@ async def etcd_transcript(node):
 
 
 async def streamed(node, path, message):
-    return [each async for each in node.etcd._channel.unary_stream(path)(message.SerializeToString())]
+    return [response async for response in node.etcd._channel.unary_stream(path)(message.SerializeToString())]
 
 
 @asynccontextmanager
@@ -339,7 +339,7 @@ async def test_a_result_that_cannot_be_read_after_the_commit_has_an_unknown_outc
     batch = lines(
         {"key": "a", "value": ""}, {"key": "k/01", "value": "", "prev": True}, {"key": "b", "value": ""}
     )
-    assert [each["status"] for each in (await node.http("POST", "/v1/batch", batch)).lines] == [201, 504, 201]
+    assert [line["status"] for line in (await node.http("POST", "/v1/batch", batch)).lines] == [201, 504, 201]
     node.store.down = False
     reply = await node.http(*put)
     assert (reply.headers["raftkv-replayed"], reply.json["prev"]["value"]) == (
@@ -375,7 +375,7 @@ async def test_concurrent_misses_share_one_read_and_each_has_its_own_deadline(no
     await until(lambda: node.store.values.cache.misses == 5)
     assert (await node.http("GET", "/v1/kv/k/00?timeout=10ms")).status == 503
     node.store.resume()
-    assert [(await each).body for each in reads] == [VALUES[b"k/00"]] * 5
+    assert [(await read).body for read in reads] == [VALUES[b"k/00"]] * 5
     assert node.store.reads == 1
 
 
@@ -442,7 +442,7 @@ async def test_a_large_value_is_shown_by_size_and_digest_and_is_an_error_in_etcd
     code, _ = await node.etcd.first(f"{MAINTENANCE}/Snapshot", etcd.SnapshotRequest(), etcd.SnapshotResponse)
     assert code == Code.FAILED_PRECONDITION
     keys = await node.etcd.ask(f"{KV}/Range", etcd.RangeRequest(**ALL, keys_only=True), etcd.RangeResponse)
-    assert b"large" in [each.key for each in keys.kvs]
+    assert b"large" in [kv.key for kv in keys.kvs]
 
 
 async def test_status_and_metrics_show_where_the_bytes_are(node):

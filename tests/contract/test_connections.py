@@ -377,7 +377,7 @@ async def test_a_request_may_be_split_anywhere(node: Node, method: str, tasks: l
     for cut in range(1, len(data)):
         async with node.http.connect() as connection:
             connection.send(data[:cut])
-            while not any(each._unparsed for each in node.api.connections):  # noqa: ASYNC110  # until it has arrived
+            while not any(served._unparsed for served in node.api.connections):  # noqa: ASYNC110  # until it has arrived
                 await asyncio.sleep(0)
             connection.send(data[cut:])
             assert (await connection.reply()).status == 200
@@ -550,7 +550,7 @@ async def test_reading_pauses_when_the_client_reads_no_responses(node: Node) -> 
     await node.http("PUT", "/v1/kv/a", b"v" * 500_000)
     async with node.http.connect() as connection:
         connection.send(request("GET", "/v1/kv/a") * 200)
-        await until(lambda: any(each._stalled for each in node.api.connections))
+        await until(lambda: any(served._stalled for served in node.api.connections))
         (served,) = node.api.connections
         assert served._transport.get_write_buffer_size() < 4_000_000
         for _ in range(200):
@@ -563,10 +563,10 @@ async def test_large_responses_are_built_as_the_client_reads(node: Node) -> None
     assert (await node.http("PUT", "/v1/kv/a", large)).status == 201
     async with node.http.connect() as connection:
         connection.send(request("GET", "/v1/kv/a") * 60)
-        await until(lambda: any(each._stalled for each in node.api.connections))
+        await until(lambda: any(served._stalled for served in node.api.connections))
         (served,) = node.api.connections
         assert len(served.unanswered) > 10
-        assert all(each.response is None for each in served.unanswered)
+        assert all(request.response is None for request in served.unanswered)
         for _ in range(60):
             assert (await connection.reply()).body == large
 
@@ -751,7 +751,7 @@ async def test_a_rejected_request_leaks_no_memory(node: Node) -> None:
 
     def bodies() -> int:
         gc.collect()
-        return sum(isinstance(each, Body) for each in gc.get_objects())
+        return sum(isinstance(obj, Body) for obj in gc.get_objects())
 
     half_a_body = request("PUT", "/v1/kv/a", [("Content-Length", "10")]) + b"half"
     before = bodies()
@@ -796,9 +796,9 @@ async def test_a_running_request_does_not_retain_the_input_buffer(node: Node) ->
     async with node.http.connect() as connection:
         connection.send(request("POST", "/v1/batch", [("Content-Length", str(3 * LARGE))]) + b"f" * LARGE)
         await until(lambda: node.api.memory.taken >= LARGE)
-        matches = (each for each in gc.get_objects() if type(each) is re.Match)
+        matches = (obj for obj in gc.get_objects() if type(obj) is re.Match)
 
-        assert not any(isinstance(each.string, bytes) and b"f" * 1000 in each.string for each in matches)
+        assert not any(isinstance(match.string, bytes) and b"f" * 1000 in match.string for match in matches)
 
 
 async def test_an_abandoned_batch_leaks_no_memory(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -58,7 +58,7 @@ def test_the_page_preloads_every_module_of_its_first_view() -> None:
     needed = ["main.js"]
     for name in needed:  # grows during the loop
         found = re.findall(r"^import .*'\./([\w.]+)';$", (FOLDER / name).read_text(), re.MULTILINE)
-        needed += [each for each in found if each not in needed]
+        needed += [reference for reference in found if reference not in needed]
     named = re.findall(r'(?:href|src)="/console/([\w.]+)"', (FOLDER / PAGE).read_text())
     assert sorted(named) == sorted([*needed, "icon.svg", "style.css"])
     assert len(needed) < len([name for name in FILES if name.endswith(".js")])

@@ -59,7 +59,7 @@ async def follower(fronted: bool) -> AsyncIterator[Node]:
 
 
 def keys(leader: FakeNode) -> list[str | None]:
-    return [each.idempotency_key for each in leader.requests]
+    return [request.idempotency_key for request in leader.requests]
 
 
 async def warm_up(follower: Node, leader: FakeNode) -> None:
@@ -423,13 +423,13 @@ async def test_head_requests_are_forwarded_too(follower: Node) -> None:
     leader = await start_node(Limits(), "n1")
     follower.consensus.follow("n1", f"http://127.0.0.1:{leader.api.port}")
     replies = [await follower.http(method, "/v1/leases") for method in ("GET", "HEAD")]
-    assert [each.status for each in replies] == [200, 200]
+    assert [reply.status for reply in replies] == [200, 200]
     assert (
         replies[0].headers["content-length"]
         == replies[1].headers["content-length"]
         == str(len(replies[0].body))
     )
-    assert [each.headers["raftkv-consistency"] for each in replies] == ["linearizable"] * 2
+    assert [reply.headers["raftkv-consistency"] for reply in replies] == ["linearizable"] * 2
     stale = await follower.http("GET", "/v1/leases?consistency=stale")
     assert stale.headers["raftkv-applied-revision"] == "0"
     await leader.api.close()
@@ -459,7 +459,7 @@ async def test_writes_of_one_connection_keep_their_order(follower: Node) -> None
         async with follower.http.connect() as connection:
             connection.send(b"".join(request("PUT", "/v1/kv/a", [], value) for value in (b"1", b"2")))
             assert [(await connection.reply()).json["revision"] for _ in range(2)] == [2, 3]
-        assert [each.body for each in leader.requests] == [b"1", b"1", b"2"]
+        assert [request.body for request in leader.requests] == [b"1", b"1", b"2"]
 
 
 async def test_a_write_that_times_out_in_the_queue_is_not_forwarded(follower: Node) -> None:
@@ -477,7 +477,7 @@ async def test_a_write_that_times_out_in_the_queue_is_not_forwarded(follower: No
             assert (await connection.reply()).status == 201
             late = await connection.reply()
         assert (late.status, late.json["outcome"]) == (429, "not_applied")
-        assert [each.body for each in leader.requests] == [b"1"]
+        assert [request.body for request in leader.requests] == [b"1"]
 
 
 @BY_A_WORKER
@@ -493,7 +493,10 @@ async def test_writes_of_one_connection_keep_their_order_when_this_node_becomes_
             follower.consensus.leadership = replace(follower.consensus.leadership, role="leader")
             connection.send(request("PUT", "/v1/kv/a", [], b"2"))
             assert [(await connection.reply()).status for _ in range(2)] == [201, 200]
-        assert [each.value for each in follower.consensus.proposed if isinstance(each, Put)] == [b"1", b"2"]
+        assert [command.value for command in follower.consensus.proposed if isinstance(command, Put)] == [
+            b"1",
+            b"2",
+        ]
 
 
 async def test_a_malformed_leader_response_counts_as_no_response(follower: Node) -> None:

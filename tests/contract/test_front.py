@@ -122,7 +122,11 @@ async def test_a_queued_read_is_as_fresh_as_its_headers_claim(node: Node) -> Non
     async with node.http.connect() as reader:
         reader.send(request("PUT", "/v1/kv/a", headers, b"v"))
         assert (await reader.reply()).status == 201
-        (slow,) = [each for each in node.fronted.front.connections if isinstance(each, WorkerConnection)]
+        (slow,) = [
+            connection
+            for connection in node.fronted.front.connections
+            if isinstance(connection, WorkerConnection)
+        ]
         reader.send(request("GET", "/v1/kv/a", headers) * PIPELINED)
         async with asyncio.timeout(DEADLINE_S):
             while not slow.unanswered:  # noqa: ASYNC110  # `until` is too slow for responses that take 1 ms
@@ -321,7 +325,7 @@ async def test_a_watch_ends_if_its_role_is_narrowed_before_the_first_change(node
     async with watching(node.http, "", LINES | admit(make(("reader", b"")), node).headers) as stream:
         permit(b"other")
         change(node)
-        assert [each["code"] for each in await stream.lines(1)] == ["unauthenticated"]
+        assert [line["code"] for line in await stream.lines(1)] == ["unauthenticated"]
 
 
 @pytest.mark.parametrize("lost", ["the link", "the front"])
@@ -337,8 +341,8 @@ async def test_an_in_flight_write_gets_no_response_if_the_peer_process_dies(node
         connection.send(request("PUT", "/v1/kv/a", headers, b"2"))
         await until(lambda: len(node.consensus.proposed) == 3)
         ends = node.api.connections if lost == "the link" else node.fronted.front.connections
-        for each in [each for each in ends if isinstance(each, Link) or lost == "the front"]:
-            each.drop()
+        for link in [end for end in ends if isinstance(end, Link) or lost == "the front"]:
+            link.drop()
         with pytest.raises((ConnectionError, asyncio.IncompleteReadError)):
             await connection.reply()
         node.consensus.release()
@@ -401,7 +405,7 @@ async def test_metrics_shared_by_node_and_worker_are_counted_once(node: Node) ->
 
 
 async def test_a_dead_worker_does_not_block_metrics(node: Node) -> None:
-    (link,) = [each for each in node.api.connections if isinstance(each, Link)]
+    (link,) = [connection for connection in node.api.connections if isinstance(connection, Link)]
     counting = asyncio.create_task(link.count())
     await asyncio.sleep(0)
     link.drop()
@@ -415,7 +419,7 @@ async def test_a_hung_worker_is_replaced(answers: bool, node: Node, monkeypatch:
     process = await asyncio.create_subprocess_exec("sleep", "60")
     fronts = Workers(1, lambda address, sockets: b"")
     fronts._processes[process.pid] = process
-    (link,) = [each for each in node.api.connections if isinstance(each, Link)]
+    (link,) = [connection for connection in node.api.connections if isinstance(connection, Link)]
     fronts._links.add(link, process.pid)
     fronts._links.last_report[link] = -math.inf
     looks = 0

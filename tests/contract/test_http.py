@@ -366,7 +366,7 @@ async def test_a_long_list_has_the_form_of_a_short_one(http: Http, name: str, ma
     assert page["revision"] >= page["items"][-1]["mod_revision"]
     reply = await http("GET", target, None, {"Accept": "application/x-ndjson"})
     assert reply.lines[:40] == page["items"]
-    assert reply.lines[40:] == [{"prefix": each} for each in page["prefixes"]] + [
+    assert reply.lines[40:] == [{"prefix": prefix} for prefix in page["prefixes"]] + [
         {"next_cursor": reply.headers["raftkv-next-cursor"]}
     ]
 
@@ -641,17 +641,17 @@ async def test_an_error_reports_whether_it_came_from_the_state_machine(http: Htt
         await http("PUT", target, b"x" * ((1 << 20) + 1)),
         await http("PUT", target + "?if_revision=x", b"v"),
     ]
-    assert [(each.status, each.json.get("settled")) for each in settled] == [
+    assert [(reply.status, reply.json.get("settled")) for reply in settled] == [
         (412, True),
         (409, True),
         (413, True),
     ]
-    assert [(each.status, each.json.get("settled")) for each in others] == [(413, None), (400, None)]
+    assert [(reply.status, reply.json.get("settled")) for reply in others] == [(413, None), (400, None)]
     lines = b"".join(
         b'{"op": "%b", "key": "%b", "value": "v"}\n' % (op, name.encode()) for op in (b"append", b"incr")
     )
     batch = await http("POST", "/v1/batch", lines)
-    assert [each.get("settled") for each in batch.lines] == [True, None]
+    assert [line.get("settled") for line in batch.lines] == [True, None]
 
 
 async def test_an_error_is_replayed_too(http: Http, name: str) -> None:
@@ -881,7 +881,7 @@ async def test_a_batch_gets_100_continue_before_its_response(http: Http, name: s
         head = await asyncio.wait_for(connection.reader.readuntil(b"\r\n\r\n"), 20)
         assert head == b"HTTP/1.1 100 Continue\r\n\r\n"
         connection.send(line)
-        assert [each["status"] for each in (await connection.reply()).lines] == [201]
+        assert [line["status"] for line in (await connection.reply()).lines] == [201]
 
 
 async def test_expect_100_continue_with_an_oversized_body_is_rejected_immediately(

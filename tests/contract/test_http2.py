@@ -222,9 +222,9 @@ async def test_a_ping_and_a_reset_after_each_response_are_not_a_flood(node: Node
     node.api.grpc = Grpc({"/t/Never": lambda stream, body: stream.respond(b"")})
     for first in range(1, 4000, 1000):
         numbers = range(first, first + 1000, 2)
-        client.writer.write(b"".join(frames.header_frames(each, BLOCK, ends=True) for each in numbers))
+        client.writer.write(b"".join(frames.header_frames(number, BLOCK, ends=True) for number in numbers))
         await read_frames(client, frames.HEADERS, frames.END_STREAM, len(numbers))
-        client.writer.write(b"".join(frames.reset(each, frames.NO_ERROR) + ping(0) for each in numbers))
+        client.writer.write(b"".join(frames.reset(number, frames.NO_ERROR) + ping(0) for number in numbers))
         await read_frames(client, frames.PING, frames.ACK, len(numbers))
 
 
@@ -248,11 +248,11 @@ async def test_cancelling_long_running_calls_is_not_a_flood(node: Node, client: 
     node.api.grpc = Grpc({"/t/Never": lambda stream, body: waiting.append(stream)})
     for first in range(1, 4000, 1000):
         numbers = range(first, first + 1000, 2)
-        client.writer.write(b"".join(frames.header_frames(each, BLOCK, ends=True) for each in numbers))
+        client.writer.write(b"".join(frames.header_frames(number, BLOCK, ends=True) for number in numbers))
         await until(lambda: len(waiting) == 500)
         while waiting:
             waiting.pop().began -= 1
-        client.writer.write(b"".join(frames.reset(each, frames.CANCEL) for each in numbers) + ping(0))
+        client.writer.write(b"".join(frames.reset(number, frames.CANCEL) for number in numbers) + ping(0))
         await read_frames(client, frames.PING, frames.ACK, 1)
 
 
@@ -267,8 +267,8 @@ async def test_a_header_bomb_ends_the_connection(client: Client) -> None:
 async def test_too_many_streams_are_refused_one_by_one(node: Node, client: Client) -> None:
     node.api.grpc = Grpc({"/t/Never": lambda stream, body: None})
     numbers = range(1, 2 * STREAMS_MAX + 11, 2)
-    client.writer.write(b"".join(frames.header_frames(each, BLOCK, ends=True) for each in numbers))
-    refused = b"".join(frames.reset(each, frames.REFUSED_STREAM) for each in numbers[STREAMS_MAX:])
+    client.writer.write(b"".join(frames.header_frames(number, BLOCK, ends=True) for number in numbers))
+    refused = b"".join(frames.reset(number, frames.REFUSED_STREAM) for number in numbers[STREAMS_MAX:])
     seen = b""
     async with asyncio.timeout(60):
         while refused not in seen:
@@ -281,7 +281,7 @@ LATE = 1000.0  # seconds; more than every limit
 
 async def served_by(node: Node) -> Http2Connection:
     """Returns the server side of the only connection."""
-    await until(lambda: any(isinstance(each, Http2Connection) for each in node.api.connections))
+    await until(lambda: any(isinstance(connection, Http2Connection) for connection in node.api.connections))
     (served,) = node.api.connections
     assert isinstance(served, Http2Connection)
     return served

@@ -59,8 +59,13 @@ async def test_history_is_listed_newest_first(http: Http, name: str) -> None:
     assert body["revision"] >= last
     assert body["oldest_revision"] <= first
     assert [
-        (each["revision"], each["type"], each["key"].removeprefix(name + "/"), each["previous"] is None)
-        for each in body["changes"]
+        (
+            change["revision"],
+            change["type"],
+            change["key"].removeprefix(name + "/"),
+            change["previous"] is None,
+        )
+        for change in body["changes"]
     ] == [
         (last, "put", "c", True),
         (gone, "delete", "b", False),
@@ -70,7 +75,7 @@ async def test_history_is_listed_newest_first(http: Http, name: str) -> None:
     assert body["changes"][1]["cause"] == "deleted"
     assert body["changes"][1]["previous"]["value"] == "1"
     key_history = (await http("GET", f"/v1/history?key={name}/a")).json["changes"]
-    assert [(each["revision"], each["value"]) for each in key_history] == [(third, "2"), (first, "1")]
+    assert [(change["revision"], change["value"]) for change in key_history] == [(third, "2"), (first, "1")]
 
 
 async def test_a_compacted_revision_returns_410_with_the_oldest_revision(http: Http, name: str) -> None:

@@ -76,12 +76,12 @@ async def test_keys_live_and_expire_with_their_lease(node: Node) -> None:
     one = (await http("GET", f"/v1/leases/{lease}")).json
     assert (one["keys"], one["keys_total"], one["ttl_ms"]) == (["a", "b"], 2, 60_000)
     assert 0 < one["expires_in_ms"] <= 60_000
-    assert [each["id"] for each in (await http("GET", "/v1/leases")).json["leases"]] == [lease]
+    assert [lease["id"] for lease in (await http("GET", "/v1/leases")).json["leases"]] == [lease]
     node.consensus.pass_time(60.1)
     await gone(http, "a")
     assert (await http("GET", "/v1/kv/b")).status == 404
     changes = (await http("GET", "/v1/history?prefix=&limit=2")).json["changes"]
-    assert len({each["revision"] for each in changes}) == 1
+    assert len({change["revision"] for change in changes}) == 1
     for reply in (
         await post(http, f"/v1/leases/{lease}/keepalive"),
         await http("GET", f"/v1/leases/{lease}"),
@@ -140,7 +140,7 @@ async def test_a_lock_is_granted_in_request_order(node: Node) -> None:
                 pass
     body = (await http("GET", "/v1/locks/jobs")).json
     assert (body["token"], body["value"]) == (first.json["token"], "n0")
-    assert [each["value"] for each in body["waiting"]] == ["n1", "n2", "n3"]
+    assert [waiter["value"] for waiter in body["waiting"]] == ["n1", "n2", "n3"]
     refused = await post(http, "/v1/locks/jobs", {"value": "impatient"})
     assert (refused.status, refused.json["code"], refused.json["holder"]) == (409, "lock_held", "n0")
     assert refused.json["token"] == first.json["token"]
@@ -191,7 +191,7 @@ async def test_a_batch_can_require_holding_a_lock(node: Node) -> None:
     token = (await post(node.http, "/v1/locks/jobs", {})).json["token"]
     other = (await post(node.http, "/v1/locks/other", {})).json["token"]
     own = {"key": "b", "value": "1", "lock": "other", "token": other}
-    lines = b"".join(json.dumps(each).encode() + b"\n" for each in ({"key": "a", "value": "1"}, own))
+    lines = b"".join(json.dumps(line).encode() + b"\n" for line in ({"key": "a", "value": "1"}, own))
     headers = {"Content-Type": "application/x-ndjson"}
     for asked, statuses in ((token, [201, 201]), (token + 1, [412, 200])):
         response = await node.http("POST", f"/v1/batch?lock=jobs&token={asked}", lines, headers)
@@ -303,7 +303,7 @@ async def test_a_waiter_is_sent_to_another_node_when_this_one_shuts_down(node: N
     waiting = [asyncio.create_task(post(node.http, "/v1/locks/jobs", body)) for body in bodies]
     await until(lambda: node.service.watches.count == 2)
     node.api.retire()
-    assert [each.json["code"] for each in await asyncio.gather(*waiting)] == ["draining"] * 2
+    assert [reply.json["code"] for reply in await asyncio.gather(*waiting)] == ["draining"] * 2
     assert [item.key for item in node.service.machine.scan(b"", None, 9)] == [b"jobs/a", b"jobs/b"]
 
 

@@ -512,7 +512,7 @@ async def test_slow_headers_time_out_from_their_first_byte(node: Node) -> None:
     async with node.http.connect() as connection:
         began = loop.time()
         connection.send(b"P")
-        await until(lambda: any(each._unparsed for each in node.api.connections))
+        await until(lambda: any(served._unparsed for served in node.api.connections))
         reply = asyncio.create_task(connection.reply())
         for byte in b"UT /v1/kv/a HTTP/1.1\r\nHost: a-host-with-a-long-name":
             connection.send(bytes([byte]))

@@ -140,12 +140,12 @@ async def test_an_unfinished_tls_shutdown_does_not_block_new_clients(
     assert isinstance(port, SecurePort)
     async with AsyncExitStack() as stack:
         for _ in range(5):
-            await until(lambda: sum(each.fileno() >= 0 for each in port._open) < 12)
+            await until(lambda: sum(sock.fileno() >= 0 for sock in port._open) < 12)
             good = await stack.enter_async_context(node.http.connect())
             good.send(request("GET", "/livez"))
             assert (await good.reply()).status == 200
-    for each in held:
-        each.close()
+    for sock in held:
+        sock.close()
     await node.api.close()
 
 

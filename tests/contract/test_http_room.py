@@ -64,7 +64,7 @@ async def test_the_alarm_clears_automatically(full: Node) -> None:
     assert (await full.http("PUT", "/v1/kv/b", b"v")).status == 507
     status = (await full.http("GET", "/v1/status")).json
     assert status["room"]["refusing"] == ["quota"]
-    assert [each["name"] for each in status["alarms"]] == ["no_room"]
+    assert [alarm["name"] for alarm in status["alarms"]] == ["no_room"]
     assert b'raftkv_room_refusing{what="quota"} 1.0' in (await full.http("GET", "/metrics")).body
     await full.http("DELETE", "/v1/kv/a")
     assert (await full.http("PUT", "/v1/kv/b", b"v")).status == 201
@@ -113,6 +113,6 @@ async def test_the_error_names_the_floor_that_was_reached(full: Node) -> None:
 
 
 async def test_limits_lists_the_capacity_settings(node: Node) -> None:
-    names = {each["name"]: each["flag"] for each in (await node.http("GET", "/v1/limits")).json["limits"]}
+    names = {limit["name"]: limit["flag"] for limit in (await node.http("GET", "/v1/limits")).json["limits"]}
     assert names["quota_bytes"] == "--quota-bytes"
     assert {"disk_free_bytes_min", "memory_available_bytes_min"} <= names.keys()

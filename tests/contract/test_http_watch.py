@@ -53,7 +53,7 @@ class Stream:
         """Returns the revisions of the next changes, skipping progress messages."""
         found: list[int] = []
         while len(found) < count:
-            found += [each["revision"] for each in await self.lines(1) if "changes" in each]
+            found += [line["revision"] for line in await self.lines(1) if "changes" in line]
         return found
 
 
@@ -85,7 +85,7 @@ async def put(http: Http, key: str, value: str) -> int:
 
 
 def told(message: Any) -> list[tuple[str, str, str | None]]:
-    return [(each["type"], each["key"], each.get("value")) for each in message["changes"]]
+    return [(change["type"], change["key"], change.get("value")) for change in message["changes"]]
 
 
 async def test_a_watch_sends_one_message_per_new_revision(http: Http, name: str) -> None:
@@ -280,7 +280,7 @@ async def test_only_a_large_initial_state_needs_reserved_memory(
         refused = await node.http("GET", "/v1/watch?prefix=k&initial=true")
         assert (refused.status, refused.json["code"]) == (429, "overloaded")
     async with watching(node.http, "prefix=k&initial=true") as long:
-        assert [len(each.get("items", ())) for each in await long.lines(3)] == [3, 1, 0]
+        assert [len(line.get("items", ())) for line in await long.lines(3)] == [3, 1, 0]
     assert not node.service.exports.count
 
 

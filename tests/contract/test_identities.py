@@ -101,9 +101,9 @@ async def test_an_identity_has_what_its_token_permits_until_that_is_revoked(worl
     created = await world.create()
     assert (created.status, "token" in created.json) == (201, False)
     assert created.json["identity"] == {"issuer": world.issuer.url, "subject": SUBJECT}
-    for each in (signed, world.issuer.sign("curve", "ES256"), world.issuer.sign(aud=AUDIENCE)):
-        assert (await world.ask(each)).status == 200
-        assert (await world.ask(each, "/v1/kv?prefix=other/")).status == 403
+    for token in (signed, world.issuer.sign("curve", "ES256"), world.issuer.sign(aud=AUDIENCE)):
+        assert (await world.ask(token)).status == 200
+        assert (await world.ask(token, "/v1/kv?prefix=other/")).status == 403
     assert (await world.ask(world.issuer.sign(sub="system:serviceaccount:shop:other"))).status == 401
     own = (await world.ask(signed, "/v1/tokens/self")).json
     assert own["id"] == created.json["id"]

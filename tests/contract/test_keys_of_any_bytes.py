@@ -32,13 +32,13 @@ def keys(request: pytest.FixtureRequest) -> list[str]:
     """Returns keys in byte order, which is the store's order. Only some are valid UTF-8."""
     random = Random(request.param)
     made = {b"".join(random.choices(PIECES, k=random.randrange(1, 6))) for _ in range(40)}
-    return [each.decode(errors="surrogateescape") for each in sorted({*made, b"text", b"\xff\xfe"})]
+    return [raw.decode(errors="surrogateescape") for raw in sorted({*made, b"text", b"\xff\xfe"})]
 
 
 def batch(client: SyncClient, *operations: dict[str, Any]) -> None:
     results: list[LineResult] = []
     client.batch(operations, results.append)
-    assert [each.error for each in results] == [None] * len(operations)
+    assert [result.error for result in results] == [None] * len(operations)
 
 
 def test_reads_writes_and_lists(client: SyncClient, keys: list[str]) -> None:
@@ -47,11 +47,11 @@ def test_reads_writes_and_lists(client: SyncClient, keys: list[str]) -> None:
         assert client.append(key, "!").length == len(key_bytes(key)) + 1
         assert client.get(key).value == key_bytes(key) + b"!"
         assert client.get_item(key).key == key
-    assert [each.key for each in client.list(keys_only=True)] == keys
+    assert [item.key for item in client.list(keys_only=True)] == keys
     for key in keys:
-        below = [each for each in keys if key_bytes(each).startswith(key_bytes(key))]
-        assert [each.key for each in client.list(key)] == below
-    assert [each.key for each in client.list(start=keys[3], end=keys[9])] == keys[3:9]
+        below = [other for other in keys if key_bytes(other).startswith(key_bytes(key))]
+        assert [item.key for item in client.list(key)] == below
+    assert [item.key for item in client.list(start=keys[3], end=keys[9])] == keys[3:9]
     assert client.delete(keys[0], previous=True).previous.key == keys[0]  # type: ignore[union-attr]
     assert client.delete_prefix("\udcff").deleted == sum(key.startswith("\udcff") for key in keys)
 
@@ -59,10 +59,10 @@ def test_reads_writes_and_lists(client: SyncClient, keys: list[str]) -> None:
 def test_an_export_can_be_imported(client: SyncClient, keys: list[str]) -> None:
     batch(client, *({"key": key, "value": key_bytes(key)} for key in keys))
     lines = list(client.export_lines())
-    assert [each.key for each in client.export()] == keys
+    assert [item.key for item in client.export()] == keys
     client.delete_prefix("", all=True)
     batch(client, *map(json.loads, lines[:-1]))
-    assert {each.key: each.value for each in client.export()} == {key: key_bytes(key) for key in keys}
+    assert {item.key: item.value for item in client.export()} == {key: key_bytes(key) for key in keys}
 
 
 def test_watches_and_the_history(client: SyncClient, keys: list[str]) -> None:
@@ -71,11 +71,11 @@ def test_watches_and_the_history(client: SyncClient, keys: list[str]) -> None:
         client.put(key, "1")
         client.delete(key)
     everything = islice(client.watch(prefix="", after=start, previous=True), 2 * len(keys))
-    assert [(each.type, each.key) for each in everything] == [
+    assert [(event.type, event.key) for event in everything] == [
         (kind, key) for key in keys for kind in ("put", "delete")
     ]
     for key in keys:
-        assert [each.key for each in islice(client.watch(key, after=start), 2)] == [key, key]
+        assert [event.key for event in islice(client.watch(key, after=start), 2)] == [key, key]
     client.put(keys[-1], "2")
     assert next(iter(client.watch(initial=True, prefix=""))).key == keys[-1]
 
@@ -86,7 +86,7 @@ def test_transactions(client: SyncClient, keys: list[str]) -> None:
         assert done.succeeded
         assert (done.responses[2]["key"], done.responses[2]["value"]) == (key, b"12")
     done = client.txn(success=[Delete(key, previous=True) for key in keys])
-    assert [each["prev"]["key"] for each in done.responses] == keys
+    assert [response["prev"]["key"] for response in done.responses] == keys
 
 
 def test_leases(client: SyncClient, keys: list[str]) -> None:

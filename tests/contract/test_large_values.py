@@ -56,7 +56,7 @@ async def accepted(connection):
 
 
 def states(node):
-    return [each.state for each in node.service.machine.objects.scan()]
+    return [record.state for record in node.service.machine.objects.scan()]
 
 
 @pytest.mark.parametrize("fronted", [False, True], ids=["", "by a worker"])
@@ -248,7 +248,7 @@ async def test_an_interrupted_upload_leaves_its_parts_to_the_garbage_collector(n
         connection.send(chunked_put("/v1/kv/a", THREE_PARTS * 2)[:-5])
         await until(lambda: len(bucket.parts()) == 4)
     await until(lambda: states(node) == ["retired"])
-    (abandoned,) = [each for each in node.consensus.proposed if isinstance(each, AbandonObject)]
+    (abandoned,) = [command for command in node.consensus.proposed if isinstance(command, AbandonObject)]
     assert abandoned.size >= 2 * len(THREE_PARTS)
     assert (len(bucket.parts()), node.service.machine.revision) == (4, 1)
 
@@ -262,7 +262,7 @@ async def test_an_upload_that_stalls_times_out_however_much_it_has_sent(http):
 async def test_a_long_upload_renews_its_reservation(node, monkeypatch):
     monkeypatch.setattr(reservations, "RENEW_S", 0)
     assert (await node.http("PUT", "/v1/kv/a", LARGE)).status == 201
-    assert any(isinstance(each, ExtendReservation) for each in node.consensus.proposed)
+    assert any(isinstance(command, ExtendReservation) for command in node.consensus.proposed)
 
 
 async def test_an_upload_with_an_expired_reservation_may_be_retried(node):

@@ -157,8 +157,10 @@ async def test_keepalives_on_one_stream_share_their_log_entries(node: Node) -> N
             await stream.write(etcd.LeaseKeepAliveRequest(ID=lease))
         node.consensus.release()
         responses = [await stream.read() for _ in ids]
-    assert [(each.ID, each.TTL) for each in responses] == [(lease, 0 if lease == 4 else 60) for lease in ids]
-    assert sum(isinstance(each, RenewLeases) for each in node.consensus.proposed) < 20
+    assert [(response.ID, response.TTL) for response in responses] == [
+        (lease, 0 if lease == 4 else 60) for lease in ids
+    ]
+    assert sum(isinstance(command, RenewLeases) for command in node.consensus.proposed) < 20
     stream.cancel()
     await caller.close()
 

@@ -121,7 +121,7 @@ async def test_a_full_quota_is_backpressure_while_values_can_move(node):
         *(node.write(Put(key, value)) for key, value in VALUES.items()), return_exceptions=True
     )
 
-    assert {type(each) for each in outcomes if isinstance(each, Exception)} == {Overloaded}
+    assert {type(outcome) for outcome in outcomes if isinstance(outcome, Exception)} == {Overloaded}
 
 
 @pytest.mark.parametrize("cause", ["small values", "the store is down"])

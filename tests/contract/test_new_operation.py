@@ -82,14 +82,16 @@ async def multiply() -> dict[str, Any]:
     once = admin.headers | {"Idempotency-Key": "once", "If-Match": '"6", "99"'}
     repeated = [await ask("/v1/kv/n?op=multiply&factor=10", None, once) for _ in range(2)]
     api = (await node.http("GET", "/openapi.json", None, admin.headers)).json
-    parameters = {each["name"]: each for each in api["paths"]["/v1/kv/{key}"]["post"]["parameters"]}
+    parameters = {
+        parameter["name"]: parameter for parameter in api["paths"]["/v1/kv/{key}"]["post"]["parameters"]
+    }
     return {
         "by itself": single.json,
         "in a transaction": transaction.json,
         "in a batch": batch.lines[0],
-        "repeated": [each.json for each in repeated],
+        "repeated": [reply.json for reply in repeated],
         "without permission to read": [
-            each.lines[0]["status"] if each.status == 200 else each.status for each in refused
+            reply.lines[0]["status"] if reply.status == 200 else reply.status for reply in refused
         ],
         "described": {
             "op": "multiply" in parameters["op"]["schema"]["enum"],

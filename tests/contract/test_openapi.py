@@ -24,7 +24,7 @@ OPERATIONS = [
 
 
 def names(described: dict[str, Any], place: str) -> set[str]:
-    return {each["name"] for each in described["parameters"] if each["in"] == place}
+    return {parameter["name"] for parameter in described["parameters"] if parameter["in"] == place}
 
 
 async def test_the_node_serves_the_document(http: Http) -> None:
@@ -38,7 +38,7 @@ async def test_the_node_serves_the_document(http: Http) -> None:
 )
 def test_every_route_is_described_with_all_it_takes_and_answers(route: Route) -> None:
     described = DOCUMENT["paths"][route.template][route.method.lower()]
-    assert {each.name for each in route.parameters} <= names(described, "query")
+    assert {parameter.name for parameter in route.parameters} <= names(described, "query")
     assert set(route.headers) <= names(described, "header")
     assert ("requestBody" in described) == (route.body is not None)
     statuses = {str(status) for status in route.responses} | {
@@ -58,7 +58,7 @@ def test_every_operation_described_is_dispatched() -> None:
                 method.upper(), path.replace("{", "").replace("}", "").encode(), [b"key"] * key_given
             )
             assert found.route.template == path
-            query -= {each.name for each in found.route.parameters}
+            query -= {parameter.name for parameter in found.route.parameters}
             query -= {name for name, plain in IN_BASE64.items() if plain in found.route.by_name}
         assert not query, (method, path)
 
@@ -112,9 +112,9 @@ def resolve(reference: str) -> Any:
 def references(part: Any) -> list[str]:
     if isinstance(part, dict):
         own = [part["$ref"]] if "$ref" in part else []
-        return own + [found for each in part.values() for found in references(each)]
+        return own + [found for child in part.values() for found in references(child)]
     if isinstance(part, list | tuple):
-        return [found for each in part for found in references(each)]
+        return [found for child in part for found in references(child)]
     return []
 
 

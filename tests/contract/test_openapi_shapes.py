@@ -31,11 +31,11 @@ def every_schema() -> Iterator[dict[str, Any]]:
         if isinstance(part, dict):
             if isinstance(part.get("schema"), dict):
                 yield part["schema"]
-            for each in part.values():
-                yield from below(each)
+            for child in part.values():
+                yield from below(child)
         elif isinstance(part, list | tuple):
-            for each in part:
-                yield from below(each)
+            for child in part:
+                yield from below(child)
 
     yield from below(DOCUMENT["paths"])
     yield from DOCUMENT["components"]["schemas"].values()
@@ -85,7 +85,7 @@ def test_every_way_to_be_let_in_is_described() -> None:
     for methods in DOCUMENT["paths"].values():
         for described in methods.values():
             schemes += described.get("security", [])
-    assert {name for each in schemes for name in each} == DOCUMENT["components"]["securitySchemes"].keys()
+    assert {name for scheme in schemes for name in scheme} == DOCUMENT["components"]["securitySchemes"].keys()
 
 
 def operations() -> Iterator[Any]:

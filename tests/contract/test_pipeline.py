@@ -71,7 +71,7 @@ async def test_a_follower_forwards_a_write_as_an_operation(
     reply = await follower.http(*write)
     assert reply.status in (200, 201)
     assert follower.consensus.machine.get(b"a") is not None
-    assert [each.idempotency for each in follower.consensus.proposed] == [None]
+    assert [command.idempotency for command in follower.consensus.proposed] == [None]
     assert leader.requests == []
 
 
@@ -118,7 +118,7 @@ async def test_transactions_that_arrive_together_fit_into_log_entries() -> None:
     node = await start_node(Limits())
     sizes: list[int] = []
     commands = [Transaction((), (Put(b"a", bytes(40_000)),), ())] * 60
-    size_bytes = sum(each.size_bytes for each in commands)
+    size_bytes = sum(command.size_bytes for command in commands)
     node.service.writes.write_all(
         commands, lambda _, count, __: sizes.append(count), timeout_s=60, size_bytes=size_bytes
     )

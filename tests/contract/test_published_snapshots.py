@@ -62,7 +62,7 @@ def remote(place: Place, clock: Clock) -> PublishedSnapshots:
 def objects_of(place: Place) -> set[str]:
     """Returns the object names of the catalogue's snapshots and of the registers."""
     catalogue = BackupStore(place.bucket()).catalogue(CLUSTER)
-    names = {name for each in catalogue.snapshots for name in each.objects() if name != each.pin_object}
+    names = {name for entry in catalogue.snapshots for name in entry.objects() if name != entry.pin_object}
     return names | {"store", f"{CLUSTER}.catalogue"}
 
 
@@ -76,12 +76,12 @@ def test_a_published_snapshot_restores_the_original_machine(
     manifest = publish(local, machine)
     assert len(manifest.chunks) > 3
     assert remote.publish(local, manifest.id, term=3, publisher="n1").snapshot == manifest.id
-    for each in (remote, opened(place.bucket())):
-        assert manifests(each) == [manifest]
-        assert encode_manifest(each.manifest(manifest.id)) == encode_manifest(manifest)
-        assert dump(load_machine(each, manifest.id)) == dump(machine)
-        assert verify(each, manifest.id) == manifest
-        check(each, manifest)
+    for store in (remote, opened(place.bucket())):
+        assert manifests(store) == [manifest]
+        assert encode_manifest(store.manifest(manifest.id)) == encode_manifest(manifest)
+        assert dump(load_machine(store, manifest.id)) == dump(machine)
+        assert verify(store, manifest.id) == manifest
+        check(store, manifest)
     assert place.names() == objects_of(place)
 
 
@@ -104,9 +104,9 @@ def test_publishing_again_changes_nothing(
 def test_list_is_oldest_first(remote: PublishedSnapshots, local: DirectoryStore) -> None:
     assert remote.list() == []
     published = [publish(local, a_machine(1, keys)) for keys in (7, 30, 3)]
-    for each in published:
-        remote.publish(local, each.id, term=3, publisher="n1")
-    assert manifests(remote) == sorted(published, key=lambda each: each.index)
+    for manifest in published:
+        remote.publish(local, manifest.id, term=3, publisher="n1")
+    assert manifests(remote) == sorted(published, key=lambda manifest: manifest.index)
 
 
 def test_a_chunk_is_read_in_parts_in_any_storage_format(
@@ -171,15 +171,15 @@ def test_delete_removes_the_entire_snapshot(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
     kept, gone = publish(local, a_machine(1, 5)), publish(local, a_machine(1, 9))
-    for each in (kept, gone):
-        remote.publish(local, each.id, term=3, publisher="n1")
+    for manifest in (kept, gone):
+        remote.publish(local, manifest.id, term=3, publisher="n1")
     remote.delete(gone.id)
     for method in (remote.manifest, remote.delete, lambda name: remote.read_chunk(name, 0)):
         with pytest.raises(SnapshotMissing, match=gone.id):
             method(gone.id)
     assert manifests(remote) == [kept]
     assert place.names() == objects_of(place)
-    assert [each.snapshot for each in remote.catalogue().uploads] == [kept.id]
+    assert [upload.snapshot for upload in remote.catalogue().uploads] == [kept.id]
     # It can be published again under the same id.
     remote.publish(local, gone.id, term=3, publisher="n1")
     verify(remote, gone.id)
@@ -195,10 +195,10 @@ def test_retention_keeps_the_newest_snapshots(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
     published = [publish(local, a_machine(1, keys)) for keys in range(3, 10)]
-    for each in published:
-        remote.publish(local, each.id, term=3, publisher="n1")
+    for manifest in published:
+        remote.publish(local, manifest.id, term=3, publisher="n1")
     gone = remote.prune(Newest(5), term=3)
-    assert gone.snapshots == tuple(each.id for each in published[:2])
+    assert gone.snapshots == tuple(manifest.id for manifest in published[:2])
     assert manifests(remote) == published[2:]
     assert place.names() == objects_of(place)
 
@@ -208,8 +208,8 @@ def test_retention_uses_log_time_not_wall_clocks(
 ) -> None:
     """A clock that is a year ahead must not make all backups old."""
     published = [made_at(local, 10 * keys, keys) for keys in range(3, 10)]
-    for each in published:
-        remote.publish(local, each.id, term=3, publisher="n1")
+    for manifest in published:
+        remote.publish(local, manifest.id, term=3, publisher="n1")
     clock.now_s += 366 * 86_400
     remote.prune(Window(1_000), term=3, now_log_ms=95_000)
     assert manifests(remote) == published
@@ -220,13 +220,13 @@ def test_retention_uses_log_time_not_wall_clocks(
 
 def test_a_pinned_snapshot_stays(remote: PublishedSnapshots, local: DirectoryStore, place: Place) -> None:
     published = [publish(local, a_machine(1, keys)) for keys in (3, 4, 5)]
-    for each in published:
-        remote.publish(local, each.id, term=3, publisher="n1")
+    for manifest in published:
+        remote.publish(local, manifest.id, term=3, publisher="n1")
     remote.pin(published[0].id, "before the move")
     remote.prune(Newest(1))
     with pytest.raises(BadRequest, match="before the move"):  # as a prune through a node does it
         remote.delete(published[0].id)
-    assert [each.pinned for each in remote.catalogue().snapshots] == ["before the move", ""]
+    assert [upload.pinned for upload in remote.catalogue().snapshots] == ["before the move", ""]
     remote.pin(published[0].id, "")
     remote.prune(Newest(1))
     assert manifests(remote) == published[-1:]
@@ -237,14 +237,14 @@ def test_a_damaged_snapshot_does_not_justify_pruning_others(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place
 ) -> None:
     published = [publish(local, a_machine(1, keys)) for keys in (20, 30, 40, 50)]
-    for each in published:
-        remote.publish(local, each.id, term=3, publisher="n1")
+    for manifest in published:
+        remote.publish(local, manifest.id, term=3, publisher="n1")
     for upload in remote.catalogue().snapshots[2:]:
         place.overwrite(upload.chunk_objects(1)[0], b"rot")
     remote.prune(Newest(1))
     listed = remote.list()
-    assert [each.manifest.id for each in listed] == [each.id for each in published[1:]]
-    assert [bool(each.damage) for each in listed] == [False, True, True]
+    assert [entry.manifest.id for entry in listed] == [manifest.id for manifest in published[1:]]
+    assert [bool(entry.damage) for entry in listed] == [False, True, True]
     verify(remote, published[1].id)
     # The next good one makes up for all of them.
     newest = publish(local, a_machine(1, 60))
@@ -360,8 +360,8 @@ class Faulty:
         raise self.error()
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        for each in objects:
-            self._step(lambda each=each: self.inner.write([each]))  # type: ignore[misc]
+        for item in objects:
+            self._step(lambda item=item: self.inner.write([item]))  # type: ignore[misc]
 
     def create(self, name: str, data: bytes) -> None:
         self._step(lambda: self.inner.create(name, data))
@@ -370,8 +370,8 @@ class Faulty:
         return self.inner.read(name, offset, size)
 
     def remove(self, names: Iterable[str]) -> None:
-        for each in names:
-            self._step(lambda each=each: self.inner.remove([each]))  # type: ignore[misc]
+        for name in names:
+            self._step(lambda name=name: self.inner.remove([name]))  # type: ignore[misc]
 
     def prepare(self) -> None:
         self.inner.prepare()
@@ -399,8 +399,8 @@ def away() -> StoreUnavailable:
 def workload(bucket: Bucket, local: DirectoryStore, made: list[Manifest], clock: Clock) -> None:
     """Acts as a leader: publishes, prunes down to two snapshots, and deletes."""
     store = opened(bucket, clock)
-    for each in made:
-        store.publish(local, each.id, term=3, publisher="n1")
+    for manifest in made:
+        store.publish(local, manifest.id, term=3, publisher="n1")
         store.prune(Newest(2), term=3)
     store.delete(made[-1].id)
 
@@ -418,7 +418,7 @@ def test_a_failure_at_any_operation_leaves_no_partial_snapshot_or_lasting_orphan
     counting = Faulty(DirectoryBucket(tmp_path / "count"), 0, False, error)
     workload(counting, local, published, clock)
     assert counting.operations >= 30
-    assert any(each.lent for each in opened(counting.inner, clock).catalogue().uploads)
+    assert any(upload.lent for upload in opened(counting.inner, clock).catalogue().uploads)
     for at in range(1, counting.operations + 1):
         _fails_at(Directory(tmp_path / f"at{at}"), local, published, clock, at, after, error)
 
@@ -453,9 +453,9 @@ def _fails_at(
     # The next term's leader lists, prunes and publishes.
     successor = opened(place.bucket(), clock)
     listed = manifests(successor)
-    for each in listed:
-        assert verify(successor, each.id) == each
-        assert each in made
+    for entry in listed:
+        assert verify(successor, entry.id) == entry
+        assert entry in made
     successor.prune(Newest(2), term=4)
     assert place.names() == objects_of(place), f"operation {at}"
     successor.publish(local, made[-1].id, term=4, publisher="n2")
@@ -463,7 +463,7 @@ def _fails_at(
     # A timed-out write may still take effect within the hour. After that it is forgotten too.
     clock.now_s += GRACE_MS / 1000 + 1
     successor.prune(Newest(2), term=4)
-    left = [each for each in successor.catalogue().uploads if each.state != "whole" and not each.lent]
+    left = [upload for upload in successor.catalogue().uploads if upload.state != "whole" and not upload.lent]
     assert not left, f"operation {at}"
     assert place.names() == objects_of(place)
 
@@ -578,8 +578,8 @@ def test_a_lost_or_damaged_catalogue_is_rebuilt(
     remote: PublishedSnapshots, local: DirectoryStore, place: Place, clock: Clock
 ) -> None:
     published = [publish(local, a_machine(1, keys)) for keys in (20, 30)]
-    for each in published:
-        remote.publish(local, each.id, term=3, publisher="n1")
+    for manifest in published:
+        remote.publish(local, manifest.id, term=3, publisher="n1")
     remote.pin(published[0].id, "a reason")
     killed = Faulty(place.bucket(), 4, False, Killed)
     with pytest.raises(Killed):
@@ -588,11 +588,11 @@ def test_a_lost_or_damaged_catalogue_is_rebuilt(
     for damage in (lambda: place.bucket().remove([name]), lambda: place.overwrite(name, b"rot")):
         damage()
         assert manifests(remote) == published
-        assert [each.pinned for each in remote.catalogue().snapshots] == ["a reason", ""]
+        assert [upload.pinned for upload in remote.catalogue().snapshots] == ["a reason", ""]
         verify(remote, published[1].id)
         clock.now_s += ABANDONED_MS / 1000 + 1
         remote.prune(term=4)
-        assert [each.state for each in remote.catalogue().uploads][:2] == ["whole", "whole"]
+        assert [upload.state for upload in remote.catalogue().uploads][:2] == ["whole", "whole"]
         expected = {remote.catalogue().snapshots[0].pin_object, *objects_of(place)}
         assert place.names() == expected
 

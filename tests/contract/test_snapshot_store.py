@@ -48,13 +48,13 @@ def test_a_snapshot_restores_the_original_machine(store: Store, reopen: Reopen) 
     assert len(manifest.chunks) > 3
     assert (manifest.keys, manifest.index, manifest.revision) == (41, 41, machine.revision)
     assert manifest.idempotency_records == machine.idempotency_records > 20
-    for each in (store, reopen()):
-        assert each.list() == [manifest]
-        assert each.manifest(manifest.id) == manifest
-        loaded = load_machine(each, manifest.id)
+    for opened in (store, reopen()):
+        assert opened.list() == [manifest]
+        assert opened.manifest(manifest.id) == manifest
+        loaded = load_machine(opened, manifest.id)
         assert dump(loaded) == dump(machine)
         assert loaded.state() == machine.state()
-        assert verify(each, manifest.id) == manifest
+        assert verify(opened, manifest.id) == manifest
 
 
 def test_an_empty_machine_has_a_snapshot_too(store: Store) -> None:
@@ -119,7 +119,7 @@ def test_delete_removes_the_entire_snapshot(store: Store, tmp_path: Path) -> Non
         with pytest.raises(SnapshotMissing, match=gone.id):
             method(gone.id)
     assert store.list() == [kept]
-    assert not [each for each in (tmp_path / "snapshots").iterdir() if each.name.startswith(gone.id)]
+    assert not [path for path in (tmp_path / "snapshots").iterdir() if path.name.startswith(gone.id)]
 
 
 @pytest.mark.parametrize("name", ["", "..", "../secret", "x", "0000000000000001-00000001-r1"])
@@ -156,7 +156,7 @@ def test_an_unfinished_snapshot_is_unlisted_and_removed_on_open(
     assert store.list() == [done]
     again = reopen()
     assert again.list() == [done]
-    names = {each.name for each in (tmp_path / "snapshots").iterdir()}
+    names = {path.name for path in (tmp_path / "snapshots").iterdir()}
     assert names - {path.name for path in foreign} == {manifest_name(done.id)} | {c.name for c in done.chunks}
     assert all(path.read_bytes() == content for path, content in foreign.items())
 

@@ -79,8 +79,10 @@ class Collector:
 
 def attributes(of: Any) -> dict[str, Any]:
     return {
-        each.key: each.value.int_value if each.value.HasField("int_value") else each.value.string_value
-        for each in of.attributes
+        attribute.key: attribute.value.int_value
+        if attribute.value.HasField("int_value")
+        else attribute.value.string_value
+        for attribute in of.attributes
     }
 
 
@@ -169,8 +171,8 @@ async def test_a_forwarded_request_is_one_trace(collector: Collector) -> None:
     finally:
         await follower.api.close()
         await leader.api.close()
-        for each in spans.values():
-            await asyncio.to_thread(each.close)
+        for exporter in spans.values():
+            await asyncio.to_thread(exporter.close)
     of = dict(collector.spans)
     assert of["n2"].parent_span_id.hex() == CALLER
     assert of["n1"].parent_span_id == of["n2"].span_id
@@ -191,7 +193,8 @@ async def test_without_a_collector_the_context_is_propagated_unchanged(
         await leader.api.close()
     messages = [message for message in caplog.messages if message.startswith("request_slow")]
     assert [
-        f"trace_id={each} " in message for each, message in zip((TRACE_ID, "-"), messages, strict=True)
+        f"trace_id={trace_id} " in message
+        for trace_id, message in zip((TRACE_ID, "-"), messages, strict=True)
     ] == [
         True,
         True,
@@ -205,7 +208,7 @@ async def test_slow_and_failed_requests_are_in_the_log(
     node = await start_node(Limits(), requests=RequestLog(slow_s=0.05), tasks_only=tasks_only)
     try:
         assert (await node.http("PUT", "/v1/kv/secret-key", b"value")).status == 201
-        assert [each for each in caplog.messages if each.startswith("request_")] == []
+        assert [message for message in caplog.messages if message.startswith("request_")] == []
         node.consensus.hold()
         headers = {"Request-Id": "mine", "Traceparent": TRACEPARENT}
         failed = await node.http("PUT", "/v1/kv/secret-key?timeout=100ms", b"value", headers)
@@ -213,7 +216,7 @@ async def test_slow_and_failed_requests_are_in_the_log(
     finally:
         node.consensus.release()
         await node.api.close()
-    (line,) = (each for each in caplog.messages if each.startswith("request_"))
+    (line,) = (message for message in caplog.messages if message.startswith("request_"))
     assert line.startswith("request_failed request_id=mine method=PUT route=/v1/kv/{key} status=504 ")
     assert "code=commit_timeout" in line
     assert f"trace_id={TRACE_ID}" in line

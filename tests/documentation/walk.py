@@ -170,7 +170,7 @@ def in_a_fresh_clone(directory: Path, say: Callable[[str], None]) -> Walk:
     subprocess.run(["git", "clone", "--quiet", "--no-hardlinks", str(ROOT), str(clone)], check=True)
     # As a newcomer's shell: without the venv that this one may run in.
     path = os.pathsep.join(
-        each for each in os.environ["PATH"].split(os.pathsep) if Path(each) != Path(sys.executable).parent
+        entry for entry in os.environ["PATH"].split(os.pathsep) if Path(entry) != Path(sys.executable).parent
     )
     environment = {"PATH": path, "CEPH_DIR": str(directory / "ceph")}
     walk = Walk(clone, environment=environment, left_out=LEFT_OUT, say=say)

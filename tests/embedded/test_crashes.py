@@ -20,7 +20,7 @@ class Programs:
     def __init__(self, directory: Path) -> None:
         self.directory = directory
         self.lives = 0
-        self._settings = [{**each, "data_dir": str(directory / each["name"])} for each in members(3)]
+        self._settings = [{**member, "data_dir": str(directory / member["name"])} for member in members(3)]
         self._running: dict[int, tuple[subprocess.Popen, Path]] = {}
 
     def start(self, number: int, life: str = "") -> None:
@@ -32,7 +32,7 @@ class Programs:
             self._running[number] = subprocess.Popen(command, stdout=file, cwd=ROOT), output
 
     def kill(self, *numbers: int) -> None:
-        processes = [self._running.pop(each)[0] for each in numbers if each in self._running]
+        processes = [self._running.pop(number)[0] for number in numbers if number in self._running]
         for process in processes:
             process.kill()
         for process in processes:

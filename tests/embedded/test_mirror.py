@@ -67,7 +67,7 @@ async def test_updates_end_with_the_block(client: Client) -> None:
 
 
 def stream(*messages: dict) -> Reply:
-    return Reply(200, b"".join(json.dumps(each).encode() + b"\n" for each in messages))
+    return Reply(200, b"".join(json.dumps(message).encode() + b"\n" for message in messages))
 
 
 def page(revision: int, *keys: str) -> dict:

@@ -40,7 +40,7 @@ def test_data_survives_a_restart(tmp_path: Path) -> None:
         node.client.put("hello", "world")
     with node:
         assert node.client.get("hello").value == b"world"
-        assert [each["client_url"] for each in node.client.cluster()["members"]] == [node.url]
+        assert [member["client_url"] for member in node.client.cluster()["members"]] == [node.url]
     assert (tmp_path / "data").stat().st_mode & 0o077 == 0
 
 
@@ -54,7 +54,7 @@ async def test_a_blocked_application_loop_does_not_block_the_node(tmp_path: Path
 
 def test_three_nodes_in_one_process_survive_the_loss_of_their_leader(tmp_path: Path) -> None:
     with ExitStack() as stack:
-        blocks = {each["name"]: (each, stack.enter_context(ExitStack())) for each in members(3)}
+        blocks = {member["name"]: (member, stack.enter_context(ExitStack())) for member in members(3)}
         nodes = {
             name: block.enter_context(Node(data_dir=tmp_path / name, **settings))
             for name, (settings, block) in blocks.items()
@@ -77,7 +77,10 @@ def test_an_embedded_member_joins_standalone_ones_and_learns_of_its_removal(tmp_
             data_dir=cluster.node_dir("n3"),
             api=f"127.0.0.1:{cluster.api_port('n3')}",
             raft=cluster.raft_address("n3"),
-            member=[f"{each}={cluster.raft_address(each)},{cluster.api_url(each)}" for each in cluster.names],
+            member=[
+                f"{member}={cluster.raft_address(member)},{cluster.api_url(member)}"
+                for member in cluster.names
+            ],
             secret_file=cluster.secret_path,
         )
         with SyncClient(cluster.api_url("n1"), timeout_s=100) as standalone, ExitStack() as block:
@@ -107,7 +110,7 @@ def test_settings_come_from_arguments_then_the_environment_then_the_file(tmp_pat
     environment = {"RAFTKV_EXPORTS_MAX": "2", "RAFTKV_HEADERS_MAX": "20"}
     given = {"data_dir": tmp_path / "data", "headers_max": 30, "archive_interval": 0.5, **single_node()}
     with Node(config=file, environment=environment, **given) as node:
-        limits = {each["name"]: each["value"] for each in node.client.limits()["limits"]}
+        limits = {limit["name"]: limit["value"] for limit in node.client.limits()["limits"]}
     assert (limits["key_bytes_max"], limits["exports_max"], limits["headers_max"]) == (100, 2, 30)
 
 
@@ -262,11 +265,11 @@ def state():
     with open("/proc/self/status") as status:  # also handlers that C code has installed; 33 is glibc's own
         caught = [int(line.split()[1], 16) & ~(1 << 32) for line in status if line.startswith("SigCgt")]
     return {
-        "signals": (caught, [signal.getsignal(each) for each in signal.valid_signals()]),
+        "signals": (caught, [signal.getsignal(number) for number in signal.valid_signals()]),
         "logging": {
-            each.name: (each.level, each.handlers[:], each.filters[:])
-            for each in loggers
-            if isinstance(each, logging.Logger) and (each.level or each.filters or each.handlers)
+            logger.name: (logger.level, logger.handlers[:], logger.filters[:])
+            for logger in loggers
+            if isinstance(logger, logging.Logger) and (logger.level or logger.filters or logger.handlers)
         },
         "gc": (gc.isenabled(), gc.get_threshold(), gc.get_freeze_count(), gc.callbacks[:]),
         "limits": resource.getrlimit(resource.RLIMIT_NOFILE),

@@ -97,9 +97,9 @@ async def test_every_battery_works_and_is_restored(client: Client) -> None:
         assert await items.pop() == 1
         await members.update({"b", "a", "c"})
         assert await members.pop() == "a"
-        for each in (2, 1, 3):
-            await queue.put(each)
-            await heap.put((each, "job"))
+        for number in (2, 1, 3):
+            await queue.put(number)
+            await heap.put((number, "job"))
         assert (await queue.get(), await heap.get()) == (2, (1, "job"))
     assert await keys(client, "checkpoints/")
     async with Replica(client, "app", second := batteries()):
@@ -141,10 +141,10 @@ async def test_concurrent_writers_agree_on_one_order_that_keeps_their_own(client
         Replica(client, "app", {"it": lists[2]}) as third,
     ):
         await asyncio.gather(*map(write, range(3)))
-        for each in (first, second, third):
-            await each.refresh()
+        for opened in (first, second, third):
+            await opened.refresh()
     async with shared(client, ReplList()) as late:
-        assert all(each.rawData() == late.rawData() for each in lists)
+        assert all(copy.rawData() == late.rawData() for copy in lists)
     for number in range(3):
         assert [step for writer, step in late.rawData() if writer == number] == list(range(60))
 
@@ -161,7 +161,7 @@ async def test_an_exception_goes_to_the_caller_and_stops_nobody(client: Client, 
         await members.add("c")
     assert [(result, type(error)) for result, error in outcomes] == [(None, KeyError)]
     gc.collect()
-    assert [each.split()[:2] for each in caplog.messages if "it.remove" in each] == [
+    assert [message.split()[:2] for message in caplog.messages if "it.remove" in message] == [
         ["call_failed", "method=it.remove"]
     ]
     async with shared(client, ReplSet()) as other:

@@ -59,7 +59,7 @@ async def test_a_job_that_succeeds_after_its_delay_leaves_nothing_behind(client:
     await fail(queue)
     async with queue.take() as job:
         assert (job.id, job.attempt) == (1, 2)
-        assert [each.state for each in await listed(queue)] == ["running"]
+        assert [job.state for job in await listed(queue)] == ["running"]
     assert await keys(client) == ["mail/last"]
 
 
@@ -112,7 +112,7 @@ async def test_a_worker_that_lost_its_claim_does_not_disturb_the_next_one(client
         async with queue.take():
             await client.put(CLAIM, "", ttl_s=HOUR_S)
             raise ValueError
-    assert [each.state for each in await listed(queue)] == ["running"]
+    assert [job.state for job in await listed(queue)] == ["running"]
 
 
 async def test_queues_of_released_versions_keep_working(client: Client) -> None:

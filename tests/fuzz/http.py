@@ -197,4 +197,4 @@ def samples() -> Sequence[bytes]:
         b"GET /v1/kv/a HTTP/1.0\r\n\r\n",
     ]
     pipelined = [b"".join(made[:2]), made[3] + made[4] + made[0], made[0] * 70, made[7] + made[12] + made[0]]
-    return [bytes([n % 256]) + each for n, each in enumerate((*made, *pipelined))]
+    return [bytes([n % 256]) + payload for n, payload in enumerate((*made, *pipelined))]

@@ -116,7 +116,7 @@ def handshake_samples() -> list[bytes]:
     to_one = [event.data for event in other.feed(one.greeting) if isinstance(event, Send)]
     to_other += [event.data for event in one.feed(to_one[0]) if isinstance(event, Send)]
     to_one += [event.data for event in other.feed(to_other[1]) if isinstance(event, Send)]
-    return [b"\0" + b"".join(each) for each in (to_other, to_one)]
+    return [b"\0" + b"".join(frames) for frames in (to_other, to_one)]
 
 
 class _Statements:
@@ -160,7 +160,9 @@ def hello_samples() -> list[bytes]:
         for name in ("n1", "n3")
         for formed in (0, 1)
     ]
-    return [msgspec.msgpack.encode(each) for each in told] + [msgspec.msgpack.encode(HelloReply(told[0]))]
+    return [msgspec.msgpack.encode(message) for message in told] + [
+        msgspec.msgpack.encode(HelloReply(told[0]))
+    ]
 
 
 def run_frames(data: bytes) -> None:
@@ -211,7 +213,7 @@ def message_samples() -> list[bytes]:
         messages.Forward(4, 2**62, 7, 4.5, [("token", b"command")]),
         messages.ForwardRejected(2**62, 7, 1, "quota_exceeded", "full", {"limit": 100}),
     ]
-    return [messages.encode(each) for each in made]
+    return [messages.encode(message) for message in made]
 
 
 def run_control(data: bytes) -> None:
@@ -228,7 +230,7 @@ def control_samples() -> list[bytes]:
         forming.Found(MEMBERSHIP, WITH_LEARNER),
         forming.Confirmed("a" * 32),
     )
-    return [forming.encode_control(each) for each in made]
+    return [forming.encode_control(message) for message in made]
 
 
 # --- the journal -----------------------------------------------------------------------------------------
@@ -405,8 +407,8 @@ def run_entry(data: bytes) -> None:
 
 
 def entry_samples() -> list[bytes]:
-    each = [encode_entry(LOG_TIME_MS, [encode(command)]) for command in [*COMMANDS, *TOKEN_COMMANDS]]
-    return [*each, (GOLDEN / "log_entry_1.bin").read_bytes(), encode_entry(0, [])]
+    entries = [encode_entry(LOG_TIME_MS, [encode(command)]) for command in [*COMMANDS, *TOKEN_COMMANDS]]
+    return [*entries, (GOLDEN / "log_entry_1.bin").read_bytes(), encode_entry(0, [])]
 
 
 def run_membership(data: bytes) -> None:
@@ -417,7 +419,7 @@ def run_membership(data: bytes) -> None:
 
 
 def membership_samples() -> list[bytes]:
-    return [membership.encode_membership(each) for each in (MEMBERSHIP, WITH_LEARNER)]
+    return [membership.encode_membership(config) for config in (MEMBERSHIP, WITH_LEARNER)]
 
 
 # --- files and bodies ------------------------------------------------------------------------------------
@@ -476,13 +478,15 @@ def transaction_samples() -> list[bytes]:
 def run_batch_line(data: bytes) -> None:
     """One line alone, and lines together, which are taken in another way and must come out the same."""
     lines = data.split(b"\n")
-    each: list[Line | str] = []
+    one_by_one: list[Line | str] = []
     for line in lines:
         try:
-            each.append(parse_line(line, LIMITS))
+            one_by_one.append(parse_line(line, LIMITS))
         except RaftkvError as error:
-            each.append(str(error))
-    assert [made if isinstance(made, Line) else str(made) for made in parse_lines(lines, LIMITS)] == each
+            one_by_one.append(str(error))
+    assert [
+        made if isinstance(made, Line) else str(made) for made in parse_lines(lines, LIMITS)
+    ] == one_by_one
 
 
 def batch_line_samples() -> list[bytes]:

@@ -119,7 +119,9 @@ def write() -> None:
             RANGE_2: a_range(),
             ENCRYPTED: an_encrypted_object(),
             IDENTITY: (Path(directory) / identity.FILE).read_bytes(),
-            MEMBERSHIP: b"".join(encode_membership(each)[1:] + b"\n" for each in (FOUNDING, GROWN)),
+            MEMBERSHIP: b"".join(
+                encode_membership(membership)[1:] + b"\n" for membership in (FOUNDING, GROWN)
+            ),
         }
     for path, data in made.items():
         if not path.exists():

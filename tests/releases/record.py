@@ -73,7 +73,7 @@ def _drop_repetitions(operations: dict[str, Any]) -> None:
             operation.clear()
         elif name != "GET /livez":
             for response in operation["responses"].values():
-                response["headers"] = [each for each in response["headers"] if each not in common]
+                response["headers"] = [header for header in response["headers"] if header not in common]
                 response.pop("application/problem+json", None)
 
 
@@ -81,12 +81,12 @@ def _formatted(value: Any, depth: int) -> str:
     """Returns JSON with one line for each command, route and class."""
     if not depth or not isinstance(value, dict):
         return json.dumps(value, separators=(",", ":"))
-    lines = (f"{json.dumps(key)}: {_formatted(each, depth - 1)}" for key, each in value.items())
+    lines = (f"{json.dumps(key)}: {_formatted(child, depth - 1)}" for key, child in value.items())
     return "{\n" + ",\n".join(lines) + "\n}"
 
 
 def main(commit: str) -> None:
-    (release,) = (each for each in RELEASES if each.commit == commit)
+    (release,) = (release for release in RELEASES if release.commit == commit)
     release.golden.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory() as directory:
         record_surface(release, Path(directory))

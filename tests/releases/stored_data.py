@@ -110,7 +110,7 @@ def record_data(build: Build, directory: Path, archive: Path, *, encrypted: bool
             session.check("GET /v1/kv/zeros/0?format=json&revision=2")
             session.check("GET /v1/history?prefix=&previous=true&limit=1000")
         expected = [{**check, "response": session.send(**check)} for check in session.checks]
-        assert not [each for each in expected if each["response"]["status"] in (400, 404, 405)]
+        assert not [item for item in expected if item["response"]["status"] in (400, 404, 405)]
         (directory / "expected.json").write_text(json.dumps(expected, indent=1))
         build.raftkv("kv", "export", "--file", str(directory / "export.ndjson"), *node)
         wait_until(lambda: (now := cluster.status("n1"))["log_archive"]["index"] >= now["applied_index"])

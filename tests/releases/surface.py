@@ -110,11 +110,11 @@ def incompatibilities(recorded: Any, today: Any, path: str = "") -> Iterator[str
             if key not in today:
                 yield f"{path}{key} is gone"
             elif key == "requires":
-                yield from (f"{path}{each} is now required" for each in today[key] if each not in value)
+                yield from (f"{path}{item} is now required" for item in today[key] if item not in value)
             else:
                 yield from incompatibilities(value, today[key], f"{path}{key} > ")
     elif isinstance(recorded, list) and isinstance(today, list):
-        yield from (f"{path}{each} is gone" for each in recorded if each not in today)
+        yield from (f"{path}{item} is gone" for item in recorded if item not in today)
     elif recorded != today:
         yield f"{path}was {recorded!r}, is {today!r}"
 
@@ -146,7 +146,7 @@ def _commands(command: click.Command, name: str) -> Iterator[tuple[str, click.Co
 
 def _command(command: click.Command) -> dict[str, Any]:
     accepts, requires = [], []
-    arguments = [each for each in command.params if isinstance(each, click.Argument)]
+    arguments = [parameter for parameter in command.params if isinstance(parameter, click.Argument)]
     for parameter in command.params:
         if isinstance(parameter, click.Option):
             suffix = "" if parameter.is_flag else " VALUE"
@@ -196,7 +196,7 @@ def _shape(value: Any) -> Any:
     match value:
         case dict():  # Node names and ids are data, also where they are used as keys.
             fields = [
-                (re.sub(r"^n\d$|^[0-9a-f]{16}.*", "*", key), _shape(each)) for key, each in value.items()
+                (re.sub(r"^n\d$|^[0-9a-f]{16}.*", "*", key), _shape(child)) for key, child in value.items()
             ]
             return _merged({f".{key}": shape} for key, shape in fields) or {}
         case list():
@@ -265,12 +265,16 @@ def _openapi(document: dict[str, Any]) -> dict[str, Any]:
 
 
 def _operation(operation: dict[str, Any], document: dict[str, Any]) -> dict[str, Any]:
-    parameters = {f"{each['in']} {each['name']}": each for each in operation["parameters"]}
+    parameters = {
+        f"{parameter['in']} {parameter['name']}": parameter for parameter in operation["parameters"]
+    }
     bodies = operation.get("requestBody", {}).get("content", {})
     return {
-        "parameters": {name: _accepted(each["schema"], document) for name, each in parameters.items()},
-        "requires": [name for name, each in parameters.items() if each["required"]],
-        "body": {kind: _accepted(each.get("schema", {}), document) for kind, each in bodies.items()},
+        "parameters": {
+            name: _accepted(parameter["schema"], document) for name, parameter in parameters.items()
+        },
+        "requires": [name for name, parameter in parameters.items() if parameter["required"]],
+        "body": {kind: _accepted(body.get("schema", {}), document) for kind, body in bodies.items()},
         "responses": {
             status: _response(response, document) for status, response in operation["responses"].items()
         },
@@ -316,10 +320,11 @@ def _facts(
     for part in schema.get("allOf", ()):
         yield from _facts(part, document, path, inside)
     choices = [
-        set(_facts(each, document, path, inside)) for each in schema.get("oneOf", schema.get("anyOf", ()))
+        set(_facts(alternative, document, path, inside))
+        for alternative in schema.get("oneOf", schema.get("anyOf", ()))
     ]
     for fact in set().union(*choices):
-        if not fact.endswith(" always") or all(fact in each for each in choices):
+        if not fact.endswith(" always") or all(fact in choice for choice in choices):
             yield fact
 
 
@@ -330,9 +335,9 @@ def _signature(thing: Any) -> dict[str, Any]:
     if inspect.isclass(thing):
         members = {name: getattr(thing, name) for name in dir(thing) if not name.startswith("_")}
         inherited = dir(Exception) if issubclass(thing, Exception) else ()
-        found = {f".{name}": _signature(each) for name, each in members.items() if name not in inherited}
+        found = {f".{name}": _signature(member) for name, member in members.items() if name not in inherited}
         found |= {f".{name}": {} for name in getattr(thing, "__dataclass_fields__", ())}
-        bases = [each.__name__ for each in thing.__mro__[1:] if each.__name__ in raftkv.client.__all__]
+        bases = [base.__name__ for base in thing.__mro__[1:] if base.__name__ in raftkv.client.__all__]
         return {**_signature(thing.__init__), **found, "bases": bases}
     if not inspect.isfunction(thing):
         return {}

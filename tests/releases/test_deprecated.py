@@ -76,7 +76,7 @@ def test_snapshots_go_by_count_and_by_age_but_the_newest_stays(keep: Newest, rem
 
     catalogue = Catalogue(cluster="c").with_uploads(*map(upload, (1, 2, 3, 4)))
     gone, _ = prunable(catalogue, keep, now_log_ms=0, now_ms=50_000)
-    assert [each.upload.index for each in gone] == removed
+    assert [record.upload.index for record in gone] == removed
 
 
 # --- unknown variables -----------------------------------------------------------------------------------

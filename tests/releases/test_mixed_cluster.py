@@ -40,7 +40,7 @@ class Upgrade:
             snapshot = client.create_snapshot()["id"]
             self._write_through_every_node()
             for url in self.cluster.api_urls():
-                assert snapshot in [each["id"] for each in client.snapshots(url)]
+                assert snapshot in [snapshot["id"] for snapshot in client.snapshots(url)]
             index = client.status(self.cluster.api_url(leader))["applied_index"]
             wait_until(lambda: client.status(client.leader)["log_archive"]["index"] >= index)
         for name, status in self.cluster.statuses().items():

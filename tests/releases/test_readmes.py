@@ -32,7 +32,9 @@ def with_documented_differences(readme: str, release: Release) -> str:
 
 @pytest.mark.skipif(shutil.which("curl") is None, reason="needs curl")
 @pytest.mark.parametrize(
-    "release", [RELEASES[0], *(pytest.param(each, marks=pytest.mark.soak) for each in RELEASES[1:])], ids=str
+    "release",
+    [RELEASES[0], *(pytest.param(release, marks=pytest.mark.soak) for release in RELEASES[1:])],
+    ids=str,
 )
 def test_every_example_prints_what_the_readme_says(release: Release, tmp_path: Path) -> None:
     readme = with_documented_differences((checkout(release).root / "README.md").read_text(), release)

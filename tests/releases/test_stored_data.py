@@ -79,9 +79,9 @@ def assert_responds_as_recorded(cluster: MixedCluster, recording: Path, *, resto
         response = session.send(**check)
         if restored and "changes" in (history := response["body"][0]):  # It begins with those revocations.
             history["changes"] = [
-                each
-                for each in history["changes"]
-                if each["type"] != "delete" or each["previous"].get("lease") not in lock_leases
+                change
+                for change in history["changes"]
+                if change["type"] != "delete" or change["previous"].get("lease") not in lock_leases
             ]
         found = without_additions(response, expected)
         if found != expected:

@@ -49,8 +49,8 @@ def test_nothing_that_a_release_offered_is_gone(release: Release, today: dict[st
     found = list(incompatibilities(recorded_surface(release), today))
     allowed = DELIBERATE[release.commit]
 
-    assert [each for each in found if not any(re.search(pattern, each) for pattern in allowed)] == []
-    assert [pattern for pattern in allowed if not any(re.search(pattern, each) for each in found)] == []
+    assert [fact for fact in found if not any(re.search(pattern, fact) for pattern in allowed)] == []
+    assert [pattern for pattern in allowed if not any(re.search(pattern, fact) for fact in found)] == []
 
 
 @pytest.mark.soak
@@ -63,7 +63,9 @@ def test_the_command_of_a_release_works_during_and_after_an_upgrade(
     found = surface_of(old, tmp_path, nodes=[TODAY] * upgraded)["output"]
     # Commands that read files or the store themselves need the new release once the level has risen.
     recorded = recorded_surface(release)["output"]
-    through_nodes = {line: each for line, each in recorded.items() if not re.search(r"\$(STORE|DATA)", line)}
+    through_nodes = {
+        line: child for line, child in recorded.items() if not re.search(r"\$(STORE|DATA)", line)
+    }
     assert list(incompatibilities(through_nodes, found)) == []
 
 

@@ -53,8 +53,8 @@ class Log:
     def walked(self, index: int, stretch: int = -1) -> list[Entry]:
         return [
             entry
-            for each in self.archived.walk(self.stretches()[stretch], index, self.archived.newest())
-            for at, entry in enumerate(each.entries, each.head.first)
+            for segment in self.archived.walk(self.stretches()[stretch], index, self.archived.newest())
+            for at, entry in enumerate(segment.entries, segment.head.first)
             if at > index
         ]
 

@@ -107,5 +107,5 @@ def test_partially_written_line_is_rewritten_in_full() -> None:
     text = b"first\nsecond\nthird\n"
     for written in range(len(text) + 1):
         lines = (text[:written] + unwritten(text, written)).decode().splitlines()
-        complete = dict.fromkeys(each for each in lines if each in ("first", "second", "third"))
+        complete = dict.fromkeys(line for line in lines if line in ("first", "second", "third"))
         assert list(complete) == ["first", "second", "third"]

@@ -94,7 +94,7 @@ def test_nothing_is_uploaded_before_the_store_is_registered(member: Member) -> N
         remembered.append(member.backup.identity)
         member.now += 1
     assert member.store.clusters() == []
-    assert len({each for each in remembered if each}) == 1
+    assert len({record for record in remembered if record}) == 1
     status = member.backup.status()
     assert (status.state, status.failures) == ("idle", 0)
     log = member.backup.log_status()

@@ -93,7 +93,7 @@ def test_a_batch_is_one_body_of_bounded_size(size: int, count: int) -> None:
 def test_values_have_their_size_and_differ_by_key_and_tag() -> None:
     values = {value(number, tag, 128) for number in range(KEYS) for tag in ("a", "b")}
     assert len(values) == 2 * KEYS
-    assert {len(each) for each in values} == {128}
+    assert {len(value) for value in values} == {128}
 
 
 @pytest.mark.parametrize("operation", ["put", "mix"])
@@ -169,8 +169,12 @@ def test_runs_are_merged_as_rounds() -> None:
         return {"about": {"command": "bench", "sync_ms": syncs}, "samples": samples}
 
     samples, about = results.joined([document(1.0, 2.0), document(3.0)])
-    assert [(each.round, each.operations_per_second) for each in samples] == [(1, 1.0), (2, 2.0), (3, 3.0)]
-    assert ([each["round"] for each in about["sync_ms"]], about["command"]) == ([1, 2, 3], "bench, 2 times")
+    assert [(sample.round, sample.operations_per_second) for sample in samples] == [
+        (1, 1.0),
+        (2, 2.0),
+        (3, 3.0),
+    ]
+    assert ([probe["round"] for probe in about["sync_ms"]], about["command"]) == ([1, 2, 3], "bench, 2 times")
     assert results.joined([document(1.0)])[1]["command"] == "bench"
 
 

@@ -45,7 +45,7 @@ def growth(command: Command, machine: Machine) -> int:
 
 def numbers_of(command: Command) -> int:
     operations = (*command.success, *command.failure) if isinstance(command, Transaction) else (command,)
-    return sum(isinstance(each, Increment) for each in operations)
+    return sum(isinstance(operation, Increment) for operation in operations)
 
 
 @settings(max_examples=400)
@@ -53,8 +53,8 @@ def numbers_of(command: Command) -> int:
 def test_estimated_growth_is_an_upper_bound(before: list[Command], command: Command) -> None:
     """The exception is the extra digit of an existing number, at most one per command."""
     machine = Machine()
-    for index, each in enumerate(before, 1):
-        machine.apply(index, index, each)
+    for index, earlier in enumerate(before, 1):
+        machine.apply(index, index, earlier)
     estimate, had = growth(command, machine), machine.bytes
     machine.apply(len(before) + 1, len(before) + 1, command)
     assert machine.bytes - had <= max(estimate, 0) + DIGITS_MAX * numbers_of(command)

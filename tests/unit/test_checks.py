@@ -123,8 +123,8 @@ def timed(number: int, offset_s: float, latency_s: float = 0.01) -> Node:
 def test_secret_rotation_steps_are_reported() -> None:
     def found(secrets: tuple[int, int], old: str = "", away: str = "") -> str:
         nodes = [node(number, cluster_secrets=count) for number, count in enumerate(secrets, 1)]
-        for each in nodes:
-            each.status["peers"] = [
+        for member in nodes:
+            member.status["peers"] = [
                 {"name": name, "reachable": name != away, "old_secret": name == old} for name in ("n1", "n2")
             ]
         check = secret_check(nodes)

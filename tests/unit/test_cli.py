@@ -127,7 +127,7 @@ def test_wrong_port_is_reported_during_retries() -> None:
     assert "RAFTKV_ENDPOINTS" in last
 
 
-@pytest.mark.parametrize("code", [each.code for each, row in TABLE.items() if row.status == 404])
+@pytest.mark.parametrize("code", [error.code for error, row in TABLE.items() if row.status == 404])
 def test_not_found_exits_3(code: str) -> None:
     if code in ("no_such_route", "no_such_operation"):  # no command causes these
         return

@@ -241,9 +241,9 @@ async def test_connect_timeout_means_not_applied() -> None:
     with socket.socket() as listener, socket.socket() as filler, socket.socket() as more:
         listener.bind(("127.0.0.1", 0))
         listener.listen(0)
-        for each in (filler, more):
-            each.setblocking(False)
-            each.connect_ex(listener.getsockname())
+        for sock in (filler, more):
+            sock.setblocking(False)
+            sock.connect_ex(listener.getsockname())
         async with Client(f"http://127.0.0.1:{listener.getsockname()[1]}", timeout_s=0.3) as client:
             with pytest.raises(Unavailable) as refused:
                 await client.put("k", b"v")

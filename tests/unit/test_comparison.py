@@ -140,7 +140,7 @@ def test_diff_and_rollback_agree_with_the_model(
 ) -> None:
     with tempfile.TemporaryDirectory() as directory:
         past = Past(Path(directory), [*begins, *log], snapshots)
-        first, last = (each % past.last + 1 for each in moments)
+        first, last = (moment % past.last + 1 for moment in moments)
 
         def read(history: History) -> tuple[TableView, TableView]:
             before = history.state(Target(to_index=first))
@@ -150,8 +150,8 @@ def test_diff_and_rollback_agree_with_the_model(
 
         old, new = read_history(past.source.store, "", read)
         diffs = {
-            each.key: tuple(side and side.value for side in each)
-            for each in differences(items_of(old), items_of(new))
+            difference.key: tuple(side and side.value for side in difference)
+            for difference in differences(items_of(old), items_of(new))
         }
         past_state, now = within(past.models[first], prefix), within(past.models[last], prefix)
         assert diffs == {

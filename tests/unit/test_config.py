@@ -55,7 +55,7 @@ def test_memory_limits_derive_from_one_setting_unless_overridden() -> None:
     assert 0 < small.limits.quota_bytes < 200 << 20
     for name in MEMORY_SHARES.keys() - {"quota_bytes", "idempotency_bytes_max", "memory_available_bytes_min"}:
         chosen, default = (
-            getattr(each, name, None) or getattr(each.limits, name, None) for each in (small, free)
+            getattr(config, name, None) or getattr(config.limits, name, None) for config in (small, free)
         )
         assert chosen is not None
         assert chosen < default, name
@@ -66,15 +66,15 @@ def test_memory_limits_derive_from_one_setting_unless_overridden() -> None:
 
 
 def test_workers_get_a_share_of_the_memory() -> None:
-    alone, helped = (configured({"memory_bytes_max": "1GiB", "workers": each}) for each in ("0", "8"))
+    alone, helped = (configured({"memory_bytes_max": "1GiB", "workers": count}) for count in ("0", "8"))
     assert helped.limits.quota_bytes < alone.limits.quota_bytes
     with pytest.raises(ConfigError, match=r"--workers must be at most 16 with .* 1GiB, not 17"):
         configured({"memory_bytes_max": "1GiB", "workers": "17"})
 
 
 def test_worker_count_derives_from_cores_and_memory() -> None:
-    assert [workers_for(each) for each in (1, 2, 3, 4, 64)] == [0, 0, 2, 3, 4]
-    assert [workers_for(8, each << 20) for each in (1, 256, 512, 1024)] == [0, 0, 2, 4]
+    assert [workers_for(cores) for cores in (1, 2, 3, 4, 64)] == [0, 0, 2, 3, 4]
+    assert [workers_for(8, mib << 20) for mib in (1, 256, 512, 1024)] == [0, 0, 2, 4]
 
 
 def test_container_core_count_follows_its_cpu_quota(tmp_path: Path) -> None:
@@ -139,7 +139,7 @@ def test_a_cgroup_memory_limit_reduces_the_default_workers(monkeypatch: pytest.M
         assert configured().workers == workers
 
 
-DURATIONS = [each for each in SETTINGS if re.search("seconds|_ms|interval|window", each.name)]
+DURATIONS = [setting for setting in SETTINGS if re.search("seconds|_ms|interval|window", setting.name)]
 
 
 def test_every_duration_takes_a_unit_and_plain_numbers_keep_theirs() -> None:
@@ -232,7 +232,7 @@ def test_a_bad_value_names_the_setting_the_value_and_what_is_expected() -> None:
 
 def test_zero_is_allowed_only_where_the_setting_says_so() -> None:
     """Zero often means "never" or "no limit", but --backup-window 0 would delete all older backups."""
-    for setting in (each for each in SETTINGS if type(each.default) in (int, float)):
+    for setting in (setting for setting in SETTINGS if type(setting.default) in (int, float)):
         if re.search(r"^0 or|from 0 ", setting.kind.expected):
             assert setting.parse("0") == 0
         else:

@@ -26,7 +26,7 @@ def test_a_stored_cluster_is_used_until_another_one_is_named(home: Path, tmp_pat
         assert run("kv", "put", "k", "v", "--context", "two").exit_code == 0
         assert run("context", "use", "two").exit_code == 0
         assert run("kv", "put", "k", "v").exit_code == 0
-        assert [len(each.requests) for each in (one, two)] == [1, 2]
+        assert [len(fake.requests) for fake in (one, two)] == [1, 2]
         assert one.requests[0].headers["authorization"] == "Bearer secret"
         assert "authorization" not in two.requests[0].headers
     file = home / "raftkv" / "contexts.json"
@@ -41,7 +41,7 @@ def test_variable_overrides_the_current_context_but_not_a_named_one(
         monkeypatch.setenv("RAFTKV_ENDPOINTS", other.url)
         run("kv", "put", "k", "v")
         run("--context", "stored", "kv", "put", "k", "v")
-        assert [len(each.requests) for each in (stored, other)] == [1, 1]
+        assert [len(fake.requests) for fake in (stored, other)] == [1, 1]
 
 
 def test_context_token_is_not_sent_to_another_address(tmp_path: Path) -> None:

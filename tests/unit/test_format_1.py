@@ -72,8 +72,8 @@ def test_snapshots_are_transferred_without_conversion(member: Member) -> None:
     member.store.create_format_1(CLUSTER)
     snapshots = PublishedSnapshots(member.store, CLUSTER)
     first, second = (publish(member.local, a_machine(1, keys)).id for keys in (5, 9))
-    for each in (first, second):
-        snapshots.publish(member.local, each, term=3, publisher="n1")
+    for manifest in (first, second):
+        snapshots.publish(member.local, manifest, term=3, publisher="n1")
     snapshots.delete(first)
 
     assert set(member.store.bucket.index_of_format_1()) == {f"h/{CLUSTER}", f"s/{second}"}

@@ -182,7 +182,7 @@ def test_at_the_deadline_a_sent_write_is_unknown_and_an_unsent_one_is_not_applie
     cluster.follower.engine.peer_disconnected(cluster.leader.name)
     unsent = cluster.append(b"b", timeout_s=0.1)
     cluster.wait(0.2)
-    assert [type(each) for each in (*sent, *unsent)] == [CommitTimeout, NoLeader]
+    assert [type(future) for future in (*sent, *unsent)] == [CommitTimeout, NoLeader]
     cluster.reconnect()
     cluster.wait(0.5)
     assert cluster.log == b""
@@ -206,7 +206,7 @@ def test_a_write_whose_entry_a_snapshot_has_replaced_is_unknown() -> None:
     cluster.deliver(cluster.follower, cluster.leader)
     leave_follower_behind(cluster)
     cluster.wait(2)
-    assert [type(each) for each in outcome] == [LeaderChanged]
+    assert [type(error) for error in outcome] == [LeaderChanged]
     assert cluster.log == b"a"
 
 
@@ -235,10 +235,10 @@ def test_the_leader_applies_its_own_limits_and_tokens(cluster: Cluster) -> None:
         Put(b"large", bytes(200)),
         Put(b"c", b""),
     ]
-    outcomes = [cluster.write(each, owner="t") for each in commands]
+    outcomes = [cluster.write(command, owner="t") for command in commands]
     cluster.settle()
     a, (forbidden,), b, (full,), c = outcomes
-    assert all(applied(each).result.created for each in (a, b, c))
+    assert all(applied(future).result.created for future in (a, b, c))
     assert (type(forbidden), str(forbidden)) == (Forbidden, "t may not")
     assert (type(full), full.limit, full.flag) == (QuotaExceeded, 100, "--quota-bytes")
 

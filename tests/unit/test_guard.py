@@ -91,7 +91,7 @@ def test_transaction_needs_the_permissions_of_its_parts(
         return
     asked = caller(*grants)
     parts: list[Command | Get] = [*command.success, *command.failure]
-    parts += [Get(each.key) for each in command.compare]
+    parts += [Get(compare.key) for compare in command.compare]
     assert permitted(asked, command) == all(permitted(asked, part) for part in parts)
 
 
@@ -199,7 +199,7 @@ async def test_concurrent_requests_share_one_token_verification(world: World) ->
     with pytest.raises(Unverified):
         world.guard.caller(bearer(made))
     callers = await asyncio.gather(*(world.guard.identify(bearer(made), timeout_s=60) for _ in range(20)))
-    assert {each.id for each in callers} == {made.record.id}
+    assert {caller.id for caller in callers} == {made.record.id}
     assert world.guard.caller(bearer(made)) is callers[0]
     assert world.guard.caller(bearer(made).replace("Bearer", "bearer")) is callers[0]
     assert (world.verified, world.refreshed) == (1, 0)
@@ -286,17 +286,17 @@ async def test_token_ends_with_its_creator_and_shares_its_rate(world: World) -> 
     creator = world.has(("admin", b"a/"), rate=3, expires_ms=1_002_000)
     child = create_as(creator, ("admin", b"a/"))
     grandchild = create_as(child, ("read", b"a/"), rate=100)
-    for each in (grandchild, child):  # in any order
-        world.run(CreateToken(each.record))
+    for token in (grandchild, child):  # in any order
+        world.run(CreateToken(token.record))
     callers = [
-        await world.guard.identify(bearer(each), timeout_s=60) for each in (creator, child, grandchild)
+        await world.guard.identify(bearer(token), timeout_s=60) for token in (creator, child, grandchild)
     ]
     for caller in callers:
         caller.bucket.take(5.0)  # type: ignore[union-attr]
     for caller in callers:
         with pytest.raises(RateLimited):
             caller.bucket.take(5.0)  # type: ignore[union-attr]
-    assert [each.id for each in world.machine.tokens.made_from(creator.record.id)] == [
+    assert [token.id for token in world.machine.tokens.made_from(creator.record.id)] == [
         child.record.id,
         grandchild.record.id,
     ]
@@ -305,9 +305,9 @@ async def test_token_ends_with_its_creator_and_shares_its_rate(world: World) -> 
         world.guard.recheck_token(callers[2])
     world.now = 1000.0
     world.run(RevokeToken(creator.record.id))
-    for each in (creator, child, grandchild):
+    for token in (creator, child, grandchild):
         with pytest.raises(Unauthenticated):
-            await world.guard.identify(bearer(each), timeout_s=60)
+            await world.guard.identify(bearer(token), timeout_s=60)
 
 
 async def test_token_permits_no_more_than_its_creator_can_currently_grant(world: World) -> None:
@@ -317,9 +317,9 @@ async def test_token_permits_no_more_than_its_creator_can_currently_grant(world:
     creator = world.has(("deputy", b""))
     child = create_as(creator, ("admin", b""), ("deputy", b""), ("operator", b""), ("read", b"app/x"))
     grandchild = create_as(child, ("write", b"other/"), ("write", b"app/x/"))
-    for each in (child, grandchild):
-        world.run(CreateToken(each.record))
-        await world.guard.identify(bearer(each), timeout_s=60)
+    for token in (child, grandchild):
+        world.run(CreateToken(token.record))
+        await world.guard.identify(bearer(token), timeout_s=60)
     world.guard.caller(bearer(child)).check_cluster()
     world.run(SetRole(Role("deputy", (Grant("admin", b"app/"),))))
     assert world.guard.caller(bearer(child)).grants == (Grant("admin", b"app/"), Grant("read", b"app/x"))
@@ -434,8 +434,8 @@ async def test_waiters_and_caches_are_bounded(world: World, monkeypatch: pytest.
         *(world.guard.identify(f"Bearer rkv_{made.record.id}_{n:041d}", timeout_s=60) for n in range(20)),
         return_exceptions=True,
     )
-    assert sum(isinstance(each, Overloaded) for each in outcomes) == 15
-    assert sum(isinstance(each, Unauthenticated) for each in outcomes) == 5
+    assert sum(isinstance(outcome, Overloaded) for outcome in outcomes) == 15
+    assert sum(isinstance(outcome, Unauthenticated) for outcome in outcomes) == 5
 
 
 async def test_guessed_secrets_do_not_lock_out_other_tokens(world: World) -> None:
@@ -443,14 +443,15 @@ async def test_guessed_secrets_do_not_lock_out_other_tokens(world: World) -> Non
     attacked, good = world.has(("read", b"")), world.has(("read", b""))
     guesses = [f"Bearer rkv_{attacked.record.id}_{n:040d}" for n in range(200)]
     checks = [
-        asyncio.create_task(world.guard.identify(each, timeout_s=60, address="10.0.0.9")) for each in guesses
+        asyncio.create_task(world.guard.identify(guess, timeout_s=60, address="10.0.0.9"))
+        for guess in guesses
     ]
     await asyncio.sleep(0)
     for made, address in ((good, "10.0.0.9"), (attacked, "10.0.0.1")):
         assert (await world.guard.identify(bearer(made), timeout_s=60, address=address)).id == made.record.id
-    assert not all(each.done() for each in checks), "it waited for none of them"
+    assert not all(check.done() for check in checks), "it waited for none of them"
     outcomes = await asyncio.gather(*checks, return_exceptions=True)
-    assert {type(each) for each in outcomes} == {Unauthenticated, Overloaded}
+    assert {type(outcome) for outcome in outcomes} == {Unauthenticated, Overloaded}
 
 
 async def test_guessed_secrets_cost_a_node_a_tenth_of_a_core(
@@ -535,7 +536,7 @@ async def test_bootstrap_token_is_created_once_across_leaders(monkeypatch: pytes
     await make_it(lambda: next(leads, True), propose)
     assert len(proposals) == 2
     assert asked > 0, "or a leader without a token of its own would keep all others waiting"
-    assert all(each.only_first for each in proposals)
+    assert all(proposal.only_first for proposal in proposals)
     (token,) = machine.tokens
     assert token.is_root
     parts = split(text)

@@ -22,10 +22,10 @@ def peers(*reachable: bool, lag: int = 0) -> list[dict[str, Any]]:
             "client_url": f"http://h{at + 1}:8400",
             "peer": f"h{at + 1}:8401",
             "role": "follower",
-            "reachable": each,
+            "reachable": up,
             "lag": lag if at else 0,
         }
-        for at, each in enumerate(reachable)
+        for at, up in enumerate(reachable)
     ]
 
 
@@ -90,7 +90,7 @@ def test_complete_cluster_is_healthy() -> None:
 def test_anything_missing_degrades_the_cluster(nodes: list[Node], problem: str) -> None:
     verdict = assess_health(nodes)
     assert verdict.state == "degraded"
-    assert any(problem in each for each in verdict.problems), verdict.problems
+    assert any(problem in line for line in verdict.problems), verdict.problems
 
 
 def test_links_to_a_down_node_are_not_reported_separately() -> None:
@@ -134,7 +134,7 @@ def test_nodes_are_discovered_through_peers_and_listed_once() -> None:
     assert unqueried([node(1), node(2), gone(3)]) == {}
     nameless = Node("http://h3:8400", error="refused")
     order = in_order([nameless, by_another_name, node(2), Node("http://other:1", error="refused")])
-    assert [each.name for each in order] == ["n1", "n2", "n3", ""]
+    assert [member.name for member in order] == ["n1", "n2", "n3", ""]
 
 
 # --- between two polls -------------------------------------------------------------------------------------

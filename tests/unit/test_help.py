@@ -54,7 +54,7 @@ def examples(command: click.Command) -> list[str]:
 
 def test_every_command_has_an_example() -> None:
     for name in ALL:
-        assert any(f"{each} ".startswith(f"{name} ") for each in examples(ALL[name])), name
+        assert any(f"{example} ".startswith(f"{name} ") for example in examples(ALL[name])), name
 
 
 def test_examples_parse() -> None:
@@ -89,9 +89,9 @@ def parse(command: click.Command, words: list[str], *, elided: bool = False) -> 
         if parameter.required and not elided:
             assert isinstance(value, str | list | tuple), f"{parameter.name} is missing"
         if not isinstance(parameter.type, click.Path | click.File):
-            for each in given:
-                if isinstance(each, str):
-                    parameter.type.convert(each, parameter, ctx)
+            for argument in given:
+                if isinstance(argument, str):
+                    parameter.type.convert(argument, parameter, ctx)
 
 
 @pytest.mark.parametrize(

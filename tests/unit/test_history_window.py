@@ -212,7 +212,7 @@ def test_every_revision_of_the_window_reads_as_it_was(
         for _ in then.steps():
             run(twin, Put(b"k%d" % (revision % 10), b"meanwhile"))
         keys, records, _ = then.items.read(b"", None, 1_000)
-        expected = sorted((key, each) for key, each in state.items() if b"k1" <= key < b"k7")
+        expected = sorted((key, item) for key, item in state.items() if b"k1" <= key < b"k7")
         assert list(zip(keys, map(value, records), strict=True)) == expected[:rows]
 
 

@@ -102,7 +102,7 @@ def test_archive_has_every_platform_and_is_reproducible(tmp_path: Path, compress
         (named,) = json.loads(read("index.json"))["manifests"]
         assert named["annotations"]["org.opencontainers.image.ref.name"] == "1"
         manifests = json.loads(blob(named))["manifests"]
-        assert [each["platform"]["architecture"] for each in manifests] == ["amd64", "arm64"]
+        assert [manifest["platform"]["architecture"] for manifest in manifests] == ["amd64", "arm64"]
         for described in manifests:
             manifest = json.loads(blob(described))
             content = blob(manifest["layers"][0])
@@ -112,7 +112,7 @@ def test_archive_has_every_platform_and_is_reproducible(tmp_path: Path, compress
             with tarfile.open(fileobj=io.BytesIO(plain)) as layer_files:
                 assert layer_files.getmember("data").uid == 7
                 assert layer_files.getmember("hello").uid == 0
-        tags = [each["RepoTags"] for each in json.loads(read("manifest.json"))]
+        tags = [entry["RepoTags"] for entry in json.loads(read("manifest.json"))]
         assert tags == [["kv:1"], ["kv:1-arm64"]]
 
 

@@ -181,7 +181,7 @@ LAUGHS = "a0: &a0 x\n" + "".join(f"a{n + 1}: &a{n + 1} [{f'*a{n},' * 9}]\n" for 
         ("-", "db/host\ndb.example.org", "not recognized"),
         ("-", gzip.compress(b"a: 1\n", mtime=0)[:-4], "gzip data is truncated"),
     ],
-    ids=lambda each: repr(each)[:30],
+    ids=lambda value: repr(value)[:30],
 )
 def test_a_malformed_or_ambiguous_file_is_rejected_with_its_cause(name, data, message):
     with pytest.raises(FormatError, match=message):

@@ -105,7 +105,7 @@ def test_touching_a_key_keeps_it_alive_with_its_value(log: Log) -> None:
     assert (before.id != after.id, after.ttl_ms, after.own) == (True, 9_000, True)
     shared = granted(log(GrantLease(5_000)))
     log(Touch(b"a", lease=shared))
-    assert [each.id for each in log.machine.leases] == [shared]
+    assert [lease.id for lease in log.machine.leases] == [shared]
     log(Touch(b"a"))
     log(EndLease(shared))
     (kept,) = log.machine.scan(b"", None, 9)
@@ -141,7 +141,7 @@ def test_a_key_with_a_ttl_has_a_private_lease_that_ends_with_it(log: Log) -> Non
         assert not log.machine.leases.count
         assert not log.machine.leases.keys.count
     news = log.machine.leases.news
-    assert {each for each, ttl in news if ttl} == {each for each, ttl in news if not ttl}
+    assert {lease_id for lease_id, ttl in news if ttl} == {lease_id for lease_id, ttl in news if not ttl}
 
 
 def test_a_failed_transaction_leaves_leases_unchanged(log: Log) -> None:
@@ -162,14 +162,14 @@ def test_a_failed_transaction_leaves_leases_unchanged(log: Log) -> None:
         Transaction((), (LeasedPut(b"t", b"", ttl_ms=1), Put(b"t", b""), LeasedPut(b"t", b"", ttl_ms=2)), ())
     )
     assert isinstance(done, TransactionDone)
-    assert [each.ttl_ms for each in log.machine.leases if each.own] == [1_000, 2]
+    assert [lease.ttl_ms for lease in log.machine.leases if lease.own] == [1_000, 2]
 
 
 @pytest.mark.parametrize("others", [0, 1])
 def test_a_transaction_can_transfer_a_private_lease_to_another_key(log: Log, others: int) -> None:
     """The lease's key is deleted before the other key is attached."""
-    for each in range(others):
-        log(GrantLease(5_000, each + 1))
+    for number in range(others):
+        log(GrantLease(5_000, number + 1))
     log(LeasedPut(b"a", b"", ttl_ms=1_000))
     own = lease(log.machine.lookup(b"a") or b"")
     done = log(Transaction((), (Delete(b"a"), LeasedPut(b"b", b"", lease=own)), ()))
@@ -187,8 +187,10 @@ def test_the_first_waiter_holds_the_lock_and_fencing_tokens_are_never_reused(log
     log(Put(b"jobs/data", b"no claim"))
     one, two = (granted(log(GrantLease(5_000))) for _ in range(2))
     tokens = []
-    for each in (two, one):
-        written = log(LeasedPut(b"jobs/%x" % each, b"", condition=Condition(exists=False), lease=each))  # type: ignore[arg-type]
+    for lease_id in (two, one):
+        written = log(
+            LeasedPut(b"jobs/%x" % lease_id, b"", condition=Condition(exists=False), lease=lease_id)
+        )  # type: ignore[arg-type]
         assert isinstance(written, Written)
         tokens.append(written.revision)
     first, second = tokens
@@ -251,7 +253,7 @@ def test_a_range_in_a_transaction_is_returned_in_the_requested_order(log: Log) -
         assert isinstance(done, TransactionDone)
         (found,) = done.responses
         assert isinstance(found, GotRange)
-        return [item.key[-1:] for item in found.items], found.count
+        return [lease_id.key[-1:] for lease_id in found.items], found.count
 
     assert get_range() == ([b"a", b"b", b"c"], 3)
     assert get_range(order="create_revision", limit=1) == ([b"b"], 3)
@@ -414,13 +416,13 @@ def test_leases_and_keys_stay_consistent_under_arbitrary_writes(
             log.machine = reloaded(log.machine)
         log(command)
         found = ExpectedLeases(log.machine).found
-        leases = {each.id: each for each in log.machine.leases}
-        assert {each: leases[each].keys for each in found} == {
-            each: len(keys) for each, keys in found.items()
+        leases = {lease.id: lease for lease in log.machine.leases}
+        assert {lease_id: leases[lease_id].keys for lease_id in found} == {
+            lease_id: len(keys) for lease_id, keys in found.items()
         }
-        assert all(log.machine.leases.keys_of(each) == keys for each, keys in found.items())
-        assert sum(each.keys for each in leases.values()) == log.machine.leases.keys.count
-        assert all(each.keys == 1 for each in leases.values() if each.own)
+        assert all(log.machine.leases.keys_of(lease_id) == keys for lease_id, keys in found.items())
+        assert sum(lease.keys for lease in leases.values()) == log.machine.leases.keys.count
+        assert all(lease.keys == 1 for lease in leases.values() if lease.own)
 
 
 def test_a_record_stores_both_lease_and_content_type(log: Log) -> None:

@@ -103,7 +103,7 @@ class Model:
     def revoke(self, name: str) -> Result:
         if name not in self.tokens:
             return TokenRefused("missing")
-        left = {each for each, token in self.tokens.items() if is_root(token)}
+        left = {token_id for token_id, token in self.tokens.items() if is_root(token)}
         if left == {name}:
             return TokenRefused("last_admin")
         del self.tokens[name]

@@ -34,7 +34,7 @@ async def test_a_node_stops_once_a_majority_reports_its_removal(
     async with asyncio.timeout(60), Node("n2") as n2, Node("n3") as n3:
         members = (UNREACHABLE[0], n2.member, n3.member)
         founding = Membership(
-            "c" * 32, members, tuple((each.name, instance_of(each.name)) for each in members)
+            "c" * 32, members, tuple((member.name, instance_of(member.name)) for member in members)
         )
         form(tmp_path, "n1", founding)
         without_n1 = changed(founding, Remove("n1"), term=1, index=2)
@@ -75,7 +75,7 @@ async def test_a_node_with_an_empty_disk_learns_whether_it_is_a_member(
     async with asyncio.timeout(60), Node("n2") as n2:
         members = (UNREACHABLE[0], n2.member, UNREACHABLE[1])
         membership = Membership(
-            "c" * 32, members, tuple((each.name, instance_of(each.name)) for each in members)
+            "c" * 32, members, tuple((member.name, instance_of(member.name)) for member in members)
         )
         if not there:
             membership = changed(membership, Remove("n1"), term=1, index=2)
@@ -104,7 +104,7 @@ async def test_replacement_of_a_lost_member_resumes_after_an_interruption(
         assert (tmp_path / REPLACING).exists()  # The marker makes the next start resume the replacement.
         await asyncio.to_thread(replace_lost_member, config)
         assert not (tmp_path / REPLACING).exists()
-        assert [each.method for each in n2.requests] == ["DELETE", "DELETE", "POST", "DELETE", "POST"]
+        assert [request.method for request in n2.requests] == ["DELETE", "DELETE", "POST", "DELETE", "POST"]
 
 
 async def test_a_removed_member_does_not_rejoin_automatically(tmp_path: Path) -> None:
@@ -118,7 +118,7 @@ async def test_a_removed_member_does_not_rejoin_automatically(tmp_path: Path) ->
         )
         await asyncio.to_thread(replace_lost_member, config)
         assert not (tmp_path / REPLACING).exists()
-        assert [(each.method, each.target) for each in n2.requests] == [
+        assert [(request.method, request.target) for request in n2.requests] == [
             ("DELETE", "/v1/cluster/members/n1?dry_run=true")
         ]
 

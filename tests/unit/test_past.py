@@ -34,7 +34,7 @@ def test_an_export_contains_the_historical_keys(source: Source, url: str, tmp_pa
     assert done.exit_code == 0, done.stderr
     items = [json.loads(line) for line in file.read_bytes().splitlines()]
     expected = source.machine(9).scan(b"key/", b"key0", 1000)
-    assert [(each["key"], each["mod_revision"]) for each in items] == [
+    assert [(item["key"], item["mod_revision"]) for item in items] == [
         (item.key.decode(), item.mod_revision) for item in expected
     ]
 
@@ -74,7 +74,7 @@ def test_a_script_cannot_write_a_backup_into_another_cluster(url: str) -> None:
     with node(Reply(200, b'{"cluster_id": "other"}'), empty) as fake:
         result = on(fake, "backup", "revert", "last", "--to-index", "9", "--from", url)
     assert (result.exit_code, "--yes to write it anyway" in result.stderr) == (2, True), result.stderr
-    assert {each.method for each in fake.requests} == {"GET"}
+    assert {request.method for request in fake.requests} == {"GET"}
 
 
 @pytest.mark.parametrize(

@@ -278,7 +278,7 @@ def test_a_snapshot_whose_log_is_lost_is_not_mistaken_for_the_latest_state(
     source.archive(20)
     for name in ("log", "catalogue"):
         del source.memory.objects[f"{CLUSTER}.{name}"]
-    assert [each.index for each in refused(source).nearest] == [8]
+    assert [point.index for point in refused(source).nearest] == [8]
     # This rewrites the catalogue.
     source.snapshots.pin(source.snapshots.catalogue().snapshots[0].snapshot, "kept")
     refused(source)
@@ -316,7 +316,7 @@ def test_revoked_token_never_returns_without_a_warning(source, monkeypatch, seal
         source.memory.objects = {name: data for name, data in intact.items() if name not in lost}
         messages = []
         tokens = list(recover(source.store, Target(snapshot), messages.append).machine.tokens)
-        assert not tokens or any("revoked tokens may be valid" in each for each in messages), lost
+        assert not tokens or any("revoked tokens may be valid" in message for message in messages), lost
         if lost in ((), (f"{CLUSTER}.catalogue",)):
             assert not tokens, lost
 

@@ -21,7 +21,7 @@ def test_a_port_in_use_is_reported_with_its_flag(flag: str, form: str, tmp_path:
     port, *free = ports_of(find_base_port(2), 2)
     with socket.create_server(("127.0.0.1", port)):
         ports = {"--api": free[0], "--raft": free[1], flag: port}
-        addresses = {name: f"127.0.0.1:{each}" for name, each in ports.items()}
+        addresses = {name: f"127.0.0.1:{port}" for name, port in ports.items()}
         started = subprocess.run(
             [
                 *(sys.executable, "-m", "raftkv", "serve", "--name", "n1", "--data-dir", str(tmp_path)),

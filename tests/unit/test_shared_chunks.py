@@ -58,21 +58,24 @@ def published(local: DirectoryStore) -> list[Manifest]:
 def a_store(local: DirectoryStore, published: Iterable[Manifest]) -> tuple[MemoryBucket, PublishedSnapshots]:
     bucket = MemoryBucket()
     store = opened(bucket, lambda: NOW_S)
-    for each in published:
-        store.publish(local, each.id, term=3, publisher="n1")
+    for manifest in published:
+        store.publish(local, manifest.id, term=3, publisher="n1")
     return bucket, store
 
 
 def check_all(bucket: MemoryBucket) -> None:
     """Checks that every snapshot is readable, and that nothing else remains after a final cleanup."""
     store = opened(bucket, lambda: NOW_S)
-    for each in store.catalogue().snapshots:
-        verify(store, each.snapshot)
+    for upload in store.catalogue().snapshots:
+        verify(store, upload.snapshot)
     later = opened(bucket, lambda: NOW_S + GRACE_MS / 1000 + 1)
     for _ in range(2):
         later.prune(term=99)
     needed = {
-        name for each in store.catalogue().snapshots for name in each.objects() if name != each.pin_object
+        name
+        for upload in store.catalogue().snapshots
+        for name in upload.objects()
+        if name != upload.pin_object
     }
     assert set(bucket.objects) == needed | {"store", f"{CLUSTER}.catalogue"}
 
@@ -85,13 +88,15 @@ def test_a_chunk_is_uploaded_with_two_snapshots_and_then_shared(
 ) -> None:
     bucket, store = a_store(local, published)
     uploads = store.catalogue().snapshots
-    assert [len(each.own_chunks()) == each.chunks for each in uploads[:3]] == [True, True, False]
+    assert [len(upload.own_chunks()) == upload.chunks for upload in uploads[:3]] == [True, True, False]
     for before, after in itertools.pairwise(uploads):
         assert set(before.places()).isdisjoint(after.places())
-    for each in uploads[2:]:
-        assert each.sent_bytes < each.bytes / 2
-        assert each.sent_bytes == sum(
-            len(bucket.objects[name]) for number in each.own_chunks() for name in each.chunk_objects(number)
+    for upload in uploads[2:]:
+        assert upload.sent_bytes < upload.bytes / 2
+        assert upload.sent_bytes == sum(
+            len(bucket.objects[name])
+            for number in upload.own_chunks()
+            for name in upload.chunk_objects(number)
         )
     check_all(bucket)
 
@@ -141,7 +146,9 @@ def test_a_rebuilt_catalogue_includes_shared_chunks(local: DirectoryStore, publi
     store.prune(Newest(3), term=3)
     before = store.catalogue().snapshots
     del bucket.objects[f"{CLUSTER}.catalogue"]
-    assert [each.places() for each in store.catalogue().snapshots] == [each.places() for each in before]
+    assert [upload.places() for upload in store.catalogue().snapshots] == [
+        upload.places() for upload in before
+    ]
     check_all(bucket)
 
 
@@ -154,7 +161,7 @@ def test_concurrently_deleted_chunks_are_not_shared(local: DirectoryStore, publi
     upload = replace(before.snapshots[-1], name="new", state="uploading", shared=shared)
 
     def claimed(known: Catalogue) -> Upload:
-        return next(each for each in claim(known, upload, 0).uploads if each.name == "new")
+        return next(other for other in claim(known, upload, 0).uploads if other.name == "new")
 
     assert claimed(before).shared == shared
     store.delete(other.snapshot)
@@ -227,8 +234,8 @@ class Shared(MemoryBucket):
         raise StoreUnavailable("no answer", reason="timed_out")
 
     def write(self, objects: Iterable[tuple[str, bytes]]) -> None:
-        for each in objects:
-            self._step(functools.partial(super().write, [each]))
+        for item in objects:
+            self._step(functools.partial(super().write, [item]))
 
     def create(self, name: str, data: bytes) -> None:
         self._step(functools.partial(super().create, name, data))
@@ -237,9 +244,9 @@ class Shared(MemoryBucket):
         return self._step(functools.partial(super().read, name, offset, size))
 
     def remove(self, names: Iterable[str]) -> None:
-        for each in names:
+        for name in names:
             self._full[0] = False
-            self._step(functools.partial(super().remove, [each]))
+            self._step(functools.partial(super().remove, [name]))
 
     def load(self, name: str) -> Register | None:
         return self._step(functools.partial(super().load, name))
@@ -264,16 +271,16 @@ def simulate(
 
     def leader(term: int) -> None:
         store = opened(Shared(bucket, turns, full), lambda: NOW_S)
-        for each in published[term + 1 : term + 3]:
-            store.publish(local, each.id, term=term, publisher=f"n{term}")
+        for manifest in published[term + 1 : term + 3]:
+            store.publish(local, manifest.id, term=term, publisher=f"n{term}")
             if rng.random() < 0.5:
                 store.prune(Newest(rng.choice((1, 2, 9))), term=term)
 
     def person() -> None:
         store = opened(Shared(bucket, turns, full), lambda: NOW_S)
-        for each in rng.sample(published[:4], 2):
-            deleted.add(each.id)
-            store.delete(each.id)
+        for manifest in rng.sample(published[:4], 2):
+            deleted.add(manifest.id)
+            store.delete(manifest.id)
 
     turns.run([lambda: leader(3), *rng.sample([lambda: leader(4), person, person], rng.choice((1, 2)))])
     store = opened(bucket, lambda: NOW_S)

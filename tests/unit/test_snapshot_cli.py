@@ -38,15 +38,15 @@ def published(tmp_path: Path, url: str) -> list[Manifest]:
     local = DirectoryStore.open(tmp_path / "local")
     snapshots = [publish(local, a_machine(1, keys)) for keys in (5, 9, 12)]
     store = opened(open_bucket(url, {}))
-    for each in snapshots:
-        store.publish(local, each.id, term=3, publisher="n1")
+    for manifest in snapshots:
+        store.publish(local, manifest.id, term=3, publisher="n1")
     return snapshots
 
 
 def test_list_is_newest_first(url: str, published: list[Manifest]) -> None:
     result = run("snapshot", "list", "--from", url, "-o", "json")
     assert [json.loads(line)["id"] for line in result.stdout.splitlines()] == [
-        each.id for each in published[::-1]
+        manifest.id for manifest in published[::-1]
     ]
     assert result.exit_code == 0
 
@@ -130,7 +130,7 @@ def test_remote_verify_resolves_latest_and_waits_for_the_result() -> None:
     with node(listed, started, ended) as fake:
         result = on(fake, "snapshot", "verify", "latest")
     assert (result.exit_code, "s9: sound: 4 keys" in result.stdout) == (0, True)
-    assert [each.target for each in fake.requests] == [
+    assert [request.target for request in fake.requests] == [
         "/v1/snapshots",
         "/v1/snapshots/s9/verify",
         "/v1/operations/verify-1",
@@ -154,7 +154,7 @@ def test_remote_prune_deletes_only_after_verifying_the_retained_snapshots() -> N
     with node(listed("s9", "s8", "s7"), *verdict("s9", "done"), deleted, deleted) as fake:
         result = on(fake, "snapshot", "prune", "--keep", "1")
     assert result.stdout == "s8\ns7\n"
-    assert [(each.method, each.target) for each in fake.requests[1:]] == [
+    assert [(request.method, request.target) for request in fake.requests[1:]] == [
         ("POST", "/v1/snapshots/s9/verify"),
         ("GET", "/v1/operations/v"),
         ("DELETE", "/v1/snapshots/s8"),
@@ -213,8 +213,8 @@ def serving(local: Path, kept: Manifest) -> Callable[[Request], Word]:
 
 def names_in(copy: Path) -> list[str]:
     """Returns the object names without the part that identifies the upload attempt."""
-    parts = [each.name.split(".") for each in (copy / "objects").glob("*-*")]
-    return sorted(".".join(each[:3] + each[4:]) for each in parts)
+    parts = [path.name.split(".") for path in (copy / "objects").glob("*-*")]
+    return sorted(".".join(part[:3] + part[4:]) for part in parts)
 
 
 def test_a_download_through_a_node_equals_one_from_the_store(kept: Manifest, tmp_path: Path) -> None:
@@ -239,7 +239,7 @@ def test_a_chunk_larger_than_an_object_is_fetched_once(
     with node(serving(tmp_path / "local", kept)) as fake:
         result = on(fake, "snapshot", "download", kept.id, str(tmp_path / "copy"))
     assert result.exit_code == 0, result.stderr
-    asked = [each.target for each in fake.requests if "/chunks/" in each.target]
+    asked = [request.target for request in fake.requests if "/chunks/" in request.target]
     assert len(asked) == len(set(asked)) == len(kept.chunks)
     assert len(names_in(tmp_path / "copy")) > len(kept.chunks) + 1
 
@@ -298,7 +298,7 @@ def test_download_and_prune_stay_on_the_node_that_listed_the_snapshots(
     with node(*responses) as fake, node(problem(404, "snapshot_missing")) as other:
         both = ("--endpoints", f"{fake.url},{other.url}")
         assert run("snapshot", "prune", "--keep", "1", *both).stdout == "s8\n"
-        assert [each.method for each in fake.requests] == ["GET", "POST", "GET", "DELETE", "DELETE"]
+        assert [request.method for request in fake.requests] == ["GET", "POST", "GET", "DELETE", "DELETE"]
         assert not other.requests
 
 
@@ -326,17 +326,17 @@ def test_through_a_node_a_missing_snapshot_is_not_found() -> None:
 def test_doctor_checks_store_and_disk_and_cleans_up(
     url: str, published: list[Manifest], tmp_path: Path
 ) -> None:
-    before = sorted(each.name for each in (tmp_path / "shared" / "objects").iterdir())
+    before = sorted(path.name for path in (tmp_path / "shared" / "objects").iterdir())
     result = run("doctor", "--snapshots", url, "--data-dir", str(tmp_path), "-o", "json")
     checks = [json.loads(line) for line in result.stdout.splitlines()]
-    assert [each["name"] for each in checks] == [
+    assert [check["name"] for check in checks] == [
         *(f"store: {step}" for step in ("setup", "reach", "write", "read", "delete", "content")),
         *("disk", "file system", "room", "open files", "memory"),
     ]
     # /tmp may be a tmpfs.
-    assert {each["name"] for each in checks if each["state"] == "fail"} <= {"file system"}
+    assert {check["name"] for check in checks if check["state"] == "fail"} <= {"file system"}
     assert checks[5]["detail"].startswith("3 snapshots, the newest ")
-    assert sorted(each.name for each in (tmp_path / "shared" / "objects").iterdir()) == before
+    assert sorted(path.name for path in (tmp_path / "shared" / "objects").iterdir()) == before
     assert not list(tmp_path.glob(".raftkv-doctor*"))
 
 

@@ -79,7 +79,7 @@ class Log:
         result = self(command)
         if result != Cold():
             return result
-        values = tuple((each.digest, self.values[each.digest]) for each in command.needs(self.machine))
+        values = tuple((need.digest, self.values[need.digest]) for need in command.needs(self.machine))
         return self(WithValues(command, values, command.idempotency))
 
     def resolved(self, found):
@@ -150,9 +150,9 @@ def test_results_do_not_depend_on_where_values_are(seed):
     rng, plain, moving, reloading = random.Random(seed), Log(4), Log(4), Log(4)
     for _ in range(400):
         command, keys = random_command(rng), rng.sample(KEYS, 2)
-        for each in (moving, reloading):
-            each(each.moves(*keys))
-            result = each.resolved(each.with_values(command))
+        for member in (moving, reloading):
+            member(member.moves(*keys))
+            result = member.resolved(member.with_values(command))
         plain.machine.advance(moving.machine.applied_index - 1)  # The ids of leases derive from the index.
         assert result == plain(command)
         if rng.random() < 0.1:
@@ -165,7 +165,7 @@ def test_results_do_not_depend_on_where_values_are(seed):
         if item.reference is not None:
             live[item.reference.object] += item.size
     assert len(moving.values) > 10
-    assert {each.number: each.live for each in moving.machine.objects.scan() if each.live} == live
+    assert {record.number: record.live for record in moving.machine.objects.scan() if record.live} == live
     assert moving.machine.objects.live_bytes == reloading.machine.objects.live_bytes == live.total()
 
 

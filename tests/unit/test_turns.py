@@ -47,7 +47,7 @@ class World:
             await asyncio.sleep(0)
             if not self.due:
                 return
-            self.due.sort(key=lambda each: each[0])
+            self.due.sort(key=lambda entry: entry[0])
             at, callback = self.due.pop(0)
             self.now = max(self.now, at)
             callback()

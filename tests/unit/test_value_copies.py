@@ -53,7 +53,7 @@ def test_a_long_scrub_continues_where_its_last_round_ended(monkeypatch: pytest.M
     sizes = dict.fromkeys(range(1, 11), 100)
     store = objects_with(sizes)
     rounds = [Scrub(store, None).run(sizes, NOW_MS, WEEK_MS) for _ in range(3)]
-    assert [(each.bytes, each.behind) for each in rounds] == [(400, True), (400, True), (200, False)]
+    assert [(report.bytes, report.behind) for report in rounds] == [(400, True), (400, True), (200, False)]
 
 
 def test_damage_stays_known_until_the_object_is_repaired_or_unused() -> None:
@@ -77,8 +77,8 @@ def test_a_reported_object_is_repaired_part_by_part_in_both_stores() -> None:
     assert Scrub(store, mirror).run(sizes, NOW_MS, 0).bytes == 0
     assert Scrub(store, None).report([1])
     assert Scrub(store, mirror).run(sizes, NOW_MS, 0).repaired == [1]
-    for each in (store, mirror):
-        assert each.read(1, 0, sizes[1]) == random.Random(1).randbytes(sizes[1])
+    for replica in (store, mirror):
+        assert replica.read(1, 0, sizes[1]) == random.Random(1).randbytes(sizes[1])
 
 
 def test_the_mirror_keeps_what_the_store_has_lost_and_removes_only_forgotten_objects() -> None:

@@ -83,7 +83,7 @@ class Worker:
     """Watches that a worker process holds for the node. Messages between the two are delayed."""
 
     def __init__(self, node: Watches, loop: Loop) -> None:
-        self.following = Following(node, None, lambda each: self._send(self.watches.responded, each))
+        self.following = Following(node, None, lambda message: self._send(self.watches.responded, message))
         self.watches = HeldWatches(lambda request: self._send(self._poll, request), loop.soon)
         self.sent: deque[tuple[Callable[[Any], None], Any]] = deque()
 
@@ -91,8 +91,8 @@ class Worker:
         self.sent.append((to, message))
 
     def _poll(self, request: PollWatches) -> None:
-        for each in request.wanted:
-            self.following.begin(each)
+        for selection in request.wanted:
+            self.following.begin(selection)
 
     def deliver(self, count: int) -> None:
         for _ in range(min(count, len(self.sent))):
@@ -182,7 +182,7 @@ def play(rng: random.Random, *, fronted: bool) -> None:
     watches = cast(Watches, worker.watches) if fronted else node
     written: list[tuple[int, bytes]] = []
     readers: list[tuple[Reader, int]] = []
-    keys = [b"%b/%d" % (each, n) for each in (b"a", b"b") for n in range(5)]
+    keys = [b"%b/%d" % (folder, n) for folder in (b"a", b"b") for n in range(5)]
     for index in range(2, 60):
         if fronted:
             worker.deliver(rng.randrange(4))
@@ -225,7 +225,7 @@ def play(rng: random.Random, *, fronted: bool) -> None:
     for reader, since in readers:
         ranges = Feed(lambda: machine, reader.ranges, Text())
         expected = [(r, k) for r, k in written if r > since and ranges.has(k)]
-        assert reader.received == b"".join(b"%d:%b " % each for each in expected)
+        assert reader.received == b"".join(b"%d:%b " % number for number in expected)
         assert watches.reached(reader.feed, reader) is not None
     assert watches.count == len(readers)
 
@@ -329,7 +329,7 @@ def test_history_overflow_does_not_cancel_up_to_date_watchers(
     for number in range(5):
         write(machine, Put(b"big/%d" % number, b"x" * 400))
         node.applied()
-    bystander, affected = (Reader(node, (prefix(each),), 6) for each in (b"other/", b"big/"))
+    bystander, affected = (Reader(node, (prefix(folder),), 6) for folder in (b"other/", b"big/"))
     loop.settle()
     write(machine, DeletePrefix(b"big/", 9), Put(b"other/a", b""))
     node.applied()

@@ -235,8 +235,8 @@ def test_parsing_lines_in_bulk_equals_parsing_them_individually(lines: list[byte
             return (type(error), str(error))
 
     together = [
-        (type(each), str(each)) if isinstance(each, RaftkvError) else each
-        for each in parse_lines(lines, LIMITS_IN_FORCE)
+        (type(line), str(line)) if isinstance(line, RaftkvError) else line
+        for line in parse_lines(lines, LIMITS_IN_FORCE)
     ]
     assert together == [alone(line) for line in lines]
 
