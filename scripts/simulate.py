@@ -1,20 +1,20 @@
 #!/usr/bin/env python3
-"""Whole clusters in one process, from one seed each: real engine, journal, state machine and snapshots over
-simulated time, network and disks; with --program all of `raftkv serve`, and its clients. See tests/sim and
-tests/sim/program.
+"""Simulates whole clusters in one process. A seed determines a run.
 
-    scripts/simulate.py --seeds 1000 --nodes 3          1,000 seeds, from 0
-    scripts/simulate.py --start 4711 --seeds 1 --trace  one of them, with everything that happened
-    scripts/simulate.py --members --seeds 100           members come, go and lose their disks meanwhile
-    scripts/simulate.py --read-lease --seeds 100        leaders have leases for reads, and clocks are good
-    scripts/simulate.py --large-state --seeds 100       the state is far larger than the log in memory
-    scripts/simulate.py --program --seeds 100           the whole program, HTTP and clients included
-    scripts/simulate.py --backups --seeds 1000          disks are lost, and the store is asked for a moment
-    scripts/simulate.py --stock --seeds 100             PySyncObj as released: must show violations
-    scripts/simulate.py --mutant all                    plants each bug in turn; each must be found. With
-                                                        --program those that show there alone
+The real engine, journal, state machine and snapshots run on simulated time, networks and disks (tests/sim).
+With --program, all of `raftkv serve` and its clients do (tests/sim/program).
 
-Exits 0 on the expected result: no violation, or, with --stock or --mutant, violations found.
+    scripts/simulate.py --seeds 1000 --nodes 3    run seeds 0 to 999
+    scripts/simulate.py --seed 4711 --trace       run one seed, and print every event
+    scripts/simulate.py --members                 add and remove members, and wipe their disks
+    scripts/simulate.py --read-lease              use leader leases for reads, with accurate clocks
+    scripts/simulate.py --large-state             make the state far larger than the log in memory
+    scripts/simulate.py --program                 run the whole program, including HTTP and clients
+    scripts/simulate.py --backups                 lose the disks, and restore from the store
+    scripts/simulate.py --stock                   run unmodified PySyncObj, which must show violations
+    scripts/simulate.py --mutant all              plant each known bug in turn, and expect a violation
+
+The exit status is 0 if there was no violation or, with --stock or --mutant, if violations were found.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ import os
 import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ProcessPoolExecutor
 from typing import TYPE_CHECKING
 
 import installed  # noqa: F401  # so that the packages are found
@@ -36,8 +37,7 @@ if TYPE_CHECKING:
     from tests.sim.mutants import Mutant
 
 MUTANT_SEEDS_MAX = 1000
-SEEDS_AT_ONCE = 4  # are handed to a process, which keeps some 4 MB of each: so another one takes over after
-SEEDS_A_PROCESS = 200
+SEEDS_PER_PROCESS = 200  # A process retains about 4 MB for each seed, so it is replaced after this many.
 
 
 def main() -> int:
@@ -51,12 +51,12 @@ def main() -> int:
             print(f"{mutant.name:28} {mutant.story}")
         return 0
     if options.mutant is not None:
-        return _hunt(options)
+        return _find_mutants(options)
     return _simulate(options)
 
 
 def _prepare(program: bool) -> None:
-    """In each process, before it imports raftkv."""
+    """Runs in each process before it imports raftkv."""
     logging.disable(logging.CRITICAL)  # nodes log every fault; the transcript has them all in order
     if program:
         from tests.sim.program import system
@@ -76,29 +76,29 @@ def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--seeds", type=int, help="how many (100; with --mutant at most this many, 1000)")
-    parser.add_argument("--seed", type=int, help="this one alone")
-    parser.add_argument("--start", type=int, help="the first (0; for a mutant, one that found it once)")
-    parser.add_argument("--nodes", type=int, help="cluster size: 1, 3 or 5 (3; a mutant has its own)")
-    parser.add_argument("--jobs", type=int, default=1, help="processes (1)")
+    parser.add_argument("--seeds", type=int, help="number of seeds (default: 100, or 1000 with --mutant)")
+    parser.add_argument("--seed", type=int, help="run only this seed")
+    parser.add_argument("--start", type=int, help="first seed (default: 0, or one known to find the mutant)")
+    parser.add_argument("--nodes", type=int, help="cluster size: 1, 3 or 5 (default: 3, or the mutant's)")
+    parser.add_argument("--jobs", type=int, default=1, help="number of processes (default: 1)")
     parser.add_argument("--stock", action="store_true", help="run PySyncObj as released instead of raftkv")
     parser.add_argument("--program", action="store_true", help="run the whole program, and its clients")
     parser.add_argument(
         "--values", action="store_true", help="with --program: only seeds with values in the store"
     )
-    parser.add_argument("--members", action="store_true", help="nodes are added, promoted, removed and wiped")
-    parser.add_argument("--read-lease", action="store_true", help="leaders have leases for reads")
-    parser.add_argument("--large-state", action="store_true", help="the state outgrows the log in memory")
-    parser.add_argument("--backups", action="store_true", help="restores from a store that has faults too")
-    parser.add_argument("--mutant", metavar="NAME", help="plant this bug, or each one in turn: all")
+    parser.add_argument("--members", action="store_true", help="add, promote, remove and wipe members")
+    parser.add_argument("--read-lease", action="store_true", help="use leader leases for reads")
+    parser.add_argument("--large-state", action="store_true", help="let the state outgrow the log in memory")
+    parser.add_argument("--backups", action="store_true", help="restore from a store that also has faults")
+    parser.add_argument("--mutant", metavar="NAME", help="plant this bug; `all` plants each in turn")
     parser.add_argument("--list-mutants", action="store_true")
-    parser.add_argument("--trace", action="store_true", help="print everything that happens")
+    parser.add_argument("--trace", action="store_true", help="print every event")
     parser.add_argument("--hashes", action="store_true", help="print each seed's trace hash")
     return parser.parse_args()
 
 
 def run(job: tuple[int, int, str, str | None, bool]) -> object:
-    """One seed; in a process of its own where there are several."""
+    """Runs one seed."""
     from tests.sim.mutants import find, planted
 
     seed, nodes, kind, mutant, trace = job
@@ -141,7 +141,7 @@ def _kind(name: str) -> Callable[[int, int, Callable[[str], None] | None], objec
 def _results(
     options: argparse.Namespace, seeds: Sequence[int], nodes: int, mutant: Mutant | None = None
 ) -> Iterator:
-    wanted = {
+    kinds = {
         "stock": options.stock,
         "program": options.program,
         "members": options.members or (mutant is not None and mutant.members),
@@ -149,14 +149,17 @@ def _results(
         "large-state": options.large_state,
         "backups": options.backups,
     }
-    kind = next((name for name, chosen in wanted.items() if chosen), "nodes")
+    kind = next((name for name, chosen in kinds.items() if chosen), "nodes")
     jobs = [(seed, nodes, kind, mutant and mutant.name, options.trace) for seed in seeds]
     if options.jobs == 1:
         yield from map(run, jobs)
         return
     context = multiprocessing.get_context("spawn")
-    with context.Pool(options.jobs, _prepare, (options.program,), SEEDS_A_PROCESS // SEEDS_AT_ONCE) as pool:
-        yield from pool.imap(run, jobs, chunksize=SEEDS_AT_ONCE)
+    batch = SEEDS_PER_PROCESS * options.jobs
+    for start in range(0, len(jobs), batch):
+        # Unlike multiprocessing.Pool, this pool raises an error if one of its processes dies.
+        with ProcessPoolExecutor(options.jobs, context, _prepare, (options.program,)) as pool:
+            yield from pool.map(run, jobs[start : start + batch])
 
 
 def _seeds(options: argparse.Namespace, default: int, first: int = 0) -> range:
@@ -205,7 +208,7 @@ def _simulate(options: argparse.Namespace) -> int:
     return 1 if violations else 0
 
 
-def _hunt(options: argparse.Namespace) -> int:
+def _find_mutants(options: argparse.Namespace) -> int:
     from tests.sim.mutants import find
 
     known = _mutants(options.program)
