@@ -1,19 +1,33 @@
-"""Finds the endpoint of a request, and parses its query."""
+"""Finds the endpoint of a request, and parses its query.
+
+Paths are compared as raw bytes. Everything after `/v1/kv/` is a key. Every other route is a fixed path, or
+has parameters in braces. `/v1/kv?key=` is equivalent to `/v1/kv/{key}`, for clients behind proxies that
+rewrite paths.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from typing import Final
+import re
+from collections.abc import Collection, Mapping
+from types import MappingProxyType
+from typing import Final, NamedTuple
 
 from raftkv.api.request import Endpoint, Handler, OtherApi, Planned, Query
-from raftkv.api.routes import KEY_TEMPLATE, METHODS, ROUTES, Route, match
+from raftkv.api.routes import BY_QUERY, KEY_TEMPLATE, ROUTES, STORE_TEMPLATE, Route
 from raftkv.config.limits import Limits
+from raftkv.errors import BadRequest
 from raftkv.metrics import Metrics
-from raftkv.wire.parsing import parse_query, query_names
+from raftkv.wire.parsing import parse_query, query_names, quoted
+from raftkv.wire.problems import MethodNotAllowed, NoSuchRoute, NotImplementedHere
 
 UNMATCHED: Final = "unmatched"  # the route label in the metrics of requests that match no route
 QUERIES_MAX: Final = 1024  # cached queries; clients repeat the same few
 QUERY_BYTES_MAX: Final = 128  # longer queries are not cached
+
+# All known methods. Others get 501, not 405 (RFC 9110 §9.1).
+METHODS = ("GET", "HEAD", "PUT", "POST", "DELETE", "PATCH", "OPTIONS", "TRACE", "CONNECT")
+KEY_PREFIX: Final = b"/v1/kv/"
+OPS_ROUTES: Final = frozenset({"livez", "readyz", "startupz", "metrics"})
 
 
 class Router:
@@ -38,8 +52,8 @@ class Router:
         self, method: str, path: bytes, query: bytes | None, *, ops: bool
     ) -> tuple[Endpoint, bytes | None]:
         """Returns the endpoint and the variable part of the path. Raises the same errors as `match`."""
-        matched = match(method, path, query_names(query), ops=ops, others=self._other_routes)
-        return self._endpoint(matched.route, method), matched.rest
+        route, rest = match(method, path, query_names(query), ops=ops, others=self._other_routes)
+        return self._endpoint(route, method), rest
 
     def by_path(self, path: str) -> Endpoint:
         """Returns the endpoint of one of the other API's methods."""
@@ -63,7 +77,7 @@ class Router:
             )
             for route in ROUTES
             if isinstance(self._handlers[route.name], Planned)
-            for method in _methods(route)
+            for method in _allow((route.method,))
         }
 
     def query(self, endpoint: Endpoint, raw: bytes | None) -> Query:
@@ -99,5 +113,81 @@ class Router:
         return endpoint
 
 
-def _methods(route: Route) -> Iterable[str]:
-    return ("GET", "HEAD") if route.method == "GET" else (route.method,)
+# --- matching paths --------------------------------------------------------------------------------------
+
+BY_TEMPLATE: dict[str, dict[str, Route]] = {}
+for _route in ROUTES:
+    BY_TEMPLATE.setdefault(_route.template, {})[_route.method] = _route
+
+_LITERAL = {template.encode(): template for template in BY_TEMPLATE if "{" not in template}
+_NAME = re.compile(r"\{[a-z]+\}")
+_NAMED = [
+    (re.compile(b"([^/]+)".join(re.escape(part).encode() for part in _NAME.split(template))), template)
+    for template in BY_TEMPLATE
+    if template != KEY_TEMPLATE and "{" in template
+]
+
+
+class Match(NamedTuple):
+    """`rest` holds the template's parameter, still percent-encoded: a key or an id. Two parameters are joined
+    by a slash, which neither can contain."""
+
+    route: Route
+    rest: bytes | None
+
+
+def match(
+    method: str,
+    path: bytes,
+    names: list[bytes],
+    *,
+    ops: bool = False,
+    others: Mapping[bytes, Route] = MappingProxyType({}),
+) -> Match:
+    """Finds the route of a request. `names` are its query parameters. `ops` restricts the search to the ops
+    listener's routes. `others` maps paths to the routes of another API.
+
+    Raises NoSuchRoute, MethodNotAllowed, NotImplementedHere or BadRequest."""
+    if path.startswith(KEY_PREFIX) and not ops:
+        return Match(_choose(method, BY_TEMPLATE[KEY_TEMPLATE], KEY_TEMPLATE), path[len(KEY_PREFIX) :])
+    other = others.get(path)
+    if other is not None and (not ops or (other.method, other.access) == ("GET", "open")):  # its probes
+        return Match(_choose(method, {other.method: other}, other.template), None)
+    template = _LITERAL.get(path)
+    if template is not None:
+        if template == STORE_TEMPLATE and not ops:
+            return Match(_choose_by_query(method, names), None)
+        route = _choose(method, BY_TEMPLATE[template], template)
+        if not ops or route.name in OPS_ROUTES:
+            return Match(route, None)
+    for pattern, template in _NAMED:
+        named = None if ops else pattern.fullmatch(path)
+        if named is not None:
+            return Match(_choose(method, BY_TEMPLATE[template], template), b"/".join(named.groups()))
+    raise NoSuchRoute(
+        f"no route matches {quoted(path)}; keys are at /v1/kv/KEY, and /openapi.json and /docs list the "
+        "other routes"
+    )
+
+
+def _choose(method: str, routes: Mapping[str, Route], template: str) -> Route:
+    route = routes.get("GET" if method == "HEAD" else method)
+    if route is not None:
+        return route
+    allow = _allow(routes)
+    if method not in METHODS:
+        raise NotImplementedHere(f"method {quoted(method)} is not implemented; allowed: {', '.join(allow)}")
+    raise MethodNotAllowed(f"{template} does not take {method}; allowed: {', '.join(allow)}", allow=allow)
+
+
+def _choose_by_query(method: str, names: list[bytes]) -> Route:
+    if b"key" in names or b"key_base64" in names:
+        return _choose(method, BY_QUERY, STORE_TEMPLATE)
+    routes = BY_TEMPLATE[STORE_TEMPLATE]
+    if method in ("PUT", "POST"):
+        raise BadRequest(f"{method} needs a key; use /v1/kv/KEY or /v1/kv?key=KEY")
+    return _choose(method, {**BY_QUERY, **routes}, STORE_TEMPLATE)
+
+
+def _allow(methods: Collection[str]) -> tuple[str, ...]:
+    return tuple(sorted({*methods, *(["HEAD"] if "GET" in methods else [])}))

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from typing import Any, Final, cast
 
@@ -16,8 +17,9 @@ import msgspec
 from google.protobuf.json_format import MessageToDict, Parse, ParseError
 from google.protobuf.message import DecodeError, Message
 
+from raftkv.api.parameters import TIMEOUT
 from raftkv.api.request import Handler, Plan, Planned, Request, Streamed
-from raftkv.api.routes import TIMEOUT, WRITE_HEADERS, Route
+from raftkv.api.routes import Route
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.etcd import locks
 from raftkv.etcd import messages_pb2 as messages
@@ -40,19 +42,16 @@ INLINE_BYTES_MAX: Final = 16 << 10  # larger messages become JSON in a thread; t
 
 def handlers() -> Iterator[tuple[Route, Handler]]:
     for method in methods():
-        yield _route(method, method.path, MESSAGE), _message_handler(method)
+        yield _route(method.path, MESSAGE, method), _message_handler(method)
         for path in method.json:
             for version in VERSIONS:
-                yield _route(method, version + path, JSON), partial(_respond_in_json, method)
+                yield _route(version + path, JSON, method), partial(_respond_in_json, method)
     for path in (WATCH, OBSERVE):
-        yield _stream_route(path, MESSAGE), opened
+        yield _route(path, MESSAGE), opened
     for version in VERSIONS:
-        yield _stream_route(f"{version}/watch", JSON), watch
-        yield _stream_route(f"{version}/election/observe", JSON), observe
-    yield (
-        Route("etcd.version", "GET", "/version", "etcd's version", "node", {200: ""}, access="open"),
-        get_version,
-    )
+        yield _route(f"{version}/watch", JSON), watch
+        yield _route(f"{version}/election/observe", JSON), observe
+    yield Route("etcd.version", "GET", "/version", "", "node", {}, access="open"), get_version
 
 
 def _message_handler(method: Method) -> Handler:
@@ -60,36 +59,13 @@ def _message_handler(method: Method) -> Handler:
     return planned if method.plan is not None else planned.__call__  # then it always needs a task
 
 
-def _route(method: Method, path: str, produces: str) -> Route:
-    headers = WRITE_HEADERS if method.takes_key else ()
-    summary = f"{method.service}/{method.name} of etcd"
-    return Route(
-        f"etcd{path}",
-        "POST",
-        path,
-        summary,
-        method.effect,
-        {200: ""},
-        (TIMEOUT,),
-        headers,
-        produces=(produces,),
-        access=method.access,
-    )
-
-
-def _stream_route(path: str, produces: str) -> Route:
-    summary = "A stream of etcd's"
-    return Route(
-        f"etcd{path}",
-        "POST",
-        path,
-        summary,
-        "read",
-        {200: ""},
-        (TIMEOUT,),
-        produces=(produces,),
-        access="operations",
-    )
+def _route(path: str, produces: str, method: Method | None = None) -> Route:
+    """Without a `method`, this is the route of a watch or of an election's observer."""
+    route = Route(f"etcd{path}", "POST", path, "", "read", {}, (TIMEOUT,), produces=(produces,))
+    if method is None:
+        return replace(route, access="operations")
+    headers = ("Idempotency-Key",) if method.takes_key else ()
+    return replace(route, effect=method.effect, access=method.access, headers=headers)
 
 
 # --- unary calls -----------------------------------------------------------------------------------------

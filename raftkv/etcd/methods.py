@@ -6,7 +6,7 @@ for older clients below `/v3beta` and `/v3alpha`. Methods that the table does no
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, Awaitable, Callable
 from dataclasses import dataclass
 from typing import Any, Final
 
@@ -15,7 +15,7 @@ from google.protobuf.message import Message
 from raftkv.api.request import Lookup, Request, Write
 from raftkv.api.routes import Access, Effect
 from raftkv.etcd import auth, cluster, keys, leases, locks, members, ranges, snapshots, transactions
-from raftkv.etcd import messages_pb2 as messages
+from raftkv.etcd import messages_pb2 as pb
 from raftkv.etcd.responses import LargeMessage
 
 KV: Final = "etcdserverpb.KV"
@@ -60,7 +60,7 @@ class Method:
 
     @property
     def response(self) -> type[Message]:
-        kind: type[Message] = getattr(messages, self.request.__name__.replace("Request", "Response"))
+        kind: type[Message] = getattr(pb, self.request.__name__.replace("Request", "Response"))
         return kind
 
     @property
@@ -78,281 +78,100 @@ class Method:
         return f"/{self.service}/{self.name}"
 
 
+# Each row has a method's name, its paths in the gateway, its handler, its effect and its access rule.
+_Row = tuple[str, str, UnaryHandler | None, Effect, Access]
+
+_ROWS: Final[dict[str, tuple[_Row, ...]]] = {
+    KV: (
+        ("Range", "/kv/range", ranges.read_range, "read", "operations"),
+        ("RangeStream", "", None, "read", "operations"),
+        ("Put", "/kv/put", keys.put_keeping, "write", "operations"),
+        ("DeleteRange", "/kv/deleterange", keys.delete_range, "write", "operations"),
+        ("Txn", "/kv/txn", transactions.transact, "write", "operations"),
+        ("Compact", "/kv/compaction", keys.compact, "write", "cluster"),
+    ),
+    LEASE: (
+        ("LeaseGrant", "/lease/grant", leases.grant, "write", "operations"),
+        ("LeaseRevoke", "/lease/revoke /kv/lease/revoke", leases.revoke, "write", "operations"),
+        ("LeaseKeepAlive", "/lease/keepalive", leases.keep_alive, "read", "operations"),
+        ("LeaseTimeToLive", "/lease/timetolive /kv/lease/timetolive", leases.time_to_live, "read", "token"),
+        ("LeaseLeases", "/lease/leases /kv/lease/leases", leases.list_leases, "read", "token"),
+    ),
+    LOCK: (
+        ("Lock", "/lock/lock", locks.lock, "write", "operations"),
+        ("Unlock", "/lock/unlock", locks.unlock, "write", "operations"),
+    ),
+    ELECTION: (
+        ("Campaign", "/election/campaign", locks.campaign, "write", "operations"),
+        ("Proclaim", "/election/proclaim", locks.proclaim, "write", "operations"),
+        ("Leader", "/election/leader", locks.leader, "read", "operations"),
+        ("Resign", "/election/resign", locks.resign, "write", "operations"),
+    ),
+    CLUSTER: (
+        ("MemberList", "/cluster/member/list", members.list_members, "read", "token"),
+        ("MemberAdd", "/cluster/member/add", members.add, "write", "operator"),
+        ("MemberUpdate", "/cluster/member/update", members.update, "write", "operator"),
+        ("MemberRemove", "/cluster/member/remove", members.remove, "write", "operator"),
+        ("MemberPromote", "/cluster/member/promote", members.promote, "write", "operator"),
+    ),
+    MAINTENANCE: (
+        ("Status", "/maintenance/status", cluster.status, "node", "token"),
+        ("Defragment", "/maintenance/defragment", cluster.defragment, "node", "operator"),
+        ("Hash", "/maintenance/hash", cluster.hash_store, "node", "operator"),
+        ("HashKV", "/maintenance/hashkv", cluster.hash_keys, "node", "operator"),
+        ("Snapshot", "/maintenance/snapshot", None, "node", "cluster"),
+        ("MoveLeader", "/maintenance/transfer-leadership", members.move_leader, "write", "operator"),
+    ),
+    AUTH: (
+        ("Authenticate", "/auth/authenticate", auth.authenticate, "node", "open"),
+        ("AuthStatus", "/auth/status", auth.status, "node", "open"),
+        ("AuthEnable", "/auth/enable", auth.enable, "write", "cluster"),
+        ("AuthDisable", "/auth/disable", auth.disable, "write", "cluster"),
+        ("UserAdd", "/auth/user/add", auth.add_user, "write", "cluster"),
+        ("UserGet", "/auth/user/get", auth.get_user, "read", "token"),
+        ("UserList", "/auth/user/list", auth.list_users, "read", "cluster"),
+        ("UserDelete", "/auth/user/delete", auth.delete_user, "write", "cluster"),
+        ("UserChangePassword", "/auth/user/changepw", auth.change_password, "write", "cluster"),
+        ("UserGrantRole", "/auth/user/grant", auth.grant_role, "write", "cluster"),
+        ("UserRevokeRole", "/auth/user/revoke", auth.revoke_role, "write", "cluster"),
+        ("RoleAdd", "/auth/role/add", auth.add_role, "write", "cluster"),
+        ("RoleGet", "/auth/role/get", auth.get_role, "read", "token"),
+        ("RoleList", "/auth/role/list", auth.list_roles, "read", "cluster"),
+        ("RoleDelete", "/auth/role/delete", auth.delete_role, "write", "cluster"),
+        ("RoleGrantPermission", "/auth/role/grant", auth.grant_permission, "write", "cluster"),
+        ("RoleRevokePermission", "/auth/role/revoke", auth.revoke_permission, "write", "cluster"),
+    ),
+    HEALTH: (("Check", "", cluster.check_health, "node", "open"),),
+}
+_PLANS: Final[dict[str, Planner]] = {
+    "Range": keys.plan_get,
+    "Put": keys.plan_put,
+    "DeleteRange": keys.plan_delete,
+    "Txn": transactions.plan,
+}
+_STREAMED: Final[dict[str, Responses]] = {"RangeStream": ranges.range_stream, "Snapshot": snapshots.save}
+# The request messages that are not named after their method.
+_MESSAGES: Final = {"RangeStream": "Range", "Compact": "Compaction", "Check": "HealthCheck"}
+
+
 def methods() -> tuple[Method, ...]:
-    """Returns all methods except `Watch` and `Observe`."""
-    alarms = cluster.Alarms()
-    return (
-        Method(
-            KV,
-            "Range",
-            ("/kv/range",),
-            messages.RangeRequest,
-            ranges.read_range,
-            access="operations",
-            plan=keys.plan_get,
-        ),
-        Method(
-            KV,
-            "RangeStream",
-            (),
-            messages.RangeRequest,
-            None,
-            access="operations",
-            responses=ranges.range_stream,
-        ),
-        Method(
-            KV,
-            "Put",
-            ("/kv/put",),
-            messages.PutRequest,
-            keys.put_keeping,
-            "write",
-            access="operations",
-            plan=keys.plan_put,
-        ),
-        Method(
-            KV,
-            "DeleteRange",
-            ("/kv/deleterange",),
-            messages.DeleteRangeRequest,
-            keys.delete_range,
-            "write",
-            access="operations",
-            plan=keys.plan_delete,
-        ),
-        Method(
-            KV,
-            "Txn",
-            ("/kv/txn",),
-            messages.TxnRequest,
-            transactions.transact,
-            "write",
-            access="operations",
-            plan=transactions.plan,
-        ),
-        Method(
-            KV, "Compact", ("/kv/compaction",), messages.CompactionRequest, keys.compact, "write", "cluster"
-        ),
-        Method(
-            LEASE,
-            "LeaseGrant",
-            ("/lease/grant",),
-            messages.LeaseGrantRequest,
-            leases.grant,
-            "write",
-            access="operations",
-        ),
-        Method(
-            LEASE,
-            "LeaseRevoke",
-            ("/lease/revoke", "/kv/lease/revoke"),
-            messages.LeaseRevokeRequest,
-            leases.revoke,
-            "write",
-            access="operations",
-        ),
-        Method(
-            LEASE,
-            "LeaseKeepAlive",
-            ("/lease/keepalive",),
-            messages.LeaseKeepAliveRequest,
-            leases.keep_alive,
-            streams=True,
-            access="operations",
-        ),
-        Method(
-            LEASE,
-            "LeaseTimeToLive",
-            ("/lease/timetolive", "/kv/lease/timetolive"),
-            messages.LeaseTimeToLiveRequest,
-            leases.time_to_live,
-            access="token",
-        ),
-        Method(
-            LEASE,
-            "LeaseLeases",
-            ("/lease/leases", "/kv/lease/leases"),
-            messages.LeaseLeasesRequest,
-            leases.list_leases,
-            access="token",
-        ),
-        Method(LOCK, "Lock", ("/lock/lock",), messages.LockRequest, locks.lock, "write", access="operations"),
-        Method(
-            LOCK,
-            "Unlock",
-            ("/lock/unlock",),
-            messages.UnlockRequest,
-            locks.unlock,
-            "write",
-            access="operations",
-        ),
-        Method(
-            ELECTION,
-            "Campaign",
-            ("/election/campaign",),
-            messages.CampaignRequest,
-            locks.campaign,
-            "write",
-            access="operations",
-        ),
-        Method(
-            ELECTION,
-            "Proclaim",
-            ("/election/proclaim",),
-            messages.ProclaimRequest,
-            locks.proclaim,
-            "write",
-            access="operations",
-        ),
-        Method(
-            ELECTION,
-            "Leader",
-            ("/election/leader",),
-            messages.LeaderRequest,
-            locks.leader,
-            access="operations",
-        ),
-        Method(
-            ELECTION,
-            "Resign",
-            ("/election/resign",),
-            messages.ResignRequest,
-            locks.resign,
-            "write",
-            access="operations",
-        ),
-        Method(
-            CLUSTER,
-            "MemberList",
-            ("/cluster/member/list",),
-            messages.MemberListRequest,
-            members.list_members,
-            access="token",
-        ),
-        Method(
-            CLUSTER,
-            "MemberAdd",
-            ("/cluster/member/add",),
-            messages.MemberAddRequest,
-            members.add,
-            "write",
-            "operator",
-        ),
-        Method(
-            CLUSTER,
-            "MemberUpdate",
-            ("/cluster/member/update",),
-            messages.MemberUpdateRequest,
-            members.update,
-            "write",
-            "operator",
-        ),
-        Method(
-            CLUSTER,
-            "MemberRemove",
-            ("/cluster/member/remove",),
-            messages.MemberRemoveRequest,
-            members.remove,
-            "write",
-            "operator",
-        ),
-        Method(
-            CLUSTER,
-            "MemberPromote",
-            ("/cluster/member/promote",),
-            messages.MemberPromoteRequest,
-            members.promote,
-            "write",
-            "operator",
-        ),
-        Method(
-            MAINTENANCE,
-            "Status",
-            ("/maintenance/status",),
-            messages.StatusRequest,
-            cluster.status,
-            "node",
-            "token",
-        ),
-        Method(
-            MAINTENANCE,
-            "Alarm",
-            ("/maintenance/alarm",),
-            messages.AlarmRequest,
-            alarms.alarm,
-            access="token",
-        ),
-        Method(
-            MAINTENANCE,
-            "Defragment",
-            ("/maintenance/defragment",),
-            messages.DefragmentRequest,
-            cluster.defragment,
-            "node",
-            "operator",
-        ),
-        Method(
-            MAINTENANCE,
-            "Hash",
-            ("/maintenance/hash",),
-            messages.HashRequest,
-            cluster.hash_store,
-            "node",
-            "operator",
-        ),
-        Method(
-            MAINTENANCE,
-            "HashKV",
-            ("/maintenance/hashkv",),
-            messages.HashKVRequest,
-            cluster.hash_keys,
-            "node",
-            "operator",
-        ),
-        Method(
-            MAINTENANCE,
-            "Snapshot",
-            ("/maintenance/snapshot",),
-            messages.SnapshotRequest,
-            None,
-            "node",
-            "cluster",
-            responses=snapshots.save,
-        ),
-        Method(
-            MAINTENANCE,
-            "MoveLeader",
-            ("/maintenance/transfer-leadership",),
-            messages.MoveLeaderRequest,
-            members.move_leader,
-            "write",
-            "operator",
-        ),
-        *_auth_methods(),
-        Method(HEALTH, "Check", (), messages.HealthCheckRequest, cluster.check_health, "node", "open"),
-    )
+    """Returns all methods except `Watch` and `Observe`. Each call creates a new table of alarms."""
+    alarm = _method(MAINTENANCE, ("Alarm", "/maintenance/alarm", cluster.Alarms().alarm, "read", "token"))
+    return (*(_method(service, row) for service, rows in _ROWS.items() for row in rows), alarm)
 
 
-def _auth_methods() -> Iterator[Method]:
-    table: tuple[tuple[str, str, UnaryHandler, Effect, Access], ...] = (
-        ("Authenticate", "authenticate", auth.authenticate, "node", "open"),
-        ("AuthStatus", "status", auth.status, "node", "open"),
-        ("AuthEnable", "enable", auth.enable, "write", "cluster"),
-        ("AuthDisable", "disable", auth.disable, "write", "cluster"),
-        ("UserAdd", "user/add", auth.add_user, "write", "cluster"),
-        ("UserGet", "user/get", auth.get_user, "read", "token"),
-        ("UserList", "user/list", auth.list_users, "read", "cluster"),
-        ("UserDelete", "user/delete", auth.delete_user, "write", "cluster"),
-        ("UserChangePassword", "user/changepw", auth.change_password, "write", "cluster"),
-        ("UserGrantRole", "user/grant", auth.grant_role, "write", "cluster"),
-        ("UserRevokeRole", "user/revoke", auth.revoke_role, "write", "cluster"),
-        ("RoleAdd", "role/add", auth.add_role, "write", "cluster"),
-        ("RoleGet", "role/get", auth.get_role, "read", "token"),
-        ("RoleList", "role/list", auth.list_roles, "read", "cluster"),
-        ("RoleDelete", "role/delete", auth.delete_role, "write", "cluster"),
-        ("RoleGrantPermission", "role/grant", auth.grant_permission, "write", "cluster"),
-        ("RoleRevokePermission", "role/revoke", auth.revoke_permission, "write", "cluster"),
+def _method(service: str, row: _Row) -> Method:
+    name, paths, handler, effect, access = row
+    message = f"Auth{name.removeprefix('Auth')}" if service == AUTH else _MESSAGES.get(name, name)
+    return Method(
+        service,
+        name,
+        tuple(paths.split()),
+        getattr(pb, f"{message}Request"),
+        handler,
+        effect,
+        access,
+        streams=name == "LeaseKeepAlive",
+        plan=_PLANS.get(name),
+        responses=_STREAMED.get(name),
     )
-    for name, path, handler, effect, access in table:
-        request = getattr(messages, f"Auth{name.removeprefix('Auth')}Request")
-        yield Method(AUTH, name, (f"/auth/{path}",), request, handler, effect, access)

@@ -6,8 +6,9 @@ from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
 from typing import Final
 
+from raftkv.api.parameters import EXCLUDE, VERBOSE
 from raftkv.api.request import Handler, Request
-from raftkv.api.routes import EXCLUDE, VERBOSE, Route
+from raftkv.api.routes import Route
 from raftkv.errors import NotReady, RaftkvError
 from raftkv.etcd.cluster import local_alarms
 from raftkv.etcd.gateway import request_body
@@ -28,7 +29,7 @@ def handlers() -> Iterator[tuple[Route, Handler]]:
 
 
 def _route(path: str, *query: Parameter) -> Route:
-    return Route(f"etcd{path}", "GET", path, f"etcd's {path}", "node", {200: ""}, query, access="open")
+    return Route(f"etcd{path}", "GET", path, "", "node", {}, query, access="open")
 
 
 async def health(request: Request) -> Response:

@@ -9,7 +9,8 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Any
 
-from raftkv.api.routes import BY_QUERY, CONSISTENCY, EVERYWHERE, ROUTES, STORE_TEMPLATE, Access, Route
+from raftkv.api.parameters import CONSISTENCY
+from raftkv.api.routes import BY_QUERY, EVERYWHERE, ROUTES, STORE_TEMPLATE, Access, Route
 from raftkv.errors import Outcome
 from raftkv.kv.operations.parameter import INTEGER_MAX, Parameter
 from raftkv.rest.examples import EVENT, LINES, PROBLEM_DETAILS, REQUESTS

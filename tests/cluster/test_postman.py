@@ -18,7 +18,7 @@ import pytest
 from jsonschema import Draft202012Validator
 
 from cluster.local import LocalCluster, find_base_port
-from raftkv.api.routes import match
+from raftkv.api.router import match
 from raftkv.rest.openapi import document
 from tests.unit.test_postman import ALL
 

@@ -20,7 +20,8 @@ import pytest
 
 from raftkv.access import guard as guard_module
 from raftkv.api.request import OtherApi, Request
-from raftkv.api.routes import BY_QUERY, ROUTES, Route, match
+from raftkv.api.router import match
+from raftkv.api.routes import BY_QUERY, ROUTES, Route
 from raftkv.config.limits import Limits
 from raftkv.http import app
 from raftkv.kv.tokens import TOKENS_MAX

@@ -17,7 +17,7 @@ from typing import Any, cast
 import pytest
 
 from raftkv.access.caller import ANYONE
-from raftkv.api.routes import BY_TEMPLATE
+from raftkv.api.router import BY_TEMPLATE
 from raftkv.config.limits import Limits
 from raftkv.errors import CommitTimeout, LeaderChanged, NoLeader, NotReady, Overloaded
 from raftkv.http import http1_connection as connections

@@ -7,7 +7,8 @@ from typing import Any
 
 import pytest
 
-from raftkv.api.routes import BY_QUERY, ROUTES, Route, match
+from raftkv.api.router import match
+from raftkv.api.routes import BY_QUERY, ROUTES, Route
 from raftkv.rest.openapi import STATUS_BY_CODE, codes_of, document
 from raftkv.wire.parsing import IN_BASE64
 from raftkv.wire.problems import TABLE

@@ -9,7 +9,8 @@ from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
 
-from raftkv.api.routes import BY_QUERY, ROUTES, match
+from raftkv.api.router import match
+from raftkv.api.routes import BY_QUERY, ROUTES
 from raftkv.rest.openapi import document
 
 FOLDER = Path(__file__).parents[2] / "loadtest" / "postman"

@@ -12,7 +12,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from raftkv.api.routes import KEY_PREFIX, ROUTES, match
+from raftkv.api.router import KEY_PREFIX, match
+from raftkv.api.routes import ROUTES
 from raftkv.config.limits import LIMITS, Limits
 from raftkv.errors import BadRequest, RaftkvError
 from raftkv.kv.operations import Condition, Put
