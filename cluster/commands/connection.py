@@ -59,7 +59,10 @@ _ADVICE = (
     ("wrong version number", "the nodes have no TLS: give http:// addresses"),
     ("certificate verify failed", "--ca-file or RAFTKV_CA_FILE names the CA of the nodes' certificates"),
     ("Server disconnected", "if the nodes use TLS, give https:// addresses and --ca-file"),
-    ("no answer before the deadline", "a longer --timeout waits longer; the operation may still be running"),
+    (
+        "no response before the deadline",
+        "a longer --timeout waits longer; the operation may still be running",
+    ),
     ("unauthenticated", "--token-file or RAFTKV_TOKEN_FILE names the file with your token"),
     (
         "unreachable",

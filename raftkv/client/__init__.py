@@ -33,7 +33,7 @@ The request path (start with `requests.py` to follow a `put`):
     nodes.py           chooses the next node                                    PURE
     connections.py     manages connections, and tracks whether a failed request was sent
     cache.py           caches values and tracks their age                       PURE
-    responses.py         defines results and errors                               PURE
+    responses.py       defines results and errors                               PURE
     environment.py     finds the endpoints, the token and the certificates
 """
 

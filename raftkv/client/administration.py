@@ -10,9 +10,11 @@ from urllib.parse import quote
 from yarl import URL
 
 from raftkv.client.requests import Request, Requests, json_request
-from raftkv.client.responses import Json, Problem, Unavailable, integer_of
+from raftkv.client.responses import Json, Unavailable, integer_of, transient
 
 OPERATION_POLL_SECONDS: Final = 0.1
+_VALUES: Final = "/v1/cluster/values"
+_MEMBERS: Final = "/v1/cluster/members"
 
 
 class Administration:
@@ -31,7 +33,7 @@ class Administration:
         `endpoint` is the URL of the node to query, here and in the other methods that take it. By default any
         node may respond.
         """
-        return await self._describe("/v1/status", endpoint, timeout_s)
+        return await self._get_document("/v1/status", endpoint, timeout_s)
 
     async def cluster(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
         """Returns the members and the quorum, in the format of `GET /v1/cluster`.
@@ -39,7 +41,7 @@ class Administration:
         >>> [member["name"] for member in (await client.cluster())["members"]]
         ['n1', 'n2', 'n3']
         """
-        return await self._describe("/v1/cluster", endpoint, timeout_s)
+        return await self._get_document("/v1/cluster", endpoint, timeout_s)
 
     async def limits(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
         """Returns each limit and the flag that sets it, in the format of `GET /v1/limits`.
@@ -47,7 +49,7 @@ class Administration:
         >>> {limit["name"]: limit["value"] for limit in (await client.limits())["limits"]}["value_bytes_max"]
         1048576
         """
-        return await self._describe("/v1/limits", endpoint, timeout_s)
+        return await self._get_document("/v1/limits", endpoint, timeout_s)
 
     async def metrics(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> str:
         """Returns the metrics of a node in Prometheus's text format.
@@ -64,7 +66,7 @@ class Administration:
         query = {"timeout": f"{max(1, int(timeout_s * 1000))}ms"}
         await self._requests.read("/readyz", query, only=endpoint, timeout_s=timeout_s)
 
-    async def _describe(self, path: str, endpoint: str | None, timeout_s: float | None) -> Json:
+    async def _get_document(self, path: str, endpoint: str | None, timeout_s: float | None) -> Json:
         return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).json()
 
     # --- values in the store ------------------------------------------------------------------------
@@ -75,7 +77,7 @@ class Administration:
         >>> (await client.values_in_store())["mode"]
         'on'
         """
-        return await self._describe(_VALUES, None, timeout_s)
+        return await self._get_document(_VALUES, None, timeout_s)
 
     async def set_values_in_store(self, in_store: bool, *, timeout_s: float | None = None) -> Json:
         """Turns values in the store on or off. While they move back into memory, the mode is "draining".
@@ -85,7 +87,7 @@ class Administration:
         'draining'
         """
         request = json_request("PUT", _VALUES, {"in_store": in_store})
-        return (await self._requests.ask(request, self._requests.deadline(timeout_s), to_leader=True)).json()
+        return (await self._requests.send_to_leader(request, timeout_s)).json()
 
     # --- members ------------------------------------------------------------------------------------
 
@@ -109,7 +111,7 @@ class Administration:
         The same holds for `remove_member` and `promote_member`.
         """
         member = {"name": name, "peer": peer, "client_url": client_url, "auto_promote": auto_promote}
-        return await self._change_members(json_request("POST", _MEMBERS, member, _dry(dry_run)), timeout_s)
+        return await self._write_once(json_request("POST", _MEMBERS, member, _dry(dry_run)), timeout_s)
 
     async def remove_member(
         self, name: str, *, dry_run: bool = False, timeout_s: float | None = None
@@ -119,7 +121,7 @@ class Administration:
         >>> await client.remove_member("n4")
         """
         path = f"{_MEMBERS}/{quote(name, safe='')}"
-        return await self._change_members(Request("DELETE", path, _dry(dry_run)), timeout_s)
+        return await self._write_once(Request("DELETE", path, _dry(dry_run)), timeout_s)
 
     async def promote_member(
         self, name: str, *, dry_run: bool = False, timeout_s: float | None = None
@@ -129,9 +131,9 @@ class Administration:
         >>> await client.promote_member("n4", timeout_s=60)
         """
         path = f"{_MEMBERS}/{quote(name, safe='')}/promote"
-        return await self._change_members(Request("POST", path, _dry(dry_run)), timeout_s)
+        return await self._write_once(Request("POST", path, _dry(dry_run)), timeout_s)
 
-    async def _change_members(self, request: Request, timeout_s: float | None) -> Json:
+    async def _write_once(self, request: Request, timeout_s: float | None) -> Json:
         return (await self._requests.write_once(request, self._requests.deadline(timeout_s))).json()
 
     async def transfer_leadership(self, to: str | None = None, *, timeout_s: float | None = None) -> Json:
@@ -141,8 +143,7 @@ class Administration:
         >>> await client.transfer_leadership("n2")
         """
         request = json_request("POST", "/v1/cluster/leader", {} if to is None else {"to": to})
-        response = await self._requests.ask(request, self._requests.deadline(timeout_s), to_leader=True)
-        return response.json()
+        return (await self._requests.send_to_leader(request, timeout_s)).json()
 
     # --- tokens -------------------------------------------------------------------------------------
 
@@ -158,8 +159,8 @@ class Administration:
     ) -> Json:
         """Creates a token. Save `token` from the result: the cluster can't show it again.
 
-        >>> made = await client.create_token("ci", [("write", "builds/")], rate=100, expires_in_s=86_400)
-        >>> made["id"], made["token"]
+        >>> created = await client.create_token("ci", [("write", "builds/")], rate=100, expires_in_s=86_400)
+        >>> created["id"], created["token"]
 
         `grants` are pairs of a role (read, write or admin) and a prefix, or names of other roles. `rate`
         limits the operations per second on each node; 0 means no limit. After OutcomeUnknown, check
@@ -181,15 +182,14 @@ class Administration:
         }
         if identity is not None:
             document["identity"] = {"issuer": identity[0], "subject": identity[1]}
-        request = json_request("POST", "/v1/tokens", document)
-        return (await self._requests.write_once(request, self._requests.deadline(timeout_s))).json()
+        return await self._write_once(json_request("POST", "/v1/tokens", document), timeout_s)
 
     async def tokens(self, *, timeout_s: float | None = None) -> Sequence[Json]:
         """Returns the tokens that this client may administer, without their secrets.
 
         >>> [token["name"] for token in await client.tokens()]
         """
-        return tuple((await self._describe("/v1/tokens", None, timeout_s)).get("tokens", ()))
+        return tuple((await self._get_document("/v1/tokens", None, timeout_s)).get("tokens", ()))
 
     async def revoke_token(self, name: str, *, timeout_s: float | None = None) -> int:
         """Revokes the token with this id. Returns the revision from which it is invalid. Raises NotFound.
@@ -204,7 +204,7 @@ class Administration:
 
         >>> [role["name"] for role in await client.roles()]
         """
-        return tuple((await self._describe("/v1/roles", None, timeout_s)).get("roles", ()))
+        return tuple((await self._get_document("/v1/roles", None, timeout_s)).get("roles", ()))
 
     async def set_role(
         self, name: str, grants: Iterable[tuple[str, str] | str], *, timeout_s: float | None = None
@@ -234,17 +234,17 @@ class Administration:
 
         >>> [snapshot["id"] for snapshot in await client.snapshots()]
         """
-        return tuple((await self._describe("/v1/snapshots", endpoint, timeout_s)).get("snapshots", ()))
+        return tuple((await self._get_document("/v1/snapshots", endpoint, timeout_s)).get("snapshots", ()))
 
     async def snapshot(
         self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
     ) -> Json:
         """Returns the details from a snapshot's manifest. Raises NotFound.
 
-        >>> made = await client.create_snapshot()
-        >>> (await client.snapshot(made["id"]))["keys"]
+        >>> created = await client.create_snapshot()
+        >>> (await client.snapshot(created["id"]))["keys"]
         """
-        return await self._describe(f"/v1/snapshots/{name}", endpoint, timeout_s)
+        return await self._get_document(f"/v1/snapshots/{name}", endpoint, timeout_s)
 
     async def create_snapshot(self, endpoint: str | None = None, *, timeout_s: float | None = None) -> Json:
         """Creates a snapshot. Returns when it is on disk, and also in the shared store if there is one.
@@ -259,17 +259,16 @@ class Administration:
         >>> (await client.start_snapshot())["state"]
         'running'
         """
-        requests = self._requests
         request = Request("POST", "/v1/snapshots")
-        return (await requests.ask(request, requests.deadline(timeout_s), only=endpoint)).json()
+        return (await self._requests.send(request, self._requests.deadline(timeout_s), only=endpoint)).json()
 
     async def verify_snapshot(
         self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
     ) -> Json:
         """Makes a node read a snapshot and check all its hashes. Returns the result.
 
-        >>> made = await client.create_snapshot()
-        >>> (await client.verify_snapshot(made["id"]))["verified"]
+        >>> created = await client.create_snapshot()
+        >>> (await client.verify_snapshot(created["id"]))["verified"]
         True
         """
         return await self._operation(f"/v1/snapshots/{name}/verify", endpoint, timeout_s)
@@ -279,19 +278,19 @@ class Administration:
     ) -> None:
         """Deletes a snapshot. Raises NotFound.
 
-        >>> made = await client.create_snapshot()
-        >>> await client.delete_snapshot(made["id"])
+        >>> created = await client.create_snapshot()
+        >>> await client.delete_snapshot(created["id"])
         """
         request = Request("DELETE", f"/v1/snapshots/{name}")
-        await self._requests.ask(request, self._requests.deadline(timeout_s), only=endpoint)
+        await self._requests.send(request, self._requests.deadline(timeout_s), only=endpoint)
 
     async def snapshot_manifest(
         self, name: str, endpoint: str | None = None, *, timeout_s: float | None = None
     ) -> bytes:
         """Returns a snapshot's manifest exactly as stored. Raises NotFound.
 
-        >>> made = await client.create_snapshot()
-        >>> manifest = await client.snapshot_manifest(made["id"])
+        >>> created = await client.create_snapshot()
+        >>> manifest = await client.snapshot_manifest(created["id"])
         """
         path = f"/v1/snapshots/{name}/manifest"
         return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).body
@@ -301,8 +300,8 @@ class Administration:
     ) -> bytes:
         """Returns one chunk of a snapshot exactly as stored. The manifest has its SHA-256. Raises NotFound.
 
-        >>> made = await client.create_snapshot()
-        >>> first = await client.snapshot_chunk(made["id"], 0)
+        >>> created = await client.create_snapshot()
+        >>> first = await client.snapshot_chunk(created["id"], 0)
         """
         path = f"/v1/snapshots/{name}/chunks/{number}"
         return (await self._requests.read(path, only=endpoint, timeout_s=timeout_s)).body
@@ -310,23 +309,19 @@ class Administration:
     async def _operation(self, path: str, endpoint: str | None, timeout_s: float | None) -> Json:
         """Starts a long-running operation and polls for its result."""
         requests, deadline = self._requests, self._requests.deadline(timeout_s)
-        response = await requests.ask(Request("POST", path), deadline, only=endpoint)
+        response = await requests.send(Request("POST", path), deadline, only=endpoint)
         location = URL(response.headers.get("location", ""))
         # Operations are local to a node: the one in Location, or else the one that responded.
         node = str(location.origin()) if location.absolute else endpoint or requests.nodes.current
         document = response.json()
         while document.get("state") == "running":
             await asyncio.sleep(OPERATION_POLL_SECONDS)
-            document = (await requests.ask(Request("GET", location.path), deadline, only=node)).json()
+            document = (await requests.send(Request("GET", location.path), deadline, only=node)).json()
         if document.get("state") == "failed":
             detail = str(document.get("detail", ""))
-            raise Unavailable(Problem(0, "snapshot_failed", detail, "not_applied", retryable=True))
+            raise Unavailable(transient("snapshot_failed", detail))
         result = document.get("result")
         return result if isinstance(result, dict) else document
-
-
-_VALUES: Final = "/v1/cluster/values"
-_MEMBERS: Final = "/v1/cluster/members"
 
 
 def _grants(grants: Iterable[tuple[str, str] | str]) -> list[dict[str, str]]:

@@ -7,7 +7,6 @@ import ssl
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from random import Random
-from types import TracebackType
 from typing import Final, Self
 
 from raftkv.client.administration import Administration
@@ -37,8 +36,8 @@ class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
 
         async with Client("http://127.0.0.1:8400,http://127.0.0.1:8410") as client:
             await client.put("hello", "world")
-            found = await client.get("hello")
-            print(found.value)  # b'world'
+            result = await client.get("hello")
+            print(result.value)  # b'world'
 
     Each call is bounded by its own `timeout_s`, or else the client's, which may be at most 100 seconds.
     Errors are subclasses of ClientError. Their `outcome` says whether a write may have been applied.
@@ -92,9 +91,7 @@ class Client(Queues, Mirrors, Bulk, Administration, DeprecatedCalls):
     async def __aenter__(self) -> Self:
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self.close()
 
     async def close(self) -> None:

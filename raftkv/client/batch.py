@@ -19,23 +19,15 @@ from typing import Any, Final
 import aiohttp
 import msgspec
 
+from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.requests import Request, Requests
-from raftkv.client.responses import (
-    ClientError,
-    Json,
-    Response,
-    from_json,
-    key_of,
-    not_a_raftkv,
-    to_json,
-)
-from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers
+from raftkv.client.responses import ClientError, Json, Response, from_json, key_of, not_a_raftkv, to_json
+from raftkv.client.retry import Accept, Again, Attempts, Fail, KeyNumbers, Step
 
 IN_FLIGHT_BYTES_MAX: Final = 8 << 20
 CHUNK_BYTES: Final = 64 << 10  # lines are sent in chunks of about this size
 LINE_SECONDS_MAX: Final = 100.0  # per line; shorter than the retention of idempotency keys
 SILENCE_SECONDS_MAX: Final = 10.0  # a stream that owes a response counts as lost after this long
-LINE_BYTES_MAX: Final = 64 << 20  # for a response line or an exported item
 _PROBLEM: Final = {"content-type": "application/problem+json"}
 
 Operation = Mapping[str, Any]
@@ -70,7 +62,7 @@ class Batch:
     _numbers: KeyNumbers = field(default_factory=KeyNumbers)
     _unsent: deque[_Line] = field(default_factory=deque)
     _sent: deque[_Line] = field(default_factory=deque)  # on the open stream, in order
-    _to_repeat: list[_Line] = field(default_factory=list)  # to retry on the next stream
+    _to_retry: list[_Line] = field(default_factory=list)  # to retry on the next stream
     _keys: set[object] = field(default_factory=set)  # of all lines without a result
     _bytes: int = 0
     _exhausted: bool = False
@@ -127,7 +119,7 @@ class Batch:
         attempts = Attempts(write=writes, keyed=writes, random=self.requests.random)
         deadline = asyncio.get_running_loop().time() + LINE_SECONDS_MAX
         if not self._has_responded:
-            deadline = min(deadline, self.requests.deadline(None))
+            deadline = min(deadline, self.requests.deadline())
         return _Line(number, _key_of(operation), body, attempts, deadline)
 
     # --- to the nodes -------------------------------------------------------------------------------
@@ -157,19 +149,19 @@ class Batch:
                     await asyncio.sleep(delay_s)
                 case Accept():
                     pass
-            self._end_late_lines()
+            self._expire_lines()
 
     async def _more_to_send(self) -> bool:
         """Waits for the next line. Returns False if the source has ended and there is nothing to retry."""
-        while not self._unsent and not self._exhausted and not self._to_repeat:
+        while not self._unsent and not self._exhausted and not self._to_retry:
             self._to_send.clear()
             await self._to_send.wait()
-        return bool(self._unsent or self._to_repeat)
+        return bool(self._unsent or self._to_retry)
 
     async def _body(self) -> AsyncIterator[bytes]:
         """Yields lines until the source ends. Stops early if a line must be retried, so that the retry can go
         to another node."""
-        while await self._more_to_send() and not self._to_repeat:
+        while await self._more_to_send() and not self._to_retry:
             chunk = bytearray()
             while self._unsent and len(chunk) < CHUNK_BYTES:
                 line = self._unsent.popleft()
@@ -177,43 +169,22 @@ class Batch:
                 chunk += line.body
             yield bytes(chunk)
 
-    async def _match_responses(
-        self, response: aiohttp.ClientResponse, attempts: Attempts
-    ) -> Accept | Again | Fail:
+    async def _match_responses(self, response: aiohttp.ClientResponse, attempts: Attempts) -> Step:
         """Matches each response to its line. Returns Accept if the stream ended cleanly."""
         retry: Again | None = None
         try:
-            async for text in self._response_lines(response):
+            async for text in read_lines(response, SILENCE_SECONDS_MAX, is_idle=self._awaits_source):
                 if not self._sent:  # the node is aborting the stream, for example after a timeout
-                    return _lost(attempts, f"batch on {response.url.origin()}: {text[:200]!r}")
+                    return attempts.lost(f"batch on {response.url.origin()}: {text[:200]!r}")
                 retry = self._handle_response(self._sent.popleft(), text) or retry
-        except (aiohttp.ClientError, TimeoutError, OSError) as error:
-            return _lost(attempts, f"batch on {response.url.origin()}: {str(error) or 'no answer'}")
+        except TRANSPORT_ERRORS as error:
+            return attempts.lost(f"batch on {response.url.origin()}: {str(error) or 'no response'}")
         if self._sent:
-            return _lost(attempts, f"batch on {response.url.origin()}: it ended early")
+            return attempts.lost(f"batch on {response.url.origin()}: it ended early")
         return retry or Accept()
 
-    async def _response_lines(self, response: aiohttp.ClientResponse) -> AsyncIterator[bytes]:
-        """Yields the response lines. Raises TimeoutError if the node is silent, unless it is waiting for the
-        source."""
-        rest = b""
-        while True:
-            try:
-                async with asyncio.timeout(SILENCE_SECONDS_MAX):
-                    chunk = await response.content.readany()
-            except TimeoutError:
-                if self._sent or self._to_repeat or self._exhausted:
-                    raise
-                continue
-            if not chunk:
-                if rest:
-                    raise aiohttp.ClientPayloadError("the last line is truncated")
-                return
-            *lines, rest = (rest + chunk).split(b"\n")
-            for line in lines:
-                yield line
-            if len(rest) > LINE_BYTES_MAX:
-                raise aiohttp.ClientPayloadError(f"a line of more than {LINE_BYTES_MAX} bytes")
+    def _awaits_source(self) -> bool:
+        return not (self._sent or self._to_retry or self._exhausted)
 
     def _handle_response(self, line: _Line, text: bytes) -> Again | None:
         """Finishes the line, or marks it for a retry and returns the backoff."""
@@ -232,7 +203,7 @@ class Batch:
             case Fail(error):
                 self._finish(line, LineResult(line.number, document, error))
             case Again():
-                self._to_repeat.append(line)
+                self._to_retry.append(line)
                 self._to_send.set()
                 return step
         return None
@@ -243,12 +214,12 @@ class Batch:
         if not refused:
             for line in self._sent:
                 line.attempts.lost("the stream of its batch broke")
-        pending = sorted([*self._to_repeat, *self._sent], key=lambda line: line.number)
-        self._to_repeat.clear()
+        pending = sorted([*self._to_retry, *self._sent], key=lambda line: line.number)
+        self._to_retry.clear()
         self._sent.clear()
         self._unsent.extendleft(reversed(pending))
 
-    def _end_late_lines(self) -> None:
+    def _expire_lines(self) -> None:
         now = asyncio.get_running_loop().time()
         late = [line for line in self._unsent if line.deadline < now]
         for line in late:
@@ -265,12 +236,6 @@ class Batch:
 
 def _key_of(operation: Operation) -> object:
     return key_of(operation) if "key_base64" in operation else operation.get("key")
-
-
-def _lost(attempts: Attempts, detail: str) -> Again | Fail:
-    step = attempts.lost(detail)
-    assert isinstance(step, Again | Fail)
-    return step
 
 
 async def _iterate(operations: AsyncIterable[Operation] | Iterable[Operation]) -> AsyncIterator[Operation]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import hashlib
 from collections.abc import AsyncIterable, AsyncIterator, Callable, Iterable
 from typing import Final
@@ -10,15 +9,10 @@ from typing import Final
 import aiohttp
 import msgspec
 
-from raftkv.client.batch import LINE_BYTES_MAX, Batch, LineResult, Operation
+from raftkv.client.batch import Batch, LineResult, Operation
+from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.requests import Requests
-from raftkv.client.responses import (
-    Item,
-    Problem,
-    StreamCut,
-    fields_of_key,
-    item_of,
-)
+from raftkv.client.responses import Item, StreamCut, fields_of_key, item_of, transient
 
 SILENCE_S: Final = 25.0  # the read timeout during an export
 
@@ -74,7 +68,7 @@ class Bulk:
         """
         requests = self._requests
         query = fields_of_key(prefix, "prefix")
-        response, _ = await requests.open("/v1/export", query, deadline=requests.deadline(None))
+        response, _ = await requests.open("/v1/export", query, deadline=requests.deadline())
         async with response:
             async for line in _checked_lines(response):
                 yield line
@@ -85,29 +79,18 @@ async def _checked_lines(response: aiohttp.ClientResponse) -> AsyncIterator[byte
     StreamCut."""
     checksum = hashlib.sha256()
     count = 0
-    rest = b""
     try:
-        while chunk := await _next_chunk(response):
-            *lines, rest = (rest + chunk).split(b"\n")
-            for line in lines:
-                if line.startswith(b'{"_end"'):
-                    _check_end(line, count, checksum.hexdigest())
-                    yield line + b"\n"
-                    return
-                checksum.update(line + b"\n")
-                count += 1
+        async for line in read_lines(response, SILENCE_S):
+            if line.startswith(b'{"_end"'):
+                _check_end(line, count, checksum.hexdigest())
                 yield line + b"\n"
-            if len(rest) > LINE_BYTES_MAX:
-                raise _cut(f"a line of more than {LINE_BYTES_MAX} bytes")
-    except (aiohttp.ClientError, TimeoutError, OSError) as error:
+                return
+            checksum.update(line + b"\n")
+            count += 1
+            yield line + b"\n"
+    except TRANSPORT_ERRORS as error:
         raise _cut(f"after {count} items: {str(error) or 'the node stopped sending'}") from error
     raise _cut(f"after {count} items, before its last line")
-
-
-async def _next_chunk(response: aiohttp.ClientResponse) -> bytes:
-    """Returns b"" at EOF. Raises TimeoutError on silence: a host that loses power closes no connections."""
-    async with asyncio.timeout(SILENCE_S):
-        return await response.content.readany()
 
 
 def _check_end(line: bytes, count: int, checksum: str) -> None:
@@ -123,4 +106,4 @@ def _check_end(line: bytes, count: int, checksum: str) -> None:
 
 
 def _cut(detail: str) -> StreamCut:
-    return StreamCut(Problem(0, "stream_cut", detail, "not_applied", retryable=True))
+    return StreamCut(transient("stream_cut", detail))

@@ -18,7 +18,7 @@ from __future__ import annotations
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, replace
 
 from raftkv.client.responses import Value
 
@@ -39,7 +39,7 @@ class Read:
     key: str
     sent_at: float
     known: Value | None
-    invalidated: bool = field(default=False)
+    invalidated: bool = False
 
 
 class Cache:
@@ -57,10 +57,10 @@ class Cache:
     def __len__(self) -> int:
         return len(self._entries)
 
-    def young(self, key: str, *, age_ms_max: float, min_revision: int | None) -> Value | None:
+    def fresh_value(self, key: str, *, age_ms_max: float, min_revision: int | None) -> Value | None:
         """Returns the cached value if it is at most `age_ms_max` old. Its `age_ms` bounds its age."""
         entry = self._entries.get(key)
-        if entry is None or entry.value is None or self._is_written(key):
+        if entry is None or entry.value is None or self._has_write_in_flight(key):
             return None
         if entry.current_revision < self._revision_seen:
             return None
@@ -98,7 +98,7 @@ class Cache:
     @contextmanager
     def writing(self, key: str | None) -> Iterator[None]:
         """Wraps a write of the key. None stands for any key."""
-        self._forget(key)
+        self._invalidate(key)
         self._writing[key] += 1
         try:
             yield
@@ -106,11 +106,15 @@ class Cache:
             self._writing[key] -= 1
             if not self._writing[key]:
                 del self._writing[key]
-            self._forget(key)
+            self._invalidate(key)
 
     def _store(self, read: Read, entry: Entry) -> None:
         other = self._entries.get(read.key)
-        if read.invalidated or self._is_written(read.key) or (other and other.current_at > read.sent_at):
+        if (
+            read.invalidated
+            or self._has_write_in_flight(read.key)
+            or (other and other.current_at > read.sent_at)
+        ):
             return
         self._drop(read.key)
         if _size(read.key, entry.value) > self._bytes_max:
@@ -120,10 +124,10 @@ class Cache:
         while self._bytes > self._bytes_max:
             self._drop(next(iter(self._entries)))
 
-    def _is_written(self, key: str) -> bool:
+    def _has_write_in_flight(self, key: str) -> bool:
         return bool(self._writing) and (key in self._writing or None in self._writing)
 
-    def _forget(self, key: str | None) -> None:
+    def _invalidate(self, key: str | None) -> None:
         for read in self._reads:
             if key is None or read.key == key:
                 read.invalidated = True

@@ -30,7 +30,9 @@ from raftkv.net.resolver import Resolver
 CONNECT_SECONDS: Final = 1.0
 STREAM_OPEN_SECONDS: Final = 10.0  # until a stream's response headers, which come with its first line
 CONNECTIONS_MAX: Final = 512
+LINE_BYTES_MAX: Final = 64 << 20  # for a batch's response line or an exported item
 CLOSED: Final = "this client is closed; create a new one"
+TRANSPORT_ERRORS: Final = (aiohttp.ClientError, TimeoutError, OSError)
 
 
 class NoResponse(Exception):
@@ -57,7 +59,7 @@ class Connections:
         self._sessions: dict[bool, aiohttp.ClientSession] = {}
         self._closed = False
 
-    async def ask(
+    async def request(
         self,
         method: str,
         url: URL,
@@ -69,23 +71,14 @@ class Connections:
     ) -> Response:
         """Returns the complete response, whatever its status, or the open stream of a large value. Raises
         NoResponse."""
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS)
         is_long = isinstance(body, bytes) and len(body) > TOO_LARGE_BYTES_BODY
+        data = io.BytesIO(cast(bytes, body)) if is_long else body or None
         with _attempt(method, url) as link:
             async with asyncio.timeout(timeout_s):
-                response = await self.session(fresh=fresh).request(
-                    method,
-                    url,
-                    data=io.BytesIO(cast(bytes, body)) if is_long else body or None,
-                    headers=self.with_token(headers),
-                    allow_redirects=False,
-                    timeout=timeout,
-                    trace_request_ctx=link,
-                )
+                response = await self._start(method, url, data, headers, link, fresh=fresh)
                 if "Repr-Digest" in response.headers and "Accept-Ranges" in response.headers:
                     return Response(response.status, _headers_of(response), b"", response)
-                async with response:
-                    return await _read_response(response)
+                return await _read_response(response)
 
     async def open(
         self,
@@ -99,22 +92,23 @@ class Connections:
         """Starts a streaming request. On success returns the open response, which the caller must close.
         Otherwise returns the complete error response. Raises NoResponse if the connection fails or the
         response does not begin within `timeout_s`."""
-        timeout = aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS)
         with _attempt(method, url) as link:
             async with asyncio.timeout(min(timeout_s, STREAM_OPEN_SECONDS)):
-                response = await self.session(fresh=True).request(
-                    method,
-                    url,
-                    data=body,
-                    headers=self.with_token(headers),
-                    allow_redirects=False,
-                    timeout=timeout,
-                    trace_request_ctx=link,
-                )
-                if response.status < 300:
-                    return response
-                async with response:
-                    return await _read_response(response)
+                response = await self._start(method, url, body, headers, link, fresh=True)
+                return response if response.status < 300 else await _read_response(response)
+
+    async def _start(
+        self, method: str, url: URL, data: object, headers: Mapping[str, str], link: _Link, *, fresh: bool
+    ) -> aiohttp.ClientResponse:
+        return await self.session(fresh=fresh).request(
+            method,
+            url,
+            data=data,
+            headers=self.with_token(headers),
+            allow_redirects=False,
+            timeout=aiohttp.ClientTimeout(total=None, sock_connect=CONNECT_SECONDS),
+            trace_request_ctx=link,
+        )
 
     def with_token(self, headers: Mapping[str, str]) -> Mapping[str, str]:
         """Returns the headers with the Authorization header added."""
@@ -157,8 +151,40 @@ class Connections:
                 await connector.abort()
 
 
+async def read_lines(
+    response: aiohttp.ClientResponse,
+    silence_s: float,
+    *,
+    bytes_max: float = LINE_BYTES_MAX,
+    is_idle: Callable[[], bool] = lambda: False,
+) -> AsyncIterator[bytes]:
+    """Yields the lines of a streamed response without their newlines. Raises one of TRANSPORT_ERRORS.
+
+    Silence is an error unless `is_idle`, because a host that loses power closes no connections.
+    """
+    rest = b""
+    while True:
+        try:
+            async with asyncio.timeout(silence_s):
+                chunk = await response.content.readany()
+        except TimeoutError:
+            if is_idle():
+                continue
+            raise
+        if not chunk:
+            if rest:
+                raise aiohttp.ClientPayloadError("the last line is truncated")
+            return
+        *lines, rest = (rest + chunk).split(b"\n")
+        for line in lines:
+            yield line
+        if len(rest) > bytes_max:
+            raise aiohttp.ClientPayloadError(f"a line of more than {bytes_max} bytes")
+
+
 async def _read_response(response: aiohttp.ClientResponse) -> Response:
-    return Response(response.status, _headers_of(response), await response.read())
+    async with response:
+        return Response(response.status, _headers_of(response), await response.read())
 
 
 def _headers_of(response: aiohttp.ClientResponse) -> dict[str, str]:
@@ -171,8 +197,7 @@ def _headers_of(response: aiohttp.ClientResponse) -> dict[str, str]:
 class _Link:
     """Records whether an attempt got a connection. Until then, no node can have received the request."""
 
-    def __init__(self) -> None:
-        self.established = False
+    established = False
 
 
 @contextmanager
@@ -180,7 +205,7 @@ def _attempt(method: str, url: URL) -> Iterator[_Link]:
     link = _Link()
     try:
         yield link
-    except (aiohttp.ClientError, TimeoutError, OSError) as error:
+    except TRANSPORT_ERRORS as error:
         raise NoResponse(f"{method} {url.origin()}: {_reason(error)}", connected=link.established) from error
 
 
@@ -222,19 +247,19 @@ class _Connector(aiohttp.TCPConnector):
     _ended = True  # until aiohttp says otherwise
 
     def __init__(self, *, limit: int, force_close: bool, ssl: ssl.SSLContext | bool) -> None:
-        self._process = os.getpid()
+        self._pid = os.getpid()
         resolver = cast(AbstractResolver, Resolver())
         super().__init__(
             limit=limit, force_close=force_close, ssl=ssl, resolver=resolver, use_dns_cache=False
         )
-        self._made: WeakKeyDictionary[ResponseHandler, asyncio.Transport] = WeakKeyDictionary()
-        self._beginning = asyncio.Lock()
+        self._transports: WeakKeyDictionary[ResponseHandler, asyncio.Transport] = WeakKeyDictionary()
+        self._connect_lock = asyncio.Lock()
 
     @property
     def _closed(self) -> bool:
         """Is also true in a forked child, which shares the loop's selector with its parent. If aiohttp closed
         the connections there during garbage collection, the parent would receive no more responses."""
-        return self._ended or os.getpid() != self._process
+        return self._ended or os.getpid() != self._pid
 
     @_closed.setter
     def _closed(self, ended: bool) -> None:
@@ -245,17 +270,17 @@ class _Connector(aiohttp.TCPConnector):
     ) -> ResponseHandler:
         # Start one connection per loop iteration. If hundreds started at once, each would wait for all the
         # others, on a slow machine beyond CONNECT_SECONDS. They would all time out and retry together.
-        async with self._beginning:
+        async with self._connect_lock:
             await asyncio.sleep(0)
         protocol = await super()._create_connection(req, traces, timeout)
         if protocol.transport is not None:
-            self._made[protocol] = protocol.transport
+            self._transports[protocol] = protocol.transport
         return protocol
 
     async def abort(self) -> None:
         """Closes all open connections at once. Returns when they are closed."""
         closing = []
-        for protocol, transport in list(self._made.items()):
+        for protocol, transport in list(self._transports.items()):
             # A TLS transport that was closed after its connection was lost has nothing left to abort.
             with suppress(AttributeError):
                 transport.abort()

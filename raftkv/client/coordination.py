@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import os
 import secrets
 import socket
@@ -35,7 +36,7 @@ from raftkv.system.clock import now_s
 log = logging.getLogger("raftkv.client")
 
 WAIT_S: Final = 2.0  # the wait per lock request; shorter than the timeout after which the client fails over
-KEEPS_A_TTL: Final = 3
+KEEPALIVES_PER_TTL: Final = 3
 RETRY_S: Final = 0.1  # between two attempts to renew a lock's lease
 CANCELLED_S: Final = 2.0  # to revoke a lease after a cancellation; longer than an election takes
 
@@ -54,8 +55,8 @@ class Coordination:
         >>> lease = await client.grant_lease(30)
         >>> written = await client.put("workers/7", "here", lease=lease)
         """
-        chosen = {} if lease is None else {"id": lease}
-        request = json_request("POST", "/v1/leases", {"ttl": f"{ttl_s:.3f}s", **chosen})
+        explicit_id = {} if lease is None else {"id": lease}
+        request = json_request("POST", "/v1/leases", {"ttl": f"{ttl_s:.3f}s", **explicit_id})
         return str((await self._requests.write(request, timeout_s=timeout_s)).json()["id"])
 
     async def keep_lease(self, lease: str, *, timeout_s: float | None = None) -> None:
@@ -64,8 +65,7 @@ class Coordination:
         >>> lease = await client.grant_lease(30)
         >>> await client.keep_lease(lease)
         """
-        requests, request = self._requests, Request("POST", f"/v1/leases/{lease}/keepalive")
-        await requests.ask(request, requests.deadline(timeout_s), to_leader=True)
+        await self._requests.send_to_leader(Request("POST", f"/v1/leases/{lease}/keepalive"), timeout_s)
 
     async def end_lease(self, lease: str, *, timeout_s: float | None = None) -> int:
         """Revokes the lease and returns how many keys were deleted with it. Raises NotFound.
@@ -78,7 +78,7 @@ class Coordination:
         response = await self._requests.write(Request("DELETE", f"/v1/leases/{lease}"), timeout_s=timeout_s)
         return integer_of(response.json(), "deleted")
 
-    async def _leave(self, lease: str, ttl_s: float) -> None:
+    async def _release_lease(self, lease: str, ttl_s: float) -> None:
         """Revokes a lease, so that others need not wait for it to expire. If this task is or gets cancelled,
         keeps trying for CANCELLED_S."""
 
@@ -124,8 +124,7 @@ class Coordination:
 
     async def _get_from_leader(self, path: str, timeout_s: float | None, query: Query | None = None) -> Json:
         """Only the leader knows how much time a lease has left."""
-        requests, request = self._requests, Request("GET", path, query or {})
-        return (await requests.ask(request, requests.deadline(timeout_s), to_leader=True)).json()
+        return (await self._requests.send_to_leader(Request("GET", path, query or {}), timeout_s)).json()
 
     def lock(
         self, name: str, *, ttl_s: float = 10.0, wait_s: float | None = None, value: str | None = None
@@ -213,9 +212,9 @@ class Lock:
         self.token = 0
         self.lease = ""
         self.lost = False
-        self._ended = False
+        self._released = False
         self._in_use = False  # also true while waiting
-        self._until = 0.0  # the lock is certainly held until then, by `now_s`
+        self._held_until = 0.0  # the lock is certainly held until then, by `now_s`
         self._keepalive_task: asyncio.Task[None] | None = None
         self._holder: asyncio.Task[Any] | None = None
         self._cancelled = 0  # the holder's `cancelling()` count on entry
@@ -223,40 +222,35 @@ class Lock:
     @property
     def held(self) -> bool:
         """Whether the lock is held, by this client's clock."""
-        return bool(self.token) and not self.lost and not self._ended and now_s() < self._until
+        return bool(self.token) and not self.lost and not self._released and now_s() < self._held_until
 
     async def __aenter__(self) -> Self:
         if self._in_use:
             raise RuntimeError("this Lock is in use; call `client.lock` for each block that needs one")
         self._in_use = True
         self.lease = f"{secrets.randbits(62) + 1:x}"
-        self.token, self.lost, self._ended = 0, False, False
-        deadline = None if self._wait_s is None else now_s() + self._wait_s
+        self.token, self.lost, self._released = 0, False, False
+        deadline = math.inf if self._wait_s is None else now_s() + self._wait_s
         # The lease's TTL counts from the request, so a late response leaves less of it.
-        attempt_timeout_s = min(WAIT_S, self._ttl_s / KEEPS_A_TTL)
+        attempt_timeout_s = min(WAIT_S, self._ttl_s / KEEPALIVES_PER_TTL)
         try:
             while not self.held:
                 sent_at = now_s()
-                remaining_s = (
-                    attempt_timeout_s
-                    if deadline is None
-                    else max(0.0, min(attempt_timeout_s, deadline - sent_at))
-                )
                 try:
-                    response = await self._try_acquire(remaining_s)
+                    response = await self._try_acquire(max(0.0, min(attempt_timeout_s, deadline - sent_at)))
                 except (LockHeld, NotFound):  # NotFound: the lease expired while this process was paused
-                    if deadline is not None and now_s() >= deadline:
+                    if now_s() >= deadline:
                         raise
                     continue
                 self.token = int(response["token"])
-                self._until = sent_at + self._ttl_s
+                self._held_until = sent_at + self._ttl_s
         except BaseException:
-            await self._end()
+            await self._release()
             raise
         self._holder = asyncio.current_task()
         assert self._holder is not None
         self._cancelled = self._holder.cancelling()
-        self._keepalive_task = asyncio.create_task(self._keep())
+        self._keepalive_task = asyncio.create_task(self._keep_alive())
         return self
 
     async def _try_acquire(self, wait_s: float) -> Json:
@@ -266,10 +260,10 @@ class Lock:
             "value": self._value,
             "lease": self.lease,
         }
-        requests, request = self._client._requests, json_request("POST", self._path, body)
+        request = json_request("POST", self._path, body)
         # The lease belongs to this lock alone, so a retry is harmless. With idempotency keys, lock waiters
         # would use up the in-flight slots of other writes.
-        return (await requests.ask(request, requests.deadline(None), to_leader=True)).json()
+        return (await self._client._requests.send_to_leader(request, None)).json()
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -279,40 +273,40 @@ class Lock:
         was_held = self.held
         self._keepalive_task.cancel()
         if was_held:
-            await self._end()
+            await self._release()
             return
         self._in_use = False
-        only_by_keep = self.lost and self._holder.uncancel() <= self._cancelled
+        cancelled_by_loss = self.lost and self._holder.uncancel() <= self._cancelled
         if isinstance(error, Exception | None) or (
-            only_by_keep and isinstance(error, asyncio.CancelledError)
+            cancelled_by_loss and isinstance(error, asyncio.CancelledError)
         ):
             detail = f"the lock {self.name} was lost while it was in use"
             raise LockLost(Problem(0, "lock_lost", detail, "unknown", False)) from error
         # Any other exception ends the task or the program. As LockLost it could be swallowed.
 
-    async def _end(self) -> None:
+    async def _release(self) -> None:
         """Releases the lock, or leaves the queue of waiters."""
-        self._ended = True
+        self._released = True
         try:
-            await self._client._leave(self.lease, self._ttl_s)
+            await self._client._release_lease(self.lease, self._ttl_s)
         finally:
             self._in_use = False
 
-    async def _keep(self) -> None:
-        pause_s = self._ttl_s / KEEPS_A_TTL
-        while (remaining_s := self._until - now_s()) > 0:
+    async def _keep_alive(self) -> None:
+        pause_s = self._ttl_s / KEEPALIVES_PER_TTL
+        while (remaining_s := self._held_until - now_s()) > 0:
             await asyncio.sleep(min(pause_s, remaining_s))
             sent_at = now_s()
             # A paused or unreachable node may use up half of the remaining time, leaving the rest for others.
-            attempt_timeout_s = max(0.001, min((self._until - sent_at) / 2, TIMEOUT_SECONDS_MAX))
+            attempt_timeout_s = max(0.001, min((self._held_until - sent_at) / 2, TIMEOUT_SECONDS_MAX))
             pause_s = min(RETRY_S, attempt_timeout_s)
             try:
                 await self._client.keep_lease(self.lease, timeout_s=attempt_timeout_s)
-                self._until = sent_at + self._ttl_s
-                pause_s = self._ttl_s / KEEPS_A_TTL
+                self._held_until = sent_at + self._ttl_s
+                pause_s = self._ttl_s / KEEPALIVES_PER_TTL
             except NotFound:
                 break
-            except Exception as error:  # noqa: BLE001 (whatever it is, the holder must learn of it in time)
+            except Exception as error:  # noqa: BLE001 (after any error, the holder must be cancelled in time)
                 log.debug("lock_not_kept name=%s reason=%s", self.name, error)
         self.lost = True
         if self._holder is not None:

@@ -12,15 +12,16 @@ from typing import Final
 
 import aiohttp
 
+from raftkv.client.connections import TRANSPORT_ERRORS
 from raftkv.client.requests import Request, Requests
 from raftkv.client.responses import (
     NotFound,
     PreconditionFailed,
-    Problem,
     Response,
     StreamCut,
     not_a_raftkv,
     revision_of,
+    transient,
 )
 
 BLOCK_BYTES: Final = 1 << 20
@@ -111,7 +112,7 @@ class ValueReader:
             try:
                 async with asyncio.timeout_at(self._requests.deadline(self._timeout_s)):
                     piece = await stream.content.read(end - at)
-            except (aiohttp.ClientError, TimeoutError, OSError):
+            except TRANSPORT_ERRORS:
                 piece = b""
             pieces.append(piece)
             at, failures = at + len(piece), 0 if piece else failures + 1
@@ -154,4 +155,4 @@ class ValueReader:
 
 
 def _cut(code: str, detail: str) -> StreamCut:
-    return StreamCut(Problem(0, code, detail, "not_applied", retryable=True))
+    return StreamCut(transient(code, detail))

@@ -140,8 +140,8 @@ def checked_token(text: str, source: str = "token") -> str:
     """Returns the token without surrounding whitespace. The ValueError doesn't reveal the token."""
     token = text.strip()
     if not token or not token.isascii() or not token.isprintable() or " " in token:
-        allowed = "allowed: printable ASCII without spaces"
-        raise ValueError(f"{source}: these {len(token)} characters are not a token; {allowed}")
+        expected = "expected printable ASCII without spaces"
+        raise ValueError(f"{source}: these {len(token)} characters are not a token; {expected}")
     return token
 
 

@@ -28,6 +28,7 @@ from raftkv.client.responses import (
     Written,
     bytes_of,
     fields_of_key,
+    fields_of_keys,
     integer_of,
     item_of,
     json_bytes,
@@ -41,6 +42,7 @@ Default = TypeVar("Default")
 RAISE: Final[Any] = NotFound  # the sentinel for "no default"
 
 PAGE_ITEMS: Final = 1000
+_BINARY: Final = "application/octet-stream"
 
 # A key that no proxy, and no URL library, would rewrite in a path. Every other key goes in the query.
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9_~-][A-Za-z0-9._~-]*(?:/[A-Za-z0-9_~-][A-Za-z0-9._~-]*)*")
@@ -94,12 +96,12 @@ class Keys:
     async def _get_latest(
         self, key: str, min_revision: int | None, max_staleness_ms: int | None, timeout_s: float | None
     ) -> Value:
-        query = _freshness(False, min_revision, None, None)
+        query = _freshness(False, min_revision)
         cache = self._requests.cache
         if cache is None:
             return await self._get(key, query, timeout_s)
         if max_staleness_ms is not None:
-            value = cache.young(key, age_ms_max=max_staleness_ms, min_revision=min_revision)
+            value = cache.fresh_value(key, age_ms_max=max_staleness_ms, min_revision=min_revision)
             if value is not None:
                 return value
         with cache.reading(key) as read:
@@ -116,13 +118,12 @@ class Keys:
             return value
 
     async def _get(self, key: str, query: Query, timeout_s: float | None) -> Value:
-        return await self._value_of(
-            key, query, await self._read_key(key, query, timeout_s=timeout_s), timeout_s
-        )
+        response = await self._read_key(key, query, timeout_s=timeout_s)
+        return await self._value_of(key, query, response, timeout_s)
 
     async def _value_of(self, key: str, query: Query, response: Response, timeout_s: float | None) -> Value:
         if response.stream is None:
-            return _value_of(response)
+            return _inline_value(response)
         with closing(self._reader(key, query, response, timeout_s)) as reader:
             return Value(await reader.read(), reader.content_type, reader.revision)
 
@@ -242,18 +243,9 @@ class Keys:
         """
         query: dict[str, str | int] = {"prev": "true"} if previous else {}
         query |= _lifetime(ttl_s, lease)
-        response = await self._write_key(
-            "PUT",
-            key,
-            query,
-            if_revision,
-            if_exists,
-            lock,
-            await _body_of(value),
-            content_type or "application/octet-stream",
-            idempotency_key=idempotency_key,
-            timeout_s=timeout_s,
-        )
+        body = await _body_of(value)
+        request = _write_request("PUT", key, query, if_revision, if_exists, lock, content_type or _BINARY)
+        response = await self._write_key(key, request, idempotency_key, timeout_s, body)
         document = response.json()
         return Written(
             integer_of(document, "revision"), response.status == 201, _previous(document), response.replayed
@@ -310,17 +302,9 @@ class Keys:
         >>> (await client.delete("hello")).deleted
         0
         """
-        response = await self._write_key(
-            "DELETE",
-            key,
-            {"prev": "true"} if previous else {},
-            if_revision,
-            if_exists,
-            lock,
-            idempotency_key=idempotency_key,
-            timeout_s=timeout_s,
-        )
-        return _deleted(response)
+        query = {"prev": "true"} if previous else {}
+        request = _write_request("DELETE", key, query, if_revision, if_exists, lock)
+        return _deleted(await self._write_key(key, request, idempotency_key, timeout_s))
 
     async def append(
         self,
@@ -341,18 +325,8 @@ class Keys:
         >>> (await client.append("log", "ended")).length
         14
         """
-        response = await self._write_key(
-            "POST",
-            key,
-            {"op": "append"},
-            if_revision,
-            if_exists,
-            lock,
-            bytes_of(value),
-            "application/octet-stream",
-            idempotency_key=idempotency_key,
-            timeout_s=timeout_s,
-        )
+        request = _write_request("POST", key, {"op": "append"}, if_revision, if_exists, lock, _BINARY)
+        response = await self._write_key(key, request, idempotency_key, timeout_s, bytes_of(value))
         document = response.json()
         return Appended(integer_of(document, "revision"), integer_of(document, "length"), response.replayed)
 
@@ -374,16 +348,9 @@ class Keys:
         >>> (await client.touch("session", ttl_s=60)).revision > revision
         True
         """
-        response = await self._write_key(
-            "POST",
-            key,
-            {"op": "touch", **_lifetime(ttl_s, lease)},
-            if_revision,
-            None,
-            lock,
-            idempotency_key=idempotency_key,
-            timeout_s=timeout_s,
-        )
+        query = {"op": "touch", **_lifetime(ttl_s, lease)}
+        request = _write_request("POST", key, query, if_revision, None, lock)
+        response = await self._write_key(key, request, idempotency_key, timeout_s)
         return Written(integer_of(response.json(), "revision"), False, None, response.replayed)
 
     async def incr(
@@ -405,16 +372,8 @@ class Keys:
         >>> (await client.incr("visits", by=10)).value
         11
         """
-        response = await self._write_key(
-            "POST",
-            key,
-            {"op": "incr", "by": by},
-            if_revision,
-            if_exists,
-            lock,
-            idempotency_key=idempotency_key,
-            timeout_s=timeout_s,
-        )
+        request = _write_request("POST", key, {"op": "incr", "by": by}, if_revision, if_exists, lock)
+        response = await self._write_key(key, request, idempotency_key, timeout_s)
         document = response.json()
         return Incremented(integer_of(document, "revision"), integer_of(document, "value"), response.replayed)
 
@@ -440,9 +399,7 @@ class Keys:
         one revision.
         """
         remaining, cursor = limit, None
-        query: dict[str, str | int] = _freshness(stale, None, None, None)
-        for name, value in (("prefix", prefix), ("start", start), ("end", end)):
-            query |= {} if value is None else fields_of_key(value, name)
+        query = _freshness(stale) | fields_of_keys(prefix=prefix, start=start, end=end)
         if keys_only:
             query["keys_only"] = "true"
         while remaining is None or remaining > 0:
@@ -494,31 +451,36 @@ class Keys:
 
     async def _write_key(
         self,
-        method: str,
         key: str,
-        query: Query,
-        if_revision: int | None,
-        if_exists: bool | None,
-        lock: Lock | HeldLock | None,
-        body: bytes | Source = b"",
-        content_type: str | None = None,
-        *,
+        request: Request,
         idempotency_key: str | None,
         timeout_s: float | None,
+        body: bytes | Source = b"",
     ) -> Response:
-        conditions = fence(lock) if if_revision is None else {**fence(lock), "if_revision": if_revision}
-        headers = {} if content_type is None else {"Content-Type": content_type}
-        if if_exists is not None:
-            headers["If-Match" if if_exists else "If-None-Match"] = "*"
-        target = _at_key(key, {**query, **conditions})
         if isinstance(body, Source):
             with self._requests.writing(key):
-                request = Request(method, *target, headers=headers)
                 return await upload(self._requests, request, body, idempotency_key, timeout_s)
-        request = Request(method, *target, body, headers)
+        request = Request(request.method, request.path, request.query, body, request.headers)
         return await self._requests.write(
             request, key=key, idempotency_key=idempotency_key, timeout_s=timeout_s
         )
+
+
+def _write_request(
+    method: str,
+    key: str,
+    query: Query,
+    if_revision: int | None,
+    if_exists: bool | None,
+    lock: Lock | HeldLock | None,
+    content_type: str | None = None,
+) -> Request:
+    """Returns a conditional write of the key, without its body."""
+    conditions = fence(lock) if if_revision is None else {**fence(lock), "if_revision": if_revision}
+    headers = {} if content_type is None else {"Content-Type": content_type}
+    if if_exists is not None:
+        headers["If-Match" if if_exists else "If-None-Match"] = "*"
+    return Request(method, *_at_key(key, {**query, **conditions}), headers=headers)
 
 
 async def _body_of(value: bytes | str | IO[bytes]) -> bytes | Source:
@@ -538,14 +500,17 @@ def _at_key(key: str, query: Query) -> tuple[str, Query]:
 
 
 def _freshness(
-    stale: bool, min_revision: int | None, max_staleness_ms: int | None, revision: int | None
+    stale: bool,
+    min_revision: int | None = None,
+    max_staleness_ms: int | None = None,
+    revision: int | None = None,
 ) -> dict[str, str | int]:
     query: dict[str, str | int] = {"consistency": "stale"} if stale else {}
     numbers = {"revision": revision, "min_revision": min_revision, "max_staleness_ms": max_staleness_ms}
     return query | {name: value for name, value in numbers.items() if value is not None}
 
 
-def _value_of(response: Response) -> Value:
+def _inline_value(response: Response) -> Value:
     revision = revision_of(response.headers)
     if revision is None or response.status != 200:
         raise not_a_raftkv(f"a value was requested, but the response has status {response.status} or no ETag")

@@ -12,11 +12,10 @@ import logging
 import math
 from collections.abc import AsyncIterator, Iterator, Mapping
 from contextlib import aclosing
-from types import TracebackType
 from typing import Any, Final, Self
 
 from raftkv.client.requests import Requests
-from raftkv.client.responses import ClientError, Item, Problem, Unavailable
+from raftkv.client.responses import ClientError, Item, Unavailable, transient
 from raftkv.client.watching import Update, follow
 from raftkv.system.clock import now_s
 
@@ -137,9 +136,7 @@ class Mirror:
             raise
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, *exc_info: object) -> None:
         await self._stop()
 
     async def wait(self, revision: int = 0, *, timeout_s: float | None = None) -> Snapshot:
@@ -216,4 +213,4 @@ class Mirror:
 
     def _unavailable(self, reason: str) -> Unavailable:
         detail = f"the mirror of {self.prefix!r} {reason}" + (f": {self.error}" if self.error else "")
-        return Unavailable(Problem(0, "not_ready", detail, "not_applied", retryable=True))
+        return Unavailable(transient("not_ready", detail))

@@ -25,13 +25,13 @@ from dataclasses import dataclass
 from random import Random
 from typing import Final, Literal
 
-from raftkv.client.coordination import KEEPS_A_TTL, WAIT_S, Coordination
+from raftkv.client.coordination import KEEPALIVES_PER_TTL, WAIT_S, Coordination
 from raftkv.client.keys import Keys
 from raftkv.client.responses import ClientError, Compacted, Item, Json, LockLost, NotFound, Problem, bytes_of
 from raftkv.client.transactions import Compare, Delete, Get, Increment, Operation, Put, Transactions
 from raftkv.client.watching import Watching
 
-FIRST_JOBS: Final = 16  # a worker chooses among these at random, or all would race for the same one
+CANDIDATE_JOBS: Final = 16  # a worker chooses among these at random, or all would race for the same one
 ATTEMPTS_MAX: Final = 10
 BACKOFF_S: Final = 1.0
 BACKOFF_S_MAX: Final = 300.0
@@ -68,7 +68,7 @@ class Queues(Keys, Transactions, Watching, Coordination):
 
         If the block raises an exception, the job is retried after about `backoff_s` seconds. The delay
         doubles with each attempt, up to `backoff_s_max`. If a worker dies, another one gets its job after
-        `ttl_s` seconds. After `attempts_max` attempts the job becomes a dead letter; None retries for ever.
+        `ttl_s` seconds. After `attempts_max` attempts the job becomes a dead letter; None retries forever.
         """
         return Queue(
             self,
@@ -156,7 +156,7 @@ class Queue:
         """
         while True:
             lease = await self._client.grant_lease(self._ttl_s)
-            keepalive_task = asyncio.create_task(self._keep(lease))
+            keepalive_task = asyncio.create_task(self._keep_alive(lease))
             try:
                 try:
                     job, keys = await self._claim(lease)
@@ -172,7 +172,7 @@ class Queue:
                 return
             finally:
                 keepalive_task.cancel()
-                await self._client._leave(lease, self._ttl_s)
+                await self._client._release_lease(lease, self._ttl_s)
 
     async def jobs(self, state: JobState | None = None) -> AsyncIterator[JobStatus]:
         """Yields the jobs in order and then the dead letters, or only those in `state`. The listing is not a
@@ -215,7 +215,7 @@ class Queue:
                     await client.changed(self._name, after=revision, timeout_s=WAIT_S)
                 continue
             keys = self._keys(self._random.choice(free))
-            done = await client.txn(
+            result = await client.txn(
                 [Compare(keys.claim, "lease", "==", _NO_LEASE), Compare(keys.job, "exists", "==", True)],
                 [
                     Get(keys.job),
@@ -224,10 +224,10 @@ class Queue:
                     Put(keys.claim, "", lease=lease),
                 ],
             )
-            if not done.succeeded:
+            if not result.succeeded:
                 self.races_lost += 1
                 continue
-            stored, counted, error, _ = done.responses
+            stored, counted, error, _ = result.responses
             job = Job(keys.job, stored["value"], counted["value"])
             if not self._is_last(job.attempt - 1):
                 return job, keys
@@ -239,8 +239,8 @@ class Queue:
     async def _free_jobs(self) -> list[str]:
         """Ignores claims without a lease, which an import leaves behind and which would never expire."""
         taken = {number async for number, claim in self._list("taken", keys_only=True) if claim.lease}
-        first = self._list("jobs", keys_only=True, limit=len(taken) + FIRST_JOBS)
-        return [number async for number, _ in first if number not in taken][:FIRST_JOBS]
+        first = self._list("jobs", keys_only=True, limit=len(taken) + CANDIDATE_JOBS)
+        return [number async for number, _ in first if number not in taken][:CANDIDATE_JOBS]
 
     async def _finish(self, job: Job, keys: _JobKeys, lease: str) -> None:
         job_keys = (keys.job, keys.claim, keys.attempts)
@@ -262,9 +262,9 @@ class Queue:
     async def _if_claimed(self, keys: _JobKeys, lease: str, operations: list[Operation | Json]) -> bool:
         return (await self._client.txn([Compare(keys.claim, "lease", "==", lease)], operations)).succeeded
 
-    async def _keep(self, lease: str) -> None:
+    async def _keep_alive(self, lease: str) -> None:
         while True:
-            await asyncio.sleep(self._ttl_s / KEEPS_A_TTL)
+            await asyncio.sleep(self._ttl_s / KEEPALIVES_PER_TTL)
             with suppress(ClientError):
                 await self._client.keep_lease(lease)
 

@@ -106,12 +106,16 @@ class Requests:
         request = Request("GET", path, query or {}, b"", headers or {})
         return await self._run(attempts, request, self.deadline(timeout_s), only=only)
 
-    async def ask(
+    async def send(
         self, request: Request, deadline: float, *, to_leader: bool = False, only: str | None = None
     ) -> Response:
         """Sends a request that is safe to retry without an idempotency key."""
         attempts = Attempts(write=False, keyed=False, random=self.random)
         return await self._run(attempts, request, deadline, to_leader=to_leader, only=only)
+
+    async def send_to_leader(self, request: Request, timeout_s: float | None) -> Response:
+        """Like `send`, but prefers the leader."""
+        return await self.send(request, self.deadline(timeout_s), to_leader=True)
 
     async def write(
         self,
@@ -125,18 +129,18 @@ class Requests:
         deadline = self.deadline(timeout_s)
         with self.writing(key):
             if idempotency_key is not None:
-                return await self._write_under(idempotency_key, request, deadline)
+                return await self._write_with_key(idempotency_key, request, deadline)
             if not self.idempotent:
                 return await self.write_once(request, deadline)
             async with self.numbered(deadline) as number:
-                return await self._write_under(f"{self.client_id}/{number}", request, deadline)
+                return await self._write_with_key(f"{self.client_id}/{number}", request, deadline)
 
     async def write_once(self, request: Request, deadline: float) -> Response:
         """Sends a write without an idempotency key. Retries only if it was certainly not applied."""
         attempts = Attempts(write=True, keyed=False, random=self.random)
         return await self._run(attempts, request, deadline, to_leader=True)
 
-    async def _write_under(self, idempotency_key: str, request: Request, deadline: float) -> Response:
+    async def _write_with_key(self, idempotency_key: str, request: Request, deadline: float) -> Response:
         attempts = Attempts(write=True, keyed=True, random=self.random)
         headers = {**request.headers, "Idempotency-Key": idempotency_key}
         keyed = Request(request.method, request.path, request.query, request.body, headers)
@@ -161,8 +165,8 @@ class Requests:
             async with self._number_freed:
                 self._number_freed.notify_all()
 
-    def deadline(self, timeout_s: float | None) -> float:
-        """Returns the deadline on the event loop's clock."""
+    def deadline(self, timeout_s: float | None = None) -> float:
+        """Returns the deadline on the event loop's clock. `timeout_s` defaults to the client's."""
         allowed_s = self._timeout_s if timeout_s is None else _checked_timeout(timeout_s)
         return asyncio.get_running_loop().time() + allowed_s
 
@@ -185,9 +189,8 @@ class Requests:
             remaining_s = deadline - loop.time()
             if remaining_s <= 0:
                 raise attempts.out_of_time()
-            response, step = await self._attempt(
-                attempts, request, origin, min(remaining_s, attempt_timeout_s)
-            )
+            timeout_s = min(remaining_s, attempt_timeout_s)
+            response, step = await self._attempt(attempts, request, origin, timeout_s)
             match step:
                 case Accept():
                     assert response is not None
@@ -195,11 +198,8 @@ class Requests:
                 case Fail(error):
                     raise error
                 case Again(delay_s):
-                    attempt_timeout_s = (
-                        min(2 * attempt_timeout_s, ATTEMPT_SECONDS_MAX)
-                        if response is None
-                        else attempt_timeout_s
-                    )
+                    if response is None:
+                        attempt_timeout_s = min(2 * attempt_timeout_s, ATTEMPT_SECONDS_MAX)
                     self.nodes.skip_node(origin)
                     origin = only or self.nodes.current
                     await asyncio.sleep(min(delay_s, max(0.0, deadline - loop.time())))
@@ -210,7 +210,7 @@ class Requests:
         url = request.url(origin)
         fresh = not attempts.repeatable
         try:
-            response = await self.connections.ask(
+            response = await self.connections.request(
                 request.method, url, request.body, request.headers, fresh=fresh, timeout_s=timeout_s
             )
         except NoResponse as failure:

@@ -10,6 +10,7 @@ import base64
 import binascii
 import json
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import wraps
 from typing import TYPE_CHECKING, Any, Final, TypeVar
@@ -246,10 +247,8 @@ def problem_of(response: Response, *, write: bool) -> Problem:
     proxy rejected the request, while after a 5xx status a node behind it may have applied the write."""
     document: Json = {}
     if response.headers.get("content-type", "").startswith("application/problem+json"):
-        try:
+        with suppress(NotARaftkv):
             document = response.json()
-        except NotARaftkv:
-            document = {}
     if not document:
         document = {"detail": _describe_foreign_response(response)}
     ambiguous = response.status >= 500
@@ -314,6 +313,11 @@ def store_revision_of(headers: Mapping[str, str]) -> int:
     return int(text) if text.isascii() and text.isdigit() else 0
 
 
+def transient(code: str, detail: str) -> Problem:
+    """Describes a failure that the client detected itself, that changed nothing and that may be retried."""
+    return Problem(0, code, detail, "not_applied", retryable=True)
+
+
 def not_a_raftkv(detail: str) -> NotARaftkv:
     return NotARaftkv(Problem(0, "not_raftkv", detail, "unknown", retryable=False))
 
@@ -354,6 +358,14 @@ def key_text(key: bytes) -> str:
 def fields_of_key(key: str, name: str = "key") -> dict[str, str]:
     """Returns `{"key": …}` if the key is UTF-8, else `{"key_base64": …}`."""
     return key_fields(key_bytes(key), name)
+
+
+def fields_of_keys(**keys: str | None) -> dict[str, str]:
+    """Like `fields_of_key`, for each argument that is not None."""
+    fields: dict[str, str] = {}
+    for name, key in keys.items():
+        fields |= {} if key is None else fields_of_key(key, name)
+    return fields
 
 
 def key_of(document: Mapping[str, Any]) -> str:

@@ -27,6 +27,7 @@ from raftkv.client.responses import (
     error_of,
     not_a_raftkv,
     problem_of,
+    transient,
 )
 from raftkv.errors import Outcome
 
@@ -72,7 +73,7 @@ class Attempts:
         self._patient = patient
         self._ambiguous_problem: Problem | None = None
         self._last: Problem | None = None
-        self._waits = 0
+        self._retries = 0
 
     def responded(self, response: Response) -> Step:
         """Returns the next step after a response."""
@@ -94,12 +95,12 @@ class Attempts:
         last = self._last
         if last is not None and last.code == "unreachable" and detail.endswith(CUT_OFF):
             return self._retry(last, 0)  # the earlier error is more informative than a timeout
-        return self._retry(Problem(0, "unreachable", detail, "not_applied", retryable=True), 0)
+        return self._retry(transient("unreachable", detail), 0)
 
     def lost(self, detail: str) -> Step:
         """Handles a request that may have been sent, but got no complete response."""
-        outcome = Problem(0, "connection_lost", detail, "unknown" if self._write else "not_applied", True)
-        return self._retry(outcome, 0)
+        outcome: Outcome = "unknown" if self._write else "not_applied"
+        return self._retry(Problem(0, "connection_lost", detail, outcome, retryable=True), 0)
 
     @property
     def in_doubt(self) -> bool:
@@ -115,12 +116,9 @@ class Attempts:
         """Returns the error to raise when the deadline passes."""
         if self._ambiguous_problem is not None:
             return OutcomeUnknown(self._ambiguous_problem)
-        return Unavailable(
-            self._last
-            or Problem(0, "deadline", "no answer before the deadline", "not_applied", retryable=True)
-        )
+        return Unavailable(self._last or transient("deadline", "no response before the deadline"))
 
-    def _retry(self, problem: Problem, least_s: float) -> Step:
+    def _retry(self, problem: Problem, delay_s_min: float) -> Step:
         self._last = problem
         if self._write and problem.outcome == "unknown":
             self._ambiguous_problem = problem
@@ -128,10 +126,10 @@ class Attempts:
                 return Fail(OutcomeUnknown(problem))
         if not self._patient:
             return Fail(OutcomeUnknown(problem) if problem.outcome == "unknown" else Unavailable(problem))
-        ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_FIRST * 2**self._waits)
-        self._waits = min(self._waits + 1, 16)
+        ceiling = min(BACKOFF_SECONDS_MAX, BACKOFF_SECONDS_FIRST * 2**self._retries)
+        self._retries = min(self._retries + 1, 16)
         log.debug("retry code=%s reason=%s", problem.code, problem.detail)
-        return Again(max(least_s, ceiling * self._random.uniform(0.5, 1.0)))
+        return Again(max(delay_s_min, ceiling * self._random.uniform(0.5, 1.0)))
 
 
 def _redirected(response: Response) -> ClientError:

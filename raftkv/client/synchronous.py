@@ -17,7 +17,6 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterator
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, contextmanager, suppress
 from functools import wraps
 from queue import SimpleQueue
-from types import TracebackType
 from typing import Any, Concatenate, Final, Generic, ParamSpec, Self, TypeVar
 
 from raftkv.client.asynchronous import Client
@@ -46,8 +45,8 @@ class _LoopThread:
         self._client = client
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
-        self._process = 0  # the pid that owns the thread; `is_alive` can be wrong after a signal
-        self._end: Callable[[], object] = lambda: None
+        self._pid = 0  # the pid that owns the thread; `is_alive` can be wrong after a signal
+        self._finalizer: Callable[[], object] = lambda: None
         self._closed = False
         # A call that started after `close` would never finish. The lock is reentrant because a signal handler
         # may call or close the client while the interrupted thread holds it.
@@ -84,7 +83,7 @@ class _LoopThread:
         """Schedules `begin` on the loop, starting the thread if necessary. Returns the loop."""
         if self._thread is threading.current_thread():
             raise RuntimeError("the client's own thread would wait for itself; use another client there")
-        if self._process not in (0, os.getpid()) and not self._closed:
+        if self._pid not in (0, os.getpid()) and not self._closed:
             raise RuntimeError("this client was used before the process was forked; create a new one")
         with self._lock:
             if self._closed:
@@ -93,8 +92,8 @@ class _LoopThread:
                 loop = asyncio.new_event_loop()
                 thread = threading.Thread(target=_run, args=(loop,), name="raftkv-client", daemon=True)
                 thread.start()
-                self._process = os.getpid()
-                self._end = weakref.finalize(self, _end, self._client, loop, thread, self._process)
+                self._pid = os.getpid()
+                self._finalizer = weakref.finalize(self, _stop_thread, self._client, loop, thread, self._pid)
                 self._thread = thread
                 self._loop = loop  # set last, or an interrupt could leave a loop that doesn't run
             with suppress(RuntimeError):  # the loop is closed
@@ -106,7 +105,7 @@ class _LoopThread:
     def close(self) -> None:
         with self._lock:
             self._closed = True
-        self._end()
+        self._finalizer()
 
 
 def _run(loop: asyncio.AbstractEventLoop) -> None:
@@ -114,14 +113,14 @@ def _run(loop: asyncio.AbstractEventLoop) -> None:
     loop.close()
 
 
-def _end(client: Client, loop: asyncio.AbstractEventLoop, thread: threading.Thread, process: int) -> None:
-    if process == os.getpid() and not loop.is_closed():
-        asyncio.run_coroutine_threadsafe(_end_all(client), loop)
+def _stop_thread(client: Client, loop: asyncio.AbstractEventLoop, thread: threading.Thread, pid: int) -> None:
+    if pid == os.getpid() and not loop.is_closed():
+        asyncio.run_coroutine_threadsafe(_shut_down(client), loop)
         if thread is not threading.current_thread():
             thread.join(CLOSE_S)
 
 
-async def _end_all(client: Client) -> None:
+async def _shut_down(client: Client) -> None:
     """Closes the connections, cancels the calls of all threads, and stops the loop."""
     try:
         await client.close()
@@ -216,7 +215,7 @@ def _blocking(
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self.run(method(self._asynchronous, *args, **kwargs))
 
-    return _described_as(method, call)
+    return _copy_metadata(method, call)
 
 
 def _iterating(
@@ -225,7 +224,7 @@ def _iterating(
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> Iterator[T]:
         return self._iterate(method(self._asynchronous, *args, **kwargs), batch_window_s)
 
-    return _described_as(method, call)
+    return _copy_metadata(method, call)
 
 
 def _entering(
@@ -234,7 +233,7 @@ def _entering(
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> AbstractContextManager[T]:
         return self._enter(method(self._asynchronous, *args, **kwargs))
 
-    return _described_as(method, call)
+    return _copy_metadata(method, call)
 
 
 def _opening(
@@ -246,7 +245,7 @@ def _opening(
         with self._enter(block) as reader, ValueFile(reader, self._thread) as file:
             yield file
 
-    return _described_as(method, call)
+    return _copy_metadata(method, call)
 
 
 def _converting(
@@ -255,10 +254,10 @@ def _converting(
     def call(self: _Synchronous, /, *args: P.args, **kwargs: P.kwargs) -> T:
         return kind(method(self._asynchronous, *args, **kwargs), self._thread)
 
-    return _described_as(method, call)
+    return _copy_metadata(method, call)
 
 
-def _described_as(method: Callable[..., Any], call: Callable[P, T]) -> Callable[P, T]:
+def _copy_metadata(method: Callable[..., Any], call: Callable[P, T]) -> Callable[P, T]:
     """Copies the method's name, signature and docstring, removing `async` and `await` from the examples."""
     call = wraps(method)(call)
     signature = inspect.signature(method)
@@ -334,10 +333,8 @@ class SyncMirror(_Synchronous):
         self.run(self._asynchronous.__aenter__())
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        self.run(self._asynchronous.__aexit__(kind, error, trace))
+    def __exit__(self, *exc_info: object) -> None:
+        self.run(self._asynchronous.__aexit__(*exc_info))
 
     @property
     def ready(self) -> bool:
@@ -367,6 +364,8 @@ class SyncClient(_Synchronous):
         print(client.get("hello").value)  # b'world'
     """
 
+    _asynchronous: Client
+
     @_with_signature_of(Client.__init__)
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         client = Client(*args, **kwargs)
@@ -375,9 +374,7 @@ class SyncClient(_Synchronous):
     def __enter__(self) -> Self:
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, *exc_info: object) -> None:
         self.close()
 
     def close(self) -> None:
@@ -386,27 +383,22 @@ class SyncClient(_Synchronous):
 
     @property
     def endpoints(self) -> tuple[str, ...]:
-        return self._client.endpoints
+        return self._asynchronous.endpoints
 
     @property
     def client_id(self) -> str:
         """The prefix of this client's idempotency keys."""
-        return self._client.client_id
+        return self._asynchronous.client_id
 
     @property
     def leader(self) -> str | None:
         """The URL of the last known leader."""
-        return self._client.leader
+        return self._asynchronous.leader
 
     @property
     def node(self) -> str:
         """The URL of the node that served the last read and will get the next one."""
-        return self._client.node
-
-    @property
-    def _client(self) -> Client:
-        client: Client = self._asynchronous
-        return client
+        return self._asynchronous.node
 
     get = _blocking(Client.get)
     get_json = _blocking(Client.get_json)

@@ -80,12 +80,12 @@ class Transactions:
         """Atomically runs `success` if all comparisons hold, and `failure` otherwise.
 
         >>> written = await client.put("stock", "5")
-        >>> done = await client.txn(
+        >>> result = await client.txn(
         ...     compare=[Compare("stock", "value", "!=", "0")],
         ...     success=[Increment("stock", -1), Append("log", "sold one")],
         ...     failure=[Put("order", "more")],
         ... )
-        >>> done.succeeded, done.responses[0]["value"]
+        >>> result.succeeded, result.responses[0]["value"]
         (True, 4)
 
         `responses` in the result has one dict for each operation that ran, or None for a `Get` of a missing
@@ -102,10 +102,10 @@ class Transactions:
             idempotency_key=idempotency_key,
             timeout_s=timeout_s,
         )
-        done = response.json()
-        responses = tuple(from_json(done.get("responses", [])))
+        result = response.json()
+        responses = tuple(from_json(result.get("responses", [])))
         return TransactionResult(
-            bool(done.get("succeeded")), integer_of(done, "revision"), responses, response.replayed
+            bool(result.get("succeeded")), integer_of(result, "revision"), responses, response.replayed
         )
 
 

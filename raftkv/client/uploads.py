@@ -107,7 +107,7 @@ async def upload(
 
 
 class _Attempt:
-    """The node has `accept_s` to ask for the body, and then `stall_s` for each further step. Time spent
+    """The node has `accept_s` to request the body, and then `stall_s` for each further step. Time spent
     waiting for the file does not count."""
 
     def __init__(self, source: Source, attempts: Attempts, accept_s: float, stall_s: float) -> None:
@@ -127,7 +127,7 @@ class _Attempt:
     ) -> tuple[Response | None, Step]:
         try:
             async with self._timeout:
-                response = await connections.ask(
+                response = await connections.request(
                     request.method, request.url(origin), self._body(), request.headers, fresh=True
                 )
         except (NoResponse, TimeoutError) as failure:
@@ -142,22 +142,22 @@ class _Attempt:
         return response, self._attempts.responded(response)
 
     async def _body(self) -> AsyncIterator[memoryview]:
-        self._allow(None)
+        self._reset_timeout(None)
         try:
             async for block in self._source.blocks(self._digest):
                 for at in range(0, len(block), SEND_BYTES):
                     piece = memoryview(block)[at : at + SEND_BYTES]
                     self.sent += len(piece)
-                    self._allow(self._stall_s)
+                    self._reset_timeout(self._stall_s)
                     yield piece
-                self._allow(None)
+                self._reset_timeout(None)
         except Exception as error:  # aiohttp reports it as a failed connection.
             self._file_error = error
             raise
         self._body_ended = True
-        self._allow(self._stall_s)
+        self._reset_timeout(self._stall_s)
 
-    def _allow(self, seconds: float | None) -> None:
+    def _reset_timeout(self, seconds: float | None) -> None:
         self.progressed_at = asyncio.get_running_loop().time()
         if self._is_running and not self._timeout.expired():
             self._timeout.reschedule(None if seconds is None else self.progressed_at + seconds)

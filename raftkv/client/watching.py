@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -11,11 +12,22 @@ from typing import Any, Final, Literal, Self
 import aiohttp
 import msgspec
 
+from raftkv.client.connections import TRANSPORT_ERRORS, read_lines
 from raftkv.client.coordination import WAIT_S
 from raftkv.client.requests import Query, Requests
-from raftkv.client.responses import Compacted, Item, Problem, fields_of_key, integer_of, item_of, key_of
+from raftkv.client.responses import (
+    Compacted,
+    Item,
+    Problem,
+    fields_of_key,
+    fields_of_keys,
+    integer_of,
+    item_of,
+    key_of,
+)
 
 SILENCE_S: Final = 25.0  # a healthy watch sends a message at least every 10 s
+_NDJSON: Final = "application/x-ndjson"
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,10 +89,7 @@ class Watching:
         changes: then start again. With `timeout_s`, raises Unavailable once no node has accepted the watch
         for that long.
         """
-        names = {"key": key, "prefix": prefix, "start": start, "end": end}
-        query: dict[str, str | int] = {}
-        for name, value in names.items():
-            query |= {} if value is None else fields_of_key(value, name)
+        query: dict[str, str | int] = {**fields_of_keys(key=key, prefix=prefix, start=start, end=end)}
         if previous:
             query["previous"] = "true"
         position = _Position(after)
@@ -156,9 +165,7 @@ async def _watch(
         if initial and position.after is None:
             parameters["initial"] = "true"
         deadline = None if timeout_s is None else requests.deadline(timeout_s)
-        response, origin = await requests.open(
-            "/v1/watch", parameters, accept="application/x-ndjson", deadline=deadline
-        )
+        response, origin = await requests.open("/v1/watch", parameters, accept=_NDJSON, deadline=deadline)
         if position.after is None and not initial:
             position.after = int(response.headers["Raftkv-Revision"])  # the watch starts at this revision
         cut |= listed
@@ -183,8 +190,8 @@ async def _watch(
 
 
 async def follow(requests: Requests, prefix: str, after: int | None) -> AsyncGenerator[Update, None]:
-    """Yields whole revisions after `after`, and fails over between nodes. Starts with a listing if `after` is
-    None, and yields another one whenever the history no longer reaches back far enough.
+    """Yields complete revisions after `after`, and fails over between nodes. Starts with a listing if `after`
+    is None, and yields another one whenever the history no longer reaches back far enough.
 
     Raises ClientError if the watch is rejected, or no node accepts it within the client's timeout.
     """
@@ -193,7 +200,7 @@ async def follow(requests: Requests, prefix: str, after: int | None) -> AsyncGen
         if after is not None:
             query["after"] = after
         response, origin = await requests.open(
-            "/v1/watch", query, accept="application/x-ndjson", deadline=requests.deadline(None)
+            "/v1/watch", query, accept=_NDJSON, deadline=requests.deadline()
         )
         changes: list[Change] = []
         async with response:
@@ -212,16 +219,9 @@ async def follow(requests: Requests, prefix: str, after: int | None) -> AsyncGen
 
 async def _messages(response: aiohttp.ClientResponse) -> AsyncIterator[dict[str, Any]]:
     """Yields messages until the stream ends in any way."""
-    rest = b""
-    with suppress(aiohttp.ClientError, TimeoutError, OSError):
-        while True:
-            async with asyncio.timeout(SILENCE_S):
-                chunk = await response.content.readany()
-            if not chunk:
-                return
-            *lines, rest = (rest + chunk).split(b"\n")
-            for line in lines:
-                yield msgspec.json.decode(line)
+    with suppress(*TRANSPORT_ERRORS):
+        async for line in read_lines(response, SILENCE_S, bytes_max=math.inf):
+            yield msgspec.json.decode(line)
 
 
 def _changes(message: Mapping[str, Any]) -> list[Change]:

@@ -205,8 +205,8 @@ class _Run:
                 if should_replace(self.config, error):
                     replace_lost_member(self.config)
             finally:
-                for each in (self.started, self.ready, self.stopped):
-                    each.fail(error)
+                for completion in (self.started, self.ready, self.stopped):
+                    completion.fail(error)
         else:
             self.ready.fail(RuntimeError(f"{self.config.name} was stopped before it was ready"))
             self.stopped.complete(None)

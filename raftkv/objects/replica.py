@@ -93,7 +93,7 @@ class Replica:
         self.connected = False  # whether the objects are loaded, and the watch is working
         self.stopped: Completion[None] = Completion()  # has the error if the replica fails
         self._sync_client = client if isinstance(client, SyncClient) else None
-        self._client = client._client if isinstance(client, SyncClient) else client
+        self._client = client._asynchronous if isinstance(client, SyncClient) else client
         self._log = Log(self._client, prefix)
         self._consumers = Consumers(objects, Codec(types), version)
         self._value_bytes = VALUE_BYTES

@@ -163,5 +163,5 @@ def _poll(watched: Watched, *, at_once: bool) -> Any:
     """
     try:
         return watched.poll(at_once=at_once)
-    except Exception as error:  # noqa: BLE001  # the edge: whatever it is, the operator is told
+    except Exception as error:  # noqa: BLE001 (the error is logged and shown in the status)
         return ConfigError(f"the changed files can't be read: {error}")

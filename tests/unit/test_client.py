@@ -444,7 +444,7 @@ async def test_closing_a_lost_connection_does_not_block_client_close(
             await client.put("k", b"v")
             connector = client._requests.connections.session().connector
             assert isinstance(connector, _Connector)
-            ((protocol, transport),) = connector._made.items()
+            ((protocol, transport),) = connector._transports.items()
             lost = protocol.closed
             assert lost is not None
             connected.result().close()

@@ -274,7 +274,7 @@ def read_through(cache: Cache, key: str, cached: Value) -> None:
 
 
 def young(cache: Cache, key: str) -> bytes | None:
-    cached = cache.young(key, age_ms_max=1e9, min_revision=None)
+    cached = cache.fresh_value(key, age_ms_max=1e9, min_revision=None)
     return None if cached is None else cached.value
 
 
@@ -357,7 +357,7 @@ def test_cache_hits_respect_max_age_and_read_your_writes(
         elif what == "wait":
             clock.now += which
         elif what == "read":
-            cached = cache.young("k", age_ms_max=1500, min_revision=None)
+            cached = cache.fresh_value("k", age_ms_max=1500, min_revision=None)
             if cached is not None:
                 assert cached.revision >= own_at
                 assert not writes
@@ -369,4 +369,4 @@ def test_cache_hits_respect_max_age_and_read_your_writes(
 
 def test_synchronous_client_caches_too() -> None:
     with SyncClient("http://127.0.0.1:1", cache_bytes_max=MEGABYTE) as client:
-        assert client._client._requests.cache is not None
+        assert client._asynchronous._requests.cache is not None
